@@ -119,7 +119,7 @@ def _parser() -> argparse.ArgumentParser:
 
     evaluate = verbs.add_parser("eval", help="measure the held-out accuracy of a checkpoint", epilog=OVERRIDES)
     evaluate.add_argument("--config", type=Path, required=True, metavar="FILE", help="configuration file, TOML")
-    evaluate.add_argument("--checkpoint", type=Path, metavar="DIR", help="model folder (default: model.path)")
+    evaluate.add_argument("--checkpoint", type=Path, metavar="DIR", help="model or adapter (default: model.path)")
     evaluate.add_argument("--json", action="store_true", help="print one JSON object")
     evaluate.set_defaults(command=_eval)
 
@@ -206,8 +206,10 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
 
     config = load_config(options.config, overrides)
     _logging("learner", "learner", config)
+    from gvm_stream.commands.preflight import preflight
     from gvm_stream.learner.main import main as run_learner
 
+    preflight(config)
     run_learner(config, resume=options.resume)
     return 0
 
@@ -236,6 +238,7 @@ def _eval(options: argparse.Namespace, overrides: list[str]) -> int:
 def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
+    from gvm_stream.commands.preflight import preflight
     from gvm_stream.config import derived
     from gvm_stream.config.file import documented, load_config
 
@@ -243,6 +246,7 @@ def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     if path is None:
         raise ConfigError("give a configuration file")
     config = load_config(path, overrides)
+    preflight(config)
     implied = msgspec.to_builtins(derived(config))
     if options.json:
         sys.stdout.write(plain(msgspec.json.encode({"config": config, "derived": implied}).decode()) + "\n")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import sys
+import runpy
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -25,7 +25,14 @@ def hide_unmatched() -> None:
         with suppress(PackageNotFoundError):
             kin.append(version(name))
     if version("torch").endswith("+cpu") and any(not found.endswith("+cpu") for found in kin):
-        sys.modules.update(dict.fromkeys(UNUSED))  # type: ignore[arg-type]
+        runpy.run_path(str(CHILDREN / "sitecustomize.py"))
         path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         if str(CHILDREN) not in path:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(CHILDREN), *path]))
+
+
+def allow_torchvision() -> None:
+    """Leave the parts of torchvision that are written in Python to this process and its later child processes. vLLM
+    imports them for multimodal models. Call this before transformers is imported."""
+    os.environ["GVM_STREAM_TORCHVISION"] = "1"
+    hide_unmatched()

@@ -26,6 +26,7 @@ DOWNWARDS = (
     ("environments",),
     ("verify",),
     ("config",),
+    ("models",),
     ("estimators",),
     ("integrations",),
     ("allocator",),

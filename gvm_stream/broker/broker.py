@@ -234,7 +234,10 @@ class Broker:
             self.unaccounted_tokens += unaccounted
         self._leave(peer, f"left: {goodbye.reason}", now)
         if goodbye.failed:
-            self.fail(f"{peer.label} cannot go on: {goodbye.reason}", now)
+            reason = f"{peer.label} cannot go on: {goodbye.reason}"
+            self.fail(reason, now)
+            if peer.role == "learner":  # also in a run that is stopping, whose last checkpoint is missing then
+                self.failure = self.failure or reason
 
     def _leave(self, peer: Peer, why: str, now: float) -> None:
         self.peers.remove(peer.identity)

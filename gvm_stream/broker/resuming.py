@@ -20,6 +20,7 @@ SPOOL = Path("allocator") / "spool.sqlite"
 FIXED = (
     "run.seed",
     "model.path",
+    "model.revision",
     "data.",
     "environment.id",
     "environment.args",
@@ -35,6 +36,7 @@ FIXED = (
     "verifier.overlong.",
     "verifier.bad_golds",
     "learner.optimizer",
+    "learner.lora_",
 )
 """Keys, and beginnings of keys, whose values a run keeps from its beginning to its end. The prompts, the meaning of the
 rewards and the content of the checkpoints depend on them. All other values may be changed when a run is resumed."""
@@ -101,7 +103,7 @@ def check_resume(config: Config, folder: Path) -> list[str]:
     if before is None:
         return []
     if fixed := fixed_changes(before, config):
-        again = _new_run(config, folder, [] if "model.path" in fixed else checkpoints)
+        again = _new_run(config, folder, [] if any(key.startswith("model.") for key in fixed) else checkpoints)
         keys = " ".join(f"--{key}=..." for key in fixed)
         raise ConfigError(f"a run cannot be resumed with {' and '.join(fixed.values())}; {again} {keys}")
     if config.run.steps != before.run.steps and config.run.steps <= settled:
@@ -137,6 +139,8 @@ def _new_run(config: Config, folder: Path, checkpoints: list[tuple[int, Path]]) 
         step, path = checkpoints[-1]
         what += " from the newest checkpoint"
         command.append(f"--model.path={path}")
+        if config.model.revision:
+            command.append("--model.revision=")
         if step < config.run.steps:
             command.append(f"--run.steps={config.run.steps - step}")
     return f"{what} with: {shlex.join(command)}"

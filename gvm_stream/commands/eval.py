@@ -16,11 +16,16 @@ import trio
 
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.record import set_row
+from gvm_stream.commands.eval_weights import as_whole_model, with_weights
 from gvm_stream.config import Config
+from gvm_stream.config.model_content import token_ids
+from gvm_stream.config.rules import check_template
 from gvm_stream.data.prompts import Prompt, measured
+from gvm_stream.models.files import is_adapter
 from gvm_stream.process import run_process
 from gvm_stream.producers.engine import Completion, Engine, Request
 from gvm_stream.producers.engine_thread import Completed, EngineDied, Event, run_engine
+from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.episodes import run_environments
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.verify.blocking import BlockingVerifier
@@ -34,24 +39,35 @@ NEARLY_ALL = 0.9
 def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool) -> str:
     """Return the mean reward over `eval.prompts` held-out prompts with `eval.samples` samples each, as a sentence or as
     JSON."""
-    if checkpoint is not None:
-        config = msgspec.structs.replace(config, model=msgspec.structs.replace(config.model, path=str(checkpoint)))
+    check_template(config)
+    if config.producer.engine == "vllm":
+        environment.prepare(config.model.source)  # before transformers is imported
+    with as_whole_model(config, checkpoint) as whole:
+        return _evaluate(whole, config, checkpoint, as_json=as_json)
+
+
+def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: bool) -> str:
+    """`config` names the model to evaluate, and `run` is the configuration as it was given."""
     from gvm_stream.data.checkpoint import end_token_ids, require_room
     from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
     from gvm_stream.data.tasks import prepare_tasks
 
-    tokenizer = load_tokenizer(config.model.path)
+    tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     require_room(config)
-    end_tokens = end_token_ids(tokenizer, config.model.path)
+    end_tokens = end_token_ids(tokenizer, config.model.source)
+    name = str(checkpoint or run.model.path)
     if config.environment.id:
-        prompts = prepare_tasks(config, tokenizer, end_tokens=end_tokens)
+        # A renderer is chosen by the name of the model, so a checkpoint gets that of the model it was made from.
+        run = run if token_ids(run.model.source) == token_ids(config.model.source) else config
+        prompts = prepare_tasks(run, tokenizer, end_tokens=end_tokens)
     else:
         prompts = prepare_prompts(config.data, tokenizer, end_tokens=end_tokens, verifier=config.verifier)
     heldout = measured(prompts.heldout, config.eval.prompts)
     make, decode = prepare_engine(config, "eval")
+    make = partial(with_weights, make, config, required=checkpoint is not None or is_adapter(run.model.source))
     asked = [prompt for prompt in heldout for _ in range(config.eval.samples)]
     if config.environment.id:
-        completions = run_process(partial(play, config, make, asked))
+        completions = run_process(partial(play, run, make, asked))
         verdicts = [completion.verdict or NOT_ENDED for completion in completions]
     else:
         engine = make()
@@ -66,7 +82,7 @@ def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool) -> str:
     accuracy, error = found.accuracy, found.standard_error
     truncated = sum(completion.finish == "length" for completion in completions)
     result = {
-        "model": config.model.path,
+        "model": name,
         "accuracy": accuracy,
         "standard_error": error,
         "prompts": len(heldout),
@@ -90,7 +106,7 @@ def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool) -> str:
         for name, part in found.by_set().items()
     )
     return (
-        f"held-out accuracy {accuracy:.3f} (standard error {error:.3f}) of {config.model.path}: "
+        f"held-out accuracy {accuracy:.3f} (standard error {error:.3f}) of {name}: "
         f"{len(heldout)} prompts, {len(found.rewards)} scored samples, {result['unscorable']} unscorable, "
         f"{truncated} truncated, "
         f"{result['mean_tokens']:.1f} tokens on average{sets}"

@@ -6,7 +6,7 @@ from functools import cache
 from typing import NamedTuple
 
 from gvm_stream.config import Config
-from gvm_stream.errors import ModelError
+from gvm_stream.models.files import is_adapter
 
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 TRAINING_BYTES = 16
@@ -55,17 +55,10 @@ class LearnerMemory(NamedTuple):
 def shape_of(path: str, key: str = "model.path") -> Shape:
     """Return the shape of the model at `path` (a checkpoint folder or hub name), without loading its weights. Raise
     ModelError if it cannot be loaded, with the configuration key that names it."""
-    import torch
-    from transformers import AutoConfig, AutoModelForCausalLM
+    from gvm_stream.models.loading import load_skeleton  # imports torch
 
-    try:
-        config = AutoConfig.from_pretrained(path)
-        with torch.device("meta"):
-            model = AutoModelForCausalLM.from_config(config)
-    except (OSError, ValueError, KeyError) as error:
-        reason = str(error).splitlines()[0]
-        raise ModelError(f"{key} = {path!r} is no causal language model that can be loaded: {reason}") from error
-    text = config.get_text_config(decoder=True)
+    model = load_skeleton(path, key)
+    text = model.config.get_text_config(decoder=True)
     hidden, heads = text.hidden_size, text.num_attention_heads
     head = getattr(text, "head_dim", None) or hidden // heads
     experts = getattr(text, "num_experts_per_tok", None) or 1
@@ -83,15 +76,16 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
 def learner_memory(config: Config, shape: Shape) -> LearnerMemory:
     learner, low = config.learner, config.model.dtype == "bfloat16"
     state = TRAINING_BYTES + (REFERENCE_BYTES if learner.kl_coefficient else 0) + (2 if low else 0)
-    if learner.lora_rank:  # frozen weights, and at times a copy of them with the adapter
-        state = 2 * DTYPE_BYTES[config.model.dtype]
+    if learner.lora_rank:  # frozen weights, as much again as room for the adapter and its sums, and a start model
+        reference = bool(learner.kl_coefficient) and is_adapter(config.model.source)
+        state = (2 + reference) * DTYPE_BYTES[config.model.dtype]
     teacher = learner.teacher and not learner.teacher.startswith("http")
     layer = layer_bytes(shape, low=low)
     tokens = learner.micro_batch_tokens
     kept = layer + shape.layers * 4 * shape.hidden if learner.gradient_checkpointing else shape.layers * layer
     return LearnerMemory(
         state=shape.parameters * state
-        + (REFERENCE_BYTES * shape_of(learner.teacher, "learner.teacher").parameters if teacher else 0),
+        + (REFERENCE_BYTES * shape_of(learner.teacher_source, "learner.teacher").parameters if teacher else 0),
         activations=tokens * kept,
         logits=LOGITS_BYTES * min(LOGITS, tokens * shape.vocabulary),
     )

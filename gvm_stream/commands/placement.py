@@ -108,7 +108,7 @@ def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Place]:
             busy.update(own)
     if producer.engine != "vllm" or max(busy.values(), default=0) < 2:
         return places
-    shape = shape_of(config.model.path)
+    shape = shape_of(config.model.source)
     return {
         name: place if name == "learner" else _shared(config, shape, place, busy, learner)
         for name, place in places.items()

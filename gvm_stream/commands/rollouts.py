@@ -99,7 +99,7 @@ def decoded(run: Path, config: Config, samples: Sequence[tuple[Round, Sample]]) 
 
     prompt_set = load_prompt_set(run / "prompts.msgpack")
     prompts = {prompt.id: prompt for prompt in prompt_set.train + prompt_set.heldout}
-    decode = _decoder(config.model.path)
+    decode = _decoder(config.model.source)
 
     def response(sample: Sample) -> str | None:
         whole = len(sample.tokens) >= 4 * sample.length  # more if an environment has added some

@@ -26,6 +26,7 @@ import zmq
 
 from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, way_on
 from gvm_stream.commands.placement import Place, described, place, visible_gpus
+from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.progress import Progress
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.file import written
@@ -222,6 +223,7 @@ def run(config: Config, *, resume: Path | None, plain: bool) -> int:
         sys.stdout.write(f"{done}\n")
         return 0
     changes = check_resume(config, resume) if resume else []
+    preflight(config)
     check_address(config.stream)
     uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
     places = place(config, visible_gpus()) if uses_gpus else {}

@@ -30,6 +30,7 @@ from gvm_stream.config.verifier import PatternSection as PatternSection
 from gvm_stream.config.verifier import VerifierKind as VerifierKind
 from gvm_stream.config.verifier import VerifierSection as VerifierSection
 from gvm_stream.config.verifier import used_kinds, verifier_problem
+from gvm_stream.models.files import with_revision
 
 if TYPE_CHECKING:
     from gvm_stream.estimators.base import Advantage, ExtraAnswers
@@ -77,7 +78,13 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class ModelSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    path: Annotated[str, Meta(min_length=1, description="Checkpoint folder or hub name of a causal language model.")]
+    path: Annotated[
+        str,
+        Meta(
+            min_length=1,
+            description="Checkpoint folder or hub name of a causal language model, or of an adapter for one.",
+        ),
+    ]
     dtype: Annotated[
         Literal["auto", "float32", "bfloat16"],
         Meta(
@@ -85,6 +92,12 @@ class ModelSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             "float32. auto: bfloat16 if the learner runs on a GPU, and float32 on a CPU."
         ),
     ] = "auto"
+    revision: Annotated[str, Meta(description="Commit, tag or branch of a hub model. Empty: its main branch.")] = ""
+
+    @property
+    def source(self) -> str:
+        """The model with its revision, as the functions that load it take it."""
+        return with_revision(self.path, self.revision)
 
 
 class SamplingSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -194,14 +207,15 @@ class ProducerSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=
             ge=0,
             description="Largest accepted mean difference, in nats, between the engine's and the learner's log-probs "
             "of the canary, a fixed text that is checked after every weight update. Above it, the producer takes no "
-            "work. 0 stands for 0.1 with bfloat16 and 0.001 with float32, or 0.02 if the learner runs on a GPU.",
+            "work. 0 stands for twice the model's measured rounding with bfloat16, at least 0.1, and for 0.001 with "
+            "float32, or 0.02 if the learner runs on a GPU.",
         ),
     ] = 0.0
     self_test: Annotated[
         bool,
         Meta(
             description="Before taking work, compare the engine's log-probs at three temperatures with the learner's "
-            "forward pass, and refuse to run if they differ. The model is loaded into main memory for this test."
+            "forward pass, and refuse to run if they differ. It takes one pass over 250 tokens on the CPU."
         ),
     ] = True
 

@@ -41,6 +41,7 @@ class HeldoutSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Meta(description="Where the prompts come from, as in `data.source`."),
     ] = ""
     name: Annotated[str, Meta(description="Configuration name of a hub dataset.")] = ""
+    revision: Annotated[str, Meta(description="Commit, tag or branch of a hub dataset, for this set alone.")] = ""
     split: Annotated[
         str, Meta(description="Split of a hub dataset. If empty, `data.train_split` or `data.heldout_split`.")
     ] = ""
@@ -100,6 +101,10 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         ),
     ] = 1 / 16
     name: Annotated[str, Meta(description="Configuration name of a hub dataset.")] = ""
+    revision: Annotated[
+        str,
+        Meta(description="Commit, tag or branch of the hub dataset `train`, and of `heldout` if that is the same."),
+    ] = ""
     train_split: Annotated[str, Meta(description="Split of a hub dataset that has the training prompts.")] = "train"
     heldout_split: Annotated[str, Meta(description="Split of a hub dataset that has the held-out prompts.")] = "test"
     prompt_column: Annotated[
@@ -157,6 +162,16 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         ),
     ] = "chat"
     system: Annotated[str, Meta(description="System message put before chat prompts. Empty means none.")] = ""
+    chat_template: Annotated[
+        str,
+        Meta(
+            description="Chat template in place of the model's own: a Jinja file, or its text. Checkpoints are saved "
+            "with it."
+        ),
+    ] = ""
+    chat_template_kwargs: Annotated[
+        dict[str, Any], Meta(description="Variables of the chat template, for example {enable_thinking = false}.")
+    ] = {}
     max_prompt_tokens: Annotated[
         int, Meta(ge=1, description="Longest prompt in tokens. Longer prompts are left out and reported.")
     ] = 1024
@@ -189,6 +204,8 @@ def prompt_sources(data: DataSection, split: Split) -> list[PromptSource]:
     if named:
         return [_source(data, split, name, each) for name, each in named.items()]
     alone = split == "train" or data.heldout or data.source == "reasoning_gym"
+    if split == "heldout" and data.heldout != data.train:
+        data = msgspec.structs.replace(data, revision="")
     return [PromptSource("", f"data.{split}", data)] if alone else []
 
 
@@ -203,6 +220,7 @@ def _source(data: DataSection, split: Split, name: str, own: HeldoutSet) -> Prom
         "system": own.system,
     }
     alone = msgspec.structs.replace(data, train_sets={}, heldout_sets={}, **{k: v for k, v in given.items() if v})
+    alone = msgspec.structs.replace(alone, revision=own.revision or (data.revision if own.path == data.train else ""))
     return PromptSource(name, f"data.{split}_sets.{name}", alone, own.verifier)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import os
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -38,14 +39,18 @@ AGREED = (
 """Keys whose values must be the same in every process of a run. The allocator checks them when a peer joins."""
 SYNONYMS = {
     "answer_key": "answer_column",
+    "apply_chat_template_kwargs": "chat_template_kwargs",
     "batch_size": "prompts_per_step",
     "clip_grad": "max_grad_norm",
+    "enable_thinking": "chat_template_kwargs",
     "entropy_coeff": "entropy_bonus",
     "group_size": "rollouts_per_prompt",
     "input_key": "prompt_column",
     "kl_coef": "kl_coefficient",
     "label_key": "answer_column",
     "learning_rate": "lr",
+    "lora_r": "lora_rank",
+    "lora_target_modules": "lora_targets",
     "lr_scheduler_type": "schedule",
     "max_completion_length": "max_tokens",
     "max_new_tokens": "max_tokens",
@@ -53,6 +58,7 @@ SYNONYMS = {
     "max_response_length": "max_tokens",
     "max_steps": "steps",
     "model_name_or_path": "path",
+    "model_revision": "revision",
     "n_samples_per_prompt": "rollouts_per_prompt",
     "name_or_path": "path",
     "num_generations": "rollouts_per_prompt",
@@ -60,6 +66,7 @@ SYNONYMS = {
     "output_dir": "dir",
     "prompt_key": "prompt_column",
     "save_steps": "checkpoint_every",
+    "target_modules": "lora_targets",
     "torch_dtype": "dtype",
     "train_batch_size": "prompts_per_step",
 }
@@ -154,7 +161,10 @@ def agreed_values(config: Config) -> dict[str, str]:
         values["learner.advantage_options"] = str(config.learner.advantage_options)
     # Only the name of the folder, for processes that do not know the content of their model.
     values["model.path"] = Path(config.model.path).name
-    return values | {MODEL + what: text for what, text in model_content(config.model.path).items()}
+    content = model_content(config.model.source, config.data.chat_template)
+    if config.environment.id:  # producers apply the template themselves
+        content["data.chat_template_kwargs"] = _toml(dict(sorted(config.data.chat_template_kwargs.items())))
+    return values | {MODEL + what: text for what, text in content.items()}
 
 
 def written(config: Config) -> bytes:
@@ -294,7 +304,7 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
     from anywhere. Other values (hub names, mistakes) stay as they are."""
 
     def resolve(value: str) -> str:
-        found = next((path for path in (folder / value, Path(value)) if value and path.exists()), None)
+        found = next((path for path in (folder / value, Path(value)) if value and os.path.exists(path)), None)
         return str(found.absolute()) if found else value
 
     replace = msgspec.structs.replace
@@ -302,6 +312,7 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         config.data,
         train=resolve(config.data.train),
         heldout=resolve(config.data.heldout),
+        chat_template=resolve(config.data.chat_template),
         train_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.train_sets.items()},
         heldout_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.heldout_sets.items()},
     )

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from gvm_stream.estimators import KlEstimator as KlEstimator
+from gvm_stream.models.files import with_revision
 
 Aggregate = Literal["seq_sum", "seq_mean", "seq_const", "token_mean", "delta_l"]
 DEVICE = r"^(cpu|cuda(:\d+)?)$"
@@ -56,6 +57,7 @@ class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "If the server wants an API key, the environment variable VLLM_API_KEY of the learner must hold it."
         ),
     ] = ""
+    teacher_revision: Annotated[str, Meta(description="Commit, tag or branch of a teacher on the hub.")] = ""
     teacher_top_k: Annotated[
         int,
         Meta(
@@ -148,7 +150,7 @@ class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         Meta(
             ge=0,
             description="Rank of a LoRA adapter, which is trained instead of the weights and takes a fraction of their "
-            "memory. It needs the extra `lora`, one process, and about ten times the learning rate. 0: all weights are "
+            "memory. It needs the extra `lora` and about ten times the learning rate. 0: all weights are "
             "trained.",
         ),
     ] = 0
@@ -157,7 +159,10 @@ class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     ] = 32.0
     lora_targets: Annotated[
         tuple[str, ...],
-        Meta(description="Names of the linear layers with an adapter, such as q_proj. Empty: all but the lm_head."),
+        Meta(
+            description="Names of the layers with an adapter, such as q_proj, experts or lm_head. Empty: all linear "
+            "layers and experts of the text model, but not the lm_head."
+        ),
     ] = ()
     average: Annotated[
         float,
@@ -289,3 +294,8 @@ class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "error that gives the reason.",
         ),
     ] = 20
+
+    @property
+    def teacher_source(self) -> str:
+        """The teacher with its revision, as the functions that load it take it."""
+        return with_revision(self.teacher, self.teacher_revision)

@@ -13,6 +13,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gvm_stream.errors import ModelError
+from gvm_stream.models.files import holder_of, small_files
+from gvm_stream.models.tokens import TOKENIZER, read_template
+
 T = TypeVar("T")
 
 ARCHITECTURE = (
@@ -51,26 +55,25 @@ class _Tokenizer(msgspec.Struct):
         return ids | {token.content: token.id for token in self.added_tokens}
 
 
-def model_content(path: str) -> dict[str, str]:
+def model_content(path: str, chat_template: str = "") -> dict[str, str]:
     """Return the tokenizer, the chat template, the tokens that end a response and the architecture of the model at
-    `path` (a folder or a hub name) as short texts. What its files do not say is left out."""
-    folder = Path(path) if Path(path).is_dir() else _from_hub(path)
-    config = _read(folder / "config.json", dict[str, Any]) or {}
+    `path` (a folder or a hub name) as short texts. What its files do not say is left out. `chat_template` is
+    `data.chat_template`."""
+    folder = _file(path, TOKENIZER).parent
+    config = _read(_file(path, "config.json"), dict[str, Any]) or {}
     for part in ("text_config", "rope_parameters"):  # where some versions of transformers put them
         config |= config.get(part) or {}
     found = {key: config.get(key) for key in ARCHITECTURE}
     settings = _read(folder / "tokenizer_config.json", dict[str, Any]) or {}
     template = folder / "chat_template.jinja"
-    text = (
+    text = read_template(chat_template) or (
         template.read_text(encoding="utf-8", errors="replace") if template.is_file() else settings.get("chat_template")
     )
     if isinstance(text, str):
         found["chat template"] = _checksum(text)
-    tokenizer = _read(folder / "tokenizer.json", _Tokenizer)
-    if tokenizer is not None:
-        ids = tokenizer.ids()
+    if ids := token_ids(path):
         found["tokenizer"] = f"{len(ids)} tokens, checksum {_checksum(sorted(ids.items()))}"
-        generation = _read(folder / "generation_config.json", dict[str, Any]) or {}
+        generation = _read(_file(path, "generation_config.json"), dict[str, Any]) or {}
         ends, end = generation.get("eos_token_id"), settings.get("eos_token", "")
         end = end.get("content", "") if isinstance(end, dict) else end
         found["set of end tokens"] = sorted({*(ends if isinstance(ends, list) else [ends]), ids.get(end)} - {None})
@@ -81,19 +84,17 @@ def model_content(path: str) -> dict[str, str]:
     }
 
 
-def _from_hub(name: str) -> Path:
-    """Return the folder with the small files of a hub model, which are downloaded if they are not there yet. If that
-    fails, return a folder that does not exist: loading the model will say what is wrong."""
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.utils.tqdm import disable_progress_bars
+def token_ids(source: str) -> dict[str, int]:
+    """Return the id of every token by the tokenizer.json of a model; empty if it has none."""
+    tokenizer = _read(_file(source, "tokenizer.json"), _Tokenizer)
+    return tokenizer.ids() if tokenizer else {}
 
-    disable_progress_bars()
+
+def _file(source: str, name: str) -> Path:
     try:
-        return Path(
-            snapshot_download(name, allow_patterns=["*.json", "*.jinja"], ignore_patterns=["*/*", "*.index.json"])
-        )
-    except Exception:  # of one of several libraries
-        return Path(name)
+        return small_files(holder_of(source, name)) / name
+    except ModelError:  # loading the model will say what is wrong
+        return Path(source) / name
 
 
 def _read(path: Path, kind: type[T]) -> T | None:

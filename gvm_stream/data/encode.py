@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import Sequence
 from copy import copy
@@ -16,6 +17,7 @@ from gvm_stream.data.check import Message, Problem
 from gvm_stream.data.checkpoint import end_token_ids as end_token_ids
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import ConfigError
+from gvm_stream.models.tokens import end_of_turn, framing_tokens, read_template
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -23,6 +25,10 @@ if TYPE_CHECKING:
 
 SHOWN = 200
 """Number of characters that `PromptEncoder.show` includes from the beginning and of the end of a long prompt."""
+TEMPLATE_ERRORS = (jinja2.TemplateError, TypeError, ArithmeticError)
+"""What a template raises about messages or variables that it does not expect."""
+THINKING = re.compile(r"[<\[◁]\|?/?(?:think|thinking|channel)\|?[>\]▷]", re.IGNORECASE)
+"""Tags with which chat templates frame the reasoning of a model."""
 
 
 class PromptEncoder:
@@ -33,11 +39,16 @@ class PromptEncoder:
     writes it: it keeps its control tokens.
     """
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, data: DataSection) -> None:
-        if data.format == "chat" and not tokenizer.chat_template:
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, data: DataSection, end_tokens: Sequence[int] = ()) -> None:
+        self._template_kwargs = {
+            **data.chat_template_kwargs,
+            "chat_template": read_template(data.chat_template) or None,
+        }
+        has_template = bool(data.chat_template or tokenizer.chat_template)
+        if data.format == "chat" and not has_template:
             raise ConfigError(
                 f'data.format = "chat" needs a chat template, which the tokenizer of {tokenizer.name_or_path!r} '
-                'does not have; use data.format = "raw"'
+                'does not have; use data.format = "raw", or give one as data.chat_template'
             )
         self._tokenizer = tokenizer
         self._chat = data.format == "chat"
@@ -45,11 +56,19 @@ class PromptEncoder:
         added = tokenizer.added_tokens_decoder.values()
         self._special = {*tokenizer.all_special_tokens, *(token.content for token in added if token.special)} - {""}
         self._bos = str(tokenizer.bos_token or "")
-        frames = [self._frame(role) for role in ("user", "system")] if tokenizer.chat_template else [("", "")]
+        frames = [self._frame(role) for role in ("user", "system")] if has_template else [("", "")]
         self._template_bos = self._bos if frames[0][0].startswith(self._bos) else ""
         self._openings = tuple({before.removeprefix(self._bos) for before, _ in frames} - {""})
         self._turn = frames[0][1]
         """Text that the chat template writes between the user's question and the assistant's answer."""
+        if reasoning := THINKING.search(self._turn):  # prompts may have been rendered with or without it
+            self._turn = self._turn[: reasoning.start()].rstrip()
+        turn_end = end_of_turn(tokenizer, self._template_kwargs)
+        self._end = turn_end if self._chat and turn_end is not None else tokenizer.eos_token_id
+        framing = tokenizer.convert_ids_to_tokens(sorted(framing_tokens(tokenizer, [*end_tokens, turn_end])))
+        roles = {token for token in self._special if token in frames[0][0] + self._turn}
+        self._tags = self._special - {*framing} - {token for token in roles if not THINKING.search(token)}
+        """Special tokens that belong to the text of a response, such as `</think>`."""
 
     def with_system(self, system: str) -> PromptEncoder:
         """Return an encoder that differs only in its system message."""
@@ -73,7 +92,7 @@ class PromptEncoder:
             rendered = self._render(messages)
             if any(token in message["content"] for token in self._special for message in messages):
                 return self._encode_around(rendered, messages)
-        except jinja2.TemplateError as error:
+        except TEMPLATE_ERRORS as error:
             return Problem("template_refused", f"the chat template says: {error}")
         return self._ids(rendered)
 
@@ -81,7 +100,18 @@ class PromptEncoder:
         """Return the token ids of a response that the model ends itself. They are empty if the text is."""
         if not text.strip():
             return []
-        return self._ids(text, plain=True) + self._ids(str(self._tokenizer.eos_token or ""))
+        ids = self._ids(text, plain=self._holds_control(text))
+        return ids if self._end is None else [*ids, self._end]
+
+    def thinks(self) -> bool:
+        """Return whether the model will reason before it answers: its chat template knows of reasoning, and does not
+        close it in the prompt."""
+        template = str(self._template_kwargs["chat_template"] or self._tokenizer.chat_template)
+        if not self._chat or not (THINKING.search(template) or "thinking" in template):
+            return False
+        if tags := THINKING.findall(self._frame("user")[1]):
+            return "/" not in tags[-1]
+        return all(value for name, value in self._template_kwargs.items() if name in ("enable_thinking", "thinking"))
 
     def _encode_raw(self, text: str) -> list[int] | Problem:
         plain = text.removeprefix(self._bos)
@@ -90,7 +120,7 @@ class PromptEncoder:
             if not question:
                 detail = "the chat template was applied without add_generation_prompt=True, so no answer can begin"
                 return Problem("incomplete_chat", detail)
-            if self._holds_special(answer):
+            if self._holds_control(answer):
                 return Problem("answer_in_prompt", f"the conversation goes on with an answer: {answer.strip()[:40]!r}")
             return self._ids(text if text != plain else self._template_bos + text)
         if plain != text:
@@ -110,6 +140,9 @@ class PromptEncoder:
     def _holds_special(self, text: str) -> bool:
         return any(token in text for token in self._special)
 
+    def _holds_control(self, text: str) -> bool:
+        return any(token in text for token in self._special - self._tags)
+
     def _frame(self, role: str) -> tuple[str, str]:
         """Return the texts that the chat template writes before and after a single message with this role.
 
@@ -118,7 +151,7 @@ class PromptEncoder:
         mark = uuid.uuid4().hex
         try:
             before, _, after = self._render([{"role": role, "content": mark}]).partition(mark)
-        except jinja2.TemplateError:
+        except TEMPLATE_ERRORS:
             return "", ""
         return before, after.rstrip()
 
@@ -153,10 +186,18 @@ class PromptEncoder:
         return Problem("special_token_text", f"the prompt holds {found!r}, a control token for this chat template")
 
     def _render(self, messages: Sequence[Message]) -> str:
-        text = self._tokenizer.apply_chat_template(list(messages), add_generation_prompt=True, tokenize=False)
+        text = self._tokenizer.apply_chat_template(
+            list(messages), add_generation_prompt=True, tokenize=False, **self._template_kwargs
+        )
         assert isinstance(text, str)
         return text
 
     def _ids(self, text: str, *, plain: bool = False, bos: bool = False) -> list[int]:
-        encoded = self._tokenizer(text, add_special_tokens=bos, split_special_tokens=plain)
-        return msgspec.convert(encoded["input_ids"], list[int])
+        """With `bos`, add what the tokenizer puts before every text, but never what it puts after it."""
+        found = self._tokenizer(
+            text, add_special_tokens=bos, split_special_tokens=plain, return_special_tokens_mask=bos
+        )
+        ids = msgspec.convert(found["input_ids"], list[int])
+        while bos and len(ids) > 1 and found["special_tokens_mask"][len(ids) - 1]:
+            ids.pop()
+        return ids

@@ -27,9 +27,9 @@ from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
 from gvm_stream.data.sources import RawRow, Split, cell, source_rows
 from gvm_stream.data.store import ROWS_SHOWN, describe_bad_rows, save_prompt_set
 from gvm_stream.data.tasks import prepare_tasks
-from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError
+from gvm_stream.errors import ConfigError, DataError, GvmStreamError
+from gvm_stream.models.tokens import load_tokenizer as load_tokenizer
 from gvm_stream.program import run_program
-from gvm_stream.unmatched import hide_unmatched
 from gvm_stream.verify.reward_function import needed_columns
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def prepare_prompts(
     therefore depends neither on the order of the rows nor on the other rows. If two sets of training prompts have the
     same prompt, the first set keeps it. Raise DataError if a set has no usable row.
     """
-    encoder = PromptEncoder(tokenizer, data)
+    encoder = PromptEncoder(tokenizer, data, end_tokens)
     bad_rows: list[BadRow] = []
     heldout: list[Prompt] = []
     own_heldout = prompt_sources(data, "heldout")
@@ -206,8 +206,8 @@ def main(arguments: Sequence[str]) -> int:
         config_path, out = arguments
         config = _read_config(Path(config_path))
         with without_torch():
-            tokenizer = load_tokenizer(config.model.path)
-            end_tokens = end_token_ids(tokenizer, config.model.path)
+            tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
+            end_tokens = end_token_ids(tokenizer, config.model.source)
             require_room(config)
         if config.environment.id:
             prompt_set = prepare_tasks(config, tokenizer, end_tokens=end_tokens)
@@ -243,21 +243,6 @@ def _read_config(path: Path) -> Config:
         return msgspec.json.decode(path.read_bytes(), type=Config)
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(f"configuration {str(path)!r} cannot be read: {error}") from error
-
-
-def load_tokenizer(model_path: str, *, download: bool = True, key: str = "model.path") -> PreTrainedTokenizerBase:
-    """Load the tokenizer of a model. `key` is the configuration key that names it, for the error message."""
-    hide_unmatched()
-    from transformers import AutoTokenizer
-
-    try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(model_path, local_files_only=not download)
-    except (OSError, ValueError) as error:
-        reason = str(error).splitlines()[0]
-        if reason.startswith("Repo id must"):
-            reason = "there is no such folder"
-        raise ModelError(f"{key} = {model_path!r}: no tokenizer can be loaded from there: {reason}") from error
-    return tokenizer
 
 
 if __name__ == "__main__":

@@ -131,7 +131,7 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str) -> Rows:
             with file.open(encoding=encoding_of(file), newline="") as lines:
                 yield from _text_rows(source, lines, where)
         else:
-            yield from _loaded_rows(data.name, source, path, split, where)
+            yield from _loaded_rows(data, source, path, split, where)
     except FileNotFoundError as error:
         raise DataError(f'{where} does not exist, or holds no data for data.source = "{source}"') from error
     except UnicodeDecodeError as error:
@@ -145,7 +145,7 @@ def _text_rows(source: str, lines: Iterator[str], where: str) -> Rows:
     return (json_rows if "json" in source else csv_rows)(lines, where)
 
 
-def _loaded_rows(name: str, source: str, path: str, split: str, where: str) -> Rows:
+def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str) -> Rows:
     """Yield what `datasets` reads: Parquet, data sets in folders and on the hub, and text files that are compressed or
     named by a pattern. The rows are streamed, so that nothing is left in its cache."""
     from datasets import load_dataset, load_from_disk
@@ -172,7 +172,7 @@ def _loaded_rows(name: str, source: str, path: str, split: str, where: str) -> R
             elif (folder / "state.json").is_file():
                 yield from enumerate(load_from_disk(path), 1)
             else:
-                yield from enumerate(load(path, name=name or None, split=split), 1)
+                yield from enumerate(load(path, name=data.name or None, revision=data.revision or None, split=split), 1)
         except DatasetsError as error:
             raise ValueError(str(error)) from error
 

@@ -14,7 +14,7 @@ from verifiers.types import ClientConfig
 
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.endpoint import SPEAKER
-from gvm_stream.environments.renderers import make_renderer
+from gvm_stream.environments.renderers import make_renderer, renderer_of
 
 MODEL_ERRORS = ("EmptyModelResponseError", "OverlongPromptError")
 """Errors of `verifiers` that say something about the response, which has its reward. All others are faults of the
@@ -43,7 +43,7 @@ class ClassicEnvironment:
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
         config = ClientConfig(client_type="renderer", api_base_url=url, api_key_var="GVM_STREAM_NO_KEY")
-        self._client = RendererClient(config, renderer=make_renderer(self._setup.model, self._setup.renderer))
+        self._client = RendererClient(config, renderer=make_renderer(*renderer_of(self._setup)))
         yield
         await self._client.close()
 

@@ -14,8 +14,8 @@ from gvm_stream.environments.messages import Said
 SPEAKER = "X-Session-ID"
 """HTTP header that names the conversation of a request."""
 
-Speak = Callable[[str, list[int], int | None], Awaitable[Said]]
-"""Called with the conversation, the tokens that the model sees, and the largest number of new ones."""
+Speak = Callable[[str, list[int], int | None, list[int]], Awaitable[Said]]
+"""Called with the conversation, the tokens that the model sees, the largest number of new ones, and the stop tokens."""
 
 
 class Endpoint:
@@ -42,7 +42,9 @@ class Endpoint:
         if "features" in body or "content_parts" in body:
             raise web.HTTPUnprocessableEntity(text="gvm-stream trains on text only, not on pictures or sound")
         speaker = request.headers.get(SPEAKER, "")
-        said = await self._speak(speaker, body["token_ids"], body["sampling_params"].get("max_tokens"))
+        sampling = body["sampling_params"]
+        stops = sampling.get("stop_token_ids") or []
+        said = await self._speak(speaker, body["token_ids"], sampling.get("max_tokens"), stops)
         if said.problem:
             return _refused(said.problem)
         logprobs = [

@@ -35,6 +35,12 @@ class Setup(Message, tag="setup", frozen=True, kw_only=True):
     """Path or hub name of the model, for its tokenizer and chat template."""
     longest: int
     """Largest number of tokens that the model may see at once."""
+    tokenizer: str = ""
+    """Folder with the tokenizer, if it is not that of `model`: of a revision, or of an adapter."""
+    template_kwargs: dict[str, Any] = {}
+    """Arguments of `apply_chat_template`: the template's variables, and `chat_template` if it is the user's."""
+    end_tokens: tuple[int, ...] = ()
+    """End tokens that the files of the model name."""
 
 
 class List(Message, tag="list", frozen=True, kw_only=True):
@@ -99,6 +105,8 @@ class Turn(Message, tag="turn", frozen=True, kw_only=True):
     prompt: tuple[int, ...]
     """All tokens that the model sees."""
     max_tokens: int | None
+    stop_token_ids: tuple[int, ...] = ()
+    """Tokens with which the renderer takes a turn to be over."""
 
 
 class Ended(Message, tag="ended", frozen=True, kw_only=True):

@@ -8,7 +8,8 @@ from renderers import Renderer, create_renderer
 from renderers.base import MODEL_RENDERER_MAP, load_tokenizer
 from renderers.configs import DefaultRendererConfig
 
-from gvm_stream.environments.template import ChatTemplateRenderer
+from gvm_stream.environments.messages import Setup
+from gvm_stream.environments.template import END_TOKENS, ChatTemplateRenderer
 
 OWN = "gvm_stream.environments.template:ChatTemplateRenderer"
 
@@ -17,6 +18,16 @@ def by_template(model: str, given: dict[str, Any]) -> bool:
     """Return whether a model is rendered by its chat template: if the library has no renderer for it, and the user
     names none."""
     return given.get("name", "default") == "default" and (bool(given) or model not in MODEL_RENDERER_MAP)
+
+
+def renderer_of(setup: Setup) -> tuple[str, dict[str, Any]]:
+    """Return the model and the settings for `renderer_settings` and `make_renderer`."""
+    given = setup.renderer
+    if "chat_template" in setup.template_kwargs or by_template(setup.model, given):
+        given = {**given, "name": "default", END_TOKENS: list(setup.end_tokens)}
+    elif given.get("name", "auto") == "auto":
+        given = {**given, "name": MODEL_RENDERER_MAP.get(setup.model, "auto")}
+    return setup.tokenizer or setup.model, {**setup.template_kwargs, **given}
 
 
 def renderer_settings(model: str, given: dict[str, Any]) -> dict[str, Any]:

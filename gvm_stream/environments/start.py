@@ -14,6 +14,8 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
 from gvm_stream.errors import DataError
+from gvm_stream.models.files import base_of, holder_of, small_files, split_revision
+from gvm_stream.models.tokens import TOKENIZER, named_end_tokens, read_template
 from gvm_stream.verify.frames import frame, read_frame
 
 STOP_S = 10.0
@@ -21,7 +23,9 @@ STOP_S = 10.0
 
 
 def setup_of(config: Config) -> m.Setup:
-    environment = config.environment
+    environment, source = config.environment, config.model.source
+    name, _ = split_revision(base_of(source))
+    template = read_template(config.data.chat_template)
     return m.Setup(
         id=environment.id,
         args=environment.args,
@@ -29,7 +33,10 @@ def setup_of(config: Config) -> m.Setup:
         options=environment.options,
         renderer=environment.renderer,
         size=environment.size,
-        model=config.model.path,
+        model=name,
+        tokenizer="" if name == source else str(small_files(holder_of(source, TOKENIZER))),
+        template_kwargs=config.data.chat_template_kwargs | ({"chat_template": template} if template else {}),
+        end_tokens=named_end_tokens(source),
         longest=config.data.max_prompt_tokens + config.sampling.max_tokens,
     )
 

@@ -23,7 +23,7 @@ from verifiers.v1.utils.loaders import (
 )
 
 from gvm_stream.environments import messages as m
-from gvm_stream.environments.renderers import renderer_settings
+from gvm_stream.environments.renderers import renderer_of, renderer_settings
 
 CHAT = "gvm_stream_chat"
 """Name under which `verifiers` finds the harness of `chat.py`. It looks for harnesses among top-level modules only."""
@@ -50,16 +50,17 @@ class TasksetEnvironment:
 
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
+        tokenizer, renderer = renderer_of(self._setup)
         client = TrainClientConfig.model_validate(
             {
                 "base_url": url,
                 "api_key_var": "GVM_STREAM_NO_KEY",
-                "renderer": renderer_settings(self._setup.model, self._setup.renderer),
-                "renderer_model_name": self._setup.model,
+                "renderer": renderer_settings(tokenizer, renderer),
+                "renderer_model_name": tokenizer,
             }
         )
         self._context = ModelContext(model=self._setup.model, client=client, sampling=Sampling())
-        pool = ElasticRendererPool(self._setup.model, client.renderer, multiplex=client.multiplex)
+        pool = ElasticRendererPool(tokenizer, client.renderer, multiplex=client.multiplex)
         async with pool.acquire(), self._env.serving():  # loads the tokenizer before the first rollout waits for it
             yield
 

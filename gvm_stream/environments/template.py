@@ -16,16 +16,38 @@ from renderers.base import ParsedResponse, ParsedToolCall, RenderedTokens, ToolC
 from renderers.configs import DefaultRendererConfig
 from renderers.default import DefaultRenderer
 
-MARK = "\u27eaanswer\u27eb"
-"""A text that no template changes, in place of what the model has said."""
+from gvm_stream.models.tokens import MARK as MARK
+from gvm_stream.models.tokens import end_of_turn, framing_tokens
 
-
+END_TOKENS = "end_token_ids"
+"""Setting of the renderer with the end tokens that the files of the model name."""
 CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
+
+
+class _KeepingTags:
+    """A tokenizer that does not count tags such as <tool_call> among its special tokens, which the library takes out
+    of every response."""
+
+    def __init__(self, tokenizer: Any, end_tokens: list[int]) -> None:  # noqa: ANN401
+        self._tokenizer = tokenizer
+        self.all_special_tokens = tokenizer.convert_ids_to_tokens(sorted(framing_tokens(tokenizer, end_tokens)))
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
+        return getattr(self._tokenizer, name)
 
 
 class ChatTemplateRenderer(DefaultRenderer):
     config_class = DefaultRendererConfig
     supports_tools = True
+
+    def __init__(self, tokenizer: Any, config: DefaultRendererConfig | None = None) -> None:  # noqa: ANN401
+        options = (config and config.model_extra) or {}
+        named = (tokenizer.eos_token_id, *options.get(END_TOKENS, ()), end_of_turn(tokenizer, options))
+        self._end_tokens = [token for token in dict.fromkeys(named) if token is not None]
+        super().__init__(_KeepingTags(tokenizer, self._end_tokens), config)
+
+    def get_stop_token_ids(self) -> list[int]:
+        return self._end_tokens
 
     def parse_response(self, token_ids: list[int], **options: Any) -> ParsedResponse:  # noqa: ANN401
         parsed = super().parse_response(token_ids, **options)
@@ -53,7 +75,7 @@ class ChatTemplateRenderer(DefaultRenderer):
             return None
         new = list(self._tokenizer.encode(added, add_special_tokens=False))
         last = previous_completion_ids[-1:]
-        if last and last[0] in self._tokenizer.all_special_ids:  # the model has ended its turn itself
+        if last and last[0] in self._end_tokens:  # the model has ended its turn itself
             if new[:1] != last:
                 return None
             del new[0]

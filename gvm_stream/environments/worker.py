@@ -131,13 +131,22 @@ class Worker:
                 del self._speakers[speaker]
         self.send(msgspec.structs.replace(ended, rollout=begin.rollout))
 
-    async def _speak(self, speaker: str, prompt: list[int], max_tokens: int | None) -> Said:
+    async def _speak(self, speaker: str, prompt: list[int], max_tokens: int | None, stops: list[int]) -> Said:
         turn = next(self._turns)
         if speaker not in self._speakers:
             return Said(turn=turn, tokens=(), logprobs=(), cut=True, problem=f"there is no conversation {speaker!r}")
         said = self._said[turn] = asyncio.get_running_loop().create_future()
         rollout = self._speakers[speaker]
-        self.send(Turn(rollout=rollout, turn=turn, speaker=speaker, prompt=tuple(prompt), max_tokens=max_tokens))
+        self.send(
+            Turn(
+                rollout=rollout,
+                turn=turn,
+                speaker=speaker,
+                prompt=tuple(prompt),
+                max_tokens=max_tokens,
+                stop_token_ids=tuple(stops),
+            )
+        )
         try:
             answer: Said = await said
             return answer

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from gvm_stream.config import EvalSection
+from gvm_stream.errors import ModelError
 from gvm_stream.wire.messages import Evaluated
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,8 @@ class BestModel:
                 log.warning("the weights after %d batches cannot be kept for the best model: %s", step, error)
 
     def evaluated(self, found: Evaluated | None) -> None:
-        """Keep the best model, and let go of those that were evaluated and are not the best."""
+        """Keep the best model, and let go of those that were evaluated and are not the best. Raise ModelError if
+        it cannot be saved."""
         for path in self._held.glob("evaluated-*.safetensors") if found else ():
             step = int(path.stem.partition("-")[2])
             if found and step == found.best:
@@ -62,7 +64,12 @@ class BestModel:
             self._describe(partial)
             (partial / "state.json").write_bytes(msgspec.json.encode({"step": step}))
             weights.rename(partial / "model.safetensors")
-            shutil.rmtree(self._folder, ignore_errors=True)
-            partial.rename(self._folder)
+            self._folder.mkdir(exist_ok=True)
+            for file in sorted(partial.iterdir()):  # one by one, so that there is a whole model at every moment
+                shutil.rmtree(self._folder / file.name, ignore_errors=True)
+                file.replace(self._folder / file.name)
+            partial.rmdir()
         except OSError as error:
-            log.warning("the best model, after %d batches, could not be kept: %s", step, error)
+            raise ModelError(
+                f"the best checkpoint, of step {step}, cannot be saved in {self._folder}: {error}"
+            ) from error

@@ -18,23 +18,25 @@ import warnings
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import msgspec
-from safetensors import SafetensorError
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
-from torch.utils._pytree import tree_map_only
-from transformers import AutoTokenizer, PreTrainedModel
+from torch.utils._pytree import tree_leaves, tree_map_only
+from transformers import GenerationConfig, PreTrainedModel
 
 from gvm_stream.broker.resuming import checkpoint_folders
 from gvm_stream.errors import ModelError
 from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
+from gvm_stream.models.description import description, write_description
+from gvm_stream.models.files import base_of
 from gvm_stream.weights.files import checksum, checksum_like, let_read
 
 log = logging.getLogger(__name__)
@@ -96,15 +98,57 @@ class Saver:
         *,
         complete: Iterable[int],
         announce: Callable[[tuple[int, ...]], None],
+        failed: Callable[[], None] = lambda: None,
+        chat_template: str = "",
     ) -> None:
         """`tokenizer_source` is a folder or a hub name. `complete` are the steps of the checkpoints that the run
         continues from. `announce` is called in the thread, on rank 0, with the steps of all checkpoints that are kept,
-        and with 0 as well while there are fewer than `keep`."""
+        and with 0 as well while there are fewer than `keep`. `failed` is called there when a save has failed.
+        `chat_template` is `data.chat_template`."""
         self._root, self._model, self._tokenizer_source = root, model, tokenizer_source
         self._keep, self._ranks, self._announce = keep, ranks, announce
+        self._failed, self._chat_template = failed, chat_template
+        self._base = base_of(tokenizer_source) if has_adapter(model) else ""
+        # transformers refuses to save some settings. `describe` copies the model's own file, if it has one.
+        tokens = ("bos_token_id", "eos_token_id")
+        model.generation_config = GenerationConfig(**{key: getattr(model.generation_config, key) for key in tokens})
         self._complete = set(complete)
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._writing: Future[None] | None = None
+
+    def rehearse(self, trainer_state: dict[str, Any], saves: int) -> None:
+        """Raise `ModelError` now if something would stop the `saves` checkpoints that are to come. All files but the
+        large ones are written once; for those there must be room, in a folder that all ranks see."""
+        place = self._root if os.path.lexists(self._root) else self._root.parent
+        trial = place / f"{_PARTIAL}trial"
+        problem = ""
+        try:
+            (trial / str(self._ranks.rank)).mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            problem = _cause(error, place)
+        problem = next(filter(None, self._ranks.gather(problem)), "")
+        if self._ranks.first and not problem:
+            try:
+                self._try(trial, trainer_state, min(saves, self._keep + 1 - len(self._complete)))
+            except Exception as error:  # of one of several libraries
+                problem = _cause(error, place)
+        problem = self._ranks.share(problem)
+        shutil.rmtree(trial, ignore_errors=True)
+        if problem:
+            raise ModelError(f"checkpoints cannot be saved in {self._root}: {problem}")
+
+    def _try(self, trial: Path, trainer_state: dict[str, Any], at_once: int) -> None:
+        if not all((trial / str(rank)).exists() for rank in range(self._ranks.size)):
+            raise ModelError("run.dir must be one folder that all ranks of the learner see")
+        for left in set(self._root.glob(f"{_PARTIAL}*")) - {trial}:  # by a killed save
+            shutil.rmtree(left, ignore_errors=True)
+        self._write_model(trial, {})
+        weights = _size(p for p in self._model.parameters() if p.requires_grad or not has_adapter(self._model))
+        state = _size(leaf for leaf in tree_leaves(trainer_state) if isinstance(leaf, Tensor))
+        if at_once * (weights + state) > shutil.disk_usage(trial).free:
+            raise ModelError(f"{at_once} of them at a time take {at_once * (weights + state) / 2**20:.0f} MiB")
+        with (trial / "largest").open("wb") as file:
+            file.truncate(max(weights, state // self._ranks.size))  # takes no room, and finds a limit on files
 
     def save(self, step: int, version: int, trainer_state: dict[str, Any]) -> Path:
         """Begin to write `root/step-STEP`, which appears only when it is complete. After that, only the newest `keep`
@@ -133,10 +177,12 @@ class Saver:
 
     def describe(self, folder: Path) -> None:
         """Write the configuration of the model and its tokenizer to a folder."""
-        self._model.config.save_pretrained(folder)
-        if self._model.generation_config is not None:
-            self._model.generation_config.save_pretrained(folder)
-        AutoTokenizer.from_pretrained(self._tokenizer_source).save_pretrained(folder)
+        write_description(self._description, folder)
+
+    @cached_property
+    def _description(self) -> dict[Path, bytes]:
+        """Read once, so that no later save depends on the hub or on the folder of the start model."""
+        return description(self._model, self._tokenizer_source, self._chat_template)
 
     def finish(self) -> None:
         """Delete what is only there in case the newest checkpoint is damaged. The run has ended, and all is written."""
@@ -147,25 +193,29 @@ class Saver:
     def close(self) -> None:
         self._thread.shutdown()
 
+    def _write_model(self, folder: Path, weights: dict[str, Tensor]) -> None:
+        if has_adapter(self._model):
+            save_adapter(self._model, folder, weights, base=self._base)
+        else:
+            self._model.save_pretrained(folder, state_dict=weights)
+        for file in folder.glob("*.safetensors"):
+            let_read(file)
+        self.describe(folder)
+
     def _write(self, final: Path, snapshot: _Snapshot) -> None:
         partial = self._root / f"{_PARTIAL}{final.name}"
         try:
             partial.mkdir(parents=True, exist_ok=True)
             save(snapshot.trainer, checkpoint_id=partial / _TRAINER, process_group=self._ranks.save)
             if self._ranks.first:
-                if has_adapter(self._model):
-                    save_adapter(self._model, partial, snapshot.weights, base=self._tokenizer_source)
-                else:
-                    self._model.save_pretrained(partial, state_dict=snapshot.weights)
-                for file in partial.glob("*.safetensors"):
-                    let_read(file)
-                self.describe(partial)
+                self._write_model(partial, snapshot.weights)
                 (partial / "state.json").write_bytes(msgspec.json.encode(snapshot.state))
                 _seal(partial)
                 partial.rename(final)
                 _sync([self._root])
-        except (OSError, SafetensorError, RuntimeError, CheckpointException) as error:
+        except (Exception, CheckpointException) as error:  # of one of several libraries
             shutil.rmtree(partial, ignore_errors=True)
+            self._failed()
             step = snapshot.state.step
             raise ModelError(
                 f"checkpoint of step {step} cannot be saved in {self._root}: {_cause(error, self._root)}"
@@ -214,6 +264,10 @@ def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) ->
     for key in [key for key in state if key not in saved]:
         del state[key]
     load(state, storage_reader=reader, process_group=ranks.talk)
+
+
+def _size(tensors: Iterable[Tensor]) -> int:
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
 def _seal(folder: Path) -> None:

@@ -19,13 +19,13 @@ from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.rendezvous import rendezvous
-from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import GvmStreamError, StreamError
 from gvm_stream.learner.batch import Row
 from gvm_stream.learner.feed import Feed
-from gvm_stream.learner.lora import has_adapter, merged_weights
+from gvm_stream.models.adapters import has_adapter, iter_weights, whole
+from gvm_stream.models.loading import text_model
 from gvm_stream.wire.messages import Batch, Stop, ToAllocator
 
 T = TypeVar("T")
@@ -125,7 +125,7 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str) -> PreT
     Each layer is converted to float32 just before it is divided, so that no rank holds the whole model in float32.
     Gradients are summed, not averaged, because the coefficients of the loss refer to the whole batch. With
     `dtype = "bfloat16"`, layers are gathered and computed in bfloat16, while master weights and sums of gradients are
-    float32.
+    float32. Weights beside an adapter keep their type.
     """
     if ranks.size == 1:
         return model
@@ -133,8 +133,8 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str) -> PreT
     low = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
     policy = low if dtype == "bfloat16" else MixedPrecisionPolicy()
     layers = set(model._no_split_modules or ())
-    for module in [m for m in model.modules() if type(m).__name__ in layers] + [model]:
-        sharded = fully_shard(module.float(), mesh=mesh, mp_policy=policy)
+    for module in [m for m in text_model(model).modules() if type(m).__name__ in layers] + [model]:
+        sharded = fully_shard(module if has_adapter(model) else module.float(), mesh=mesh, mp_policy=policy)
         sharded.set_gradient_divide_factor(1.0)
         sharded.set_force_sum_reduction_for_comms(True)  # a custom factor needs this without NCCL
     return model
@@ -155,12 +155,7 @@ def balance(rows: Sequence[Row], ranks: Ranks) -> list[Row]:
 def weights_of(model: PreTrainedModel, dtype: str | None = None) -> dict[str, Tensor]:
     """Return this rank's part of the weights by their Hugging Face names. Tied tensors are returned once. `dtype`, a
     torch name, is the type to which floating-point weights are converted; all other tensors are the model's own."""
-    target: torch.dtype | None = getattr(torch, dtype) if dtype else None
-    distinct: dict[int, tuple[str, Tensor]] = {}
-    weights = merged_weights(model) if has_adapter(model) else model.state_dict(keep_vars=True)
-    for name, tensor in weights.items():
-        distinct.setdefault(id(tensor), (name, tensor.detach()))
-    return {name: t.to(target) if target and t.is_floating_point() else t for name, t in distinct.values()}
+    return dict(iter_weights(model, getattr(torch, dtype) if dtype else None))
 
 
 def gather_weights(
@@ -170,9 +165,9 @@ def gather_weights(
     and they can go on as soon as their parts are sent. `into` are tensors to overwrite instead of creating new ones."""
     copies: dict[str, Tensor] = {}
     for name, tensor in weights.items():
-        whole = tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+        found = whole(tensor)
         if ranks.first:
-            copies[name] = into[name].copy_(whole) if into else whole.to("cpu", copy=True).contiguous()
+            copies[name] = into[name].copy_(found) if into else found.to("cpu", copy=True).contiguous()
     return copies
 
 

@@ -8,8 +8,8 @@ gradient itself is never built, because the energy can be computed in Gram form 
 
     energy = sum over t, s of (delta_t . delta_s) (h_t . h_s)
 
-If the embedding is tied to the lm_head, the energy covers only the lm_head's part. pi is softmax(W h / temperature),
-without bias or soft cap.
+If the embedding is tied to the lm_head, the energy covers only the lm_head's part. pi is softmax(W h / temperature).
+With a soft cap on the logits, delta_t is multiplied by the slope of the cap.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from typing import Literal
 
 import torch
 from torch import Tensor
+
+from gvm_stream.models.head import capped
 
 TILE = 1 << 24
 """Maximum number of logits at a time. They take 64 MiB of float32, and as much again while they are turned into
@@ -41,6 +43,7 @@ def lm_head_energies(
     temperature: float = 1.0,
     seed: int = 0,
     method: Literal["exact", "sketch"] | None = None,
+    softcap: float = 0.0,
 ) -> Tensor:
     """Return the energies of R rollouts in the weight of the lm_head, float32 [R].
 
@@ -61,8 +64,8 @@ def lm_head_energies(
     hidden, weight = hidden.to(dtype), weight.to(dtype)
     with torch.autocast(device, enabled=False):
         if method == "exact":
-            return _exact(hidden, weight, tokens, lengths, temperature)
-        return _sketched(hidden, weight, tokens, lengths, temperature, seed)
+            return _exact(hidden, weight, tokens, lengths, temperature, softcap)
+        return _sketched(hidden, weight, tokens, lengths, temperature, softcap, seed)
 
 
 def cheaper(lengths: Sequence[int], vocabulary: int, width: int) -> Literal["exact", "sketch"]:
@@ -93,14 +96,16 @@ def parameter_energies(logprobs: Tensor, parameters: Sequence[Tensor]) -> Tensor
     return torch.stack(energies)
 
 
-def _exact(hidden: Tensor, weight: Tensor, tokens: Tensor, lengths: Sequence[int], temperature: float) -> Tensor:
+def _exact(
+    hidden: Tensor, weight: Tensor, tokens: Tensor, lengths: Sequence[int], temperature: float, softcap: float
+) -> Tensor:
     n, vocabulary = len(tokens), len(weight)
     width = max(1, TILE // n)
     tiles = torch.split(weight, width)
     states = torch.split(hidden.float(), list(lengths))
 
     def logits(tile: Tensor) -> Tensor:
-        return (hidden @ tile.T).float().div_(temperature)
+        return capped((hidden @ tile.T).float(), softcap).div_(temperature)
 
     log_sum = hidden.new_full((n,), -torch.inf, dtype=torch.float32)
     for tile in tiles:
@@ -111,15 +116,24 @@ def _exact(hidden: Tensor, weight: Tensor, tokens: Tensor, lengths: Sequence[int
     for first, tile in zip(range(0, vocabulary, width), tiles, strict=True):
         if len(tiles) > 1:
             values = logits(tile)
+        slopes = 1 - (values * (temperature / softcap)).square() if softcap else None
         scores = values.sub_(log_sum[:, None]).exp_().neg_()
         column = tokens - first
         scores[places, column.clamp(0, len(tile) - 1)] += (column >= 0) & (column < len(tile))
+        if slopes is not None:
+            scores *= slopes
         energies += _squared_norms(torch.split(scores, list(lengths)), states)
     return energies / temperature**2
 
 
 def _sketched(
-    hidden: Tensor, weight: Tensor, tokens: Tensor, lengths: Sequence[int], temperature: float, seed: int
+    hidden: Tensor,
+    weight: Tensor,
+    tokens: Tensor,
+    lengths: Sequence[int],
+    temperature: float,
+    softcap: float,
+    seed: int,
 ) -> Tensor:
     n, vocabulary = len(tokens), len(weight)
     # Drawn on the CPU, so that the numbers are the same for every device.
@@ -127,11 +141,13 @@ def _sketched(
     bucket = (torch.randperm(vocabulary, generator=generator) % BUCKETS).to(hidden.device)
     sign = (torch.randint(0, 2, (vocabulary,), generator=generator) * 2.0 - 1).to(hidden.device)
     scores = hidden.new_zeros((n, BUCKETS), dtype=torch.float32)
-    scores[torch.arange(n, device=hidden.device), bucket[tokens]] = sign[tokens]
     rows = max(1, TILE // vocabulary)
-    for states, part in zip(torch.split(hidden, rows), torch.split(scores, rows), strict=True):
-        probabilities = (states @ weight.T).float().div_(temperature).softmax(-1)
-        part.index_add_(1, bucket, probabilities.mul_(sign), alpha=-1)
+    for states, sampled, part in zip(*(torch.split(whole, rows) for whole in (hidden, tokens, scores)), strict=True):
+        logits = capped((states @ weight.T).float(), softcap).div_(temperature)
+        errors = logits.softmax(-1).scatter_add_(1, sampled[:, None], logits.new_full((len(sampled), 1), -1.0))
+        if softcap:
+            errors *= 1 - logits.mul_(temperature / softcap).square_()
+        part.index_add_(1, bucket, errors.mul_(sign), alpha=-1)
     norms = _squared_norms(torch.split(scores, list(lengths)), torch.split(hidden.float(), list(lengths)))
     return norms / temperature**2
 

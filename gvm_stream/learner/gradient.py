@@ -43,6 +43,7 @@ from gvm_stream.learner.model import (
 from gvm_stream.learner.objective import Objective
 from gvm_stream.learner.teachers import Scores, find_teacher
 from gvm_stream.learner.variance import PartObserver
+from gvm_stream.models.files import is_adapter
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,9 +85,10 @@ class Gradient:
         self._late = late
         self._routers = Routers(model, config.learner.loss) if isinstance(objective.loss, RoutedLoss) else None
         self.reference: PreTrainedModel | None = None
-        """The start model, with which the policy is compared. Without its adapter, a model is its own start model."""
+        """The start model, with which the policy is compared. Without a new adapter, a model is its own start model."""
         if config.learner.kl_coefficient:
-            self.reference = model if has_adapter(model) else load_reference(config, ranks)
+            new_adapter = has_adapter(model) and not is_adapter(config.model.source)
+            self.reference = model if new_adapter else load_reference(config, ranks)
         self._teacher = find_teacher(config, ranks)
         self._device = next(model.parameters()).device
 
@@ -208,7 +210,7 @@ class Gradient:
             watching = self._routers.later_pass(batch, routes)
         with self._autocast():
             if self.reference is not None:
-                with torch.no_grad(), without_adapter(self.reference):
+                with torch.no_grad(), without_adapter(self._model):
                     reference = response_logprobs(self.reference, batch, temperature)
             with watching as moved:
                 states = response_states(self._model, batch)

@@ -13,17 +13,21 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from gvm_stream.models.head import capped
+
 CHUNK = 1 << 27
 """Maximum number of logits at a time, which is 512 MiB of float32. Every chunk reads the weight and adds to its
 gradient once; with fewer than about a thousand tokens per chunk, that takes longer than the products."""
 
 
-def token_logprobs(hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float) -> tuple[Tensor, Tensor]:
+def token_logprobs(
+    hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float, softcap: float = 0.0
+) -> tuple[Tensor, Tensor]:
     """Return the log-probs of `tokens`, float32 in their shape, and the entropies, float32 [N], under softmax(hidden @
     weight.T / temperature), in nats.
 
     `hidden` [N, d] are the states that predict `tokens`, int64 [N], or [N, K] for several tokens at each place.
-    `weight` [V, d] is the weight of the lm_head.
+    `weight` [V, d] is the weight of the lm_head, and `softcap` its cap on the logits (`models.head.Head`).
     Products are computed in the type of autocast if it is on, and otherwise in that of `hidden`; everything after them
     is in float32. Both results can be differentiated once.
     """
@@ -31,23 +35,23 @@ def token_logprobs(hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: 
     dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
     chunk = max(1, CHUNK // len(weight))
     places = tokens.view(len(tokens), -1)
-    logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, places, temperature, chunk)  # type: ignore[no-untyped-call]
+    logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, places, temperature, softcap, chunk)  # type: ignore[no-untyped-call]
     return logprobs.view(tokens.shape), entropies
 
 
 @torch.no_grad()
-def likeliest_tokens(hidden: Tensor, weight: Tensor, most: int, temperature: float) -> Tensor:
+def likeliest_tokens(hidden: Tensor, weight: Tensor, most: int, temperature: float, softcap: float = 0.0) -> Tensor:
     """Return the ids of the `most` likeliest tokens at every place, int64 [N, most]. The other arguments are those of
     `token_logprobs`."""
     low = weight.to(hidden.dtype)
     chunk = max(1, CHUNK // len(weight))
     with torch.autocast(hidden.device.type, enabled=False):
-        parts = [_logits(part, low, temperature).topk(most).indices for part in torch.split(hidden, chunk)]
+        parts = [_logits(part, low, temperature, softcap).topk(most).indices for part in torch.split(hidden, chunk)]
     return torch.cat(parts)
 
 
 @torch.no_grad()
-def token_energies(hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float) -> Tensor:
+def token_energies(hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float, softcap: float = 0.0) -> Tensor:
     """Return the squared norm of the gradient of each token's log-prob with respect to the logits, ||e(y) - pi||^2 /
     temperature^2, float32 [N]. The arguments are those of `token_logprobs`. Source: the logit-gradient proxy of arXiv
     2602.07078."""
@@ -57,7 +61,7 @@ def token_energies(hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: 
     with torch.autocast(hidden.device.type, enabled=False):
         for first in range(0, len(tokens), chunk):
             part = slice(first, first + chunk)
-            slopes = _logits(hidden[part], low, temperature).softmax(-1)
+            slopes = _logits(hidden[part], low, temperature, softcap).softmax(-1)
             slopes.scatter_add_(1, tokens[part, None], slopes.new_full((len(slopes), 1), -1.0))
             energies[part] = torch.linalg.vecdot(slopes, slopes)
     return energies / temperature**2
@@ -71,6 +75,7 @@ class _TokenLogprobs(torch.autograd.Function):
         weight: Tensor,
         tokens: Tensor,
         temperature: float,
+        softcap: float,
         chunk: int,
     ) -> tuple[Tensor, Tensor]:
         low = weight.to(hidden.dtype)
@@ -80,13 +85,13 @@ class _TokenLogprobs(torch.autograd.Function):
         with torch.autocast(hidden.device.type, enabled=False):  # it would compute entropies in bfloat16
             for first in range(0, len(tokens), chunk):
                 part = slice(first, first + chunk)
-                scores = _logits(hidden[part], low, temperature)
+                scores = _logits(hidden[part], low, temperature, softcap)
                 log_sums[part] = scores.logsumexp(-1)
                 scores -= log_sums[part, None]
                 logprobs[part] = scores.gather(1, tokens[part])
                 entropies[part] = -torch.linalg.vecdot(scores.exp(), scores)
         ctx.save_for_backward(hidden, weight, tokens, log_sums, entropies, scores if len(tokens) <= chunk else None)
-        ctx.temperature, ctx.chunk = temperature, chunk
+        ctx.temperature, ctx.softcap, ctx.chunk = temperature, softcap, chunk
         ctx.set_materialize_grads(False)
         return logprobs, entropies
 
@@ -95,7 +100,7 @@ class _TokenLogprobs(torch.autograd.Function):
     def backward(
         ctx: Any,  # noqa: ANN401
         *gradients: Tensor | None,
-    ) -> tuple[Tensor, Tensor | None, None, None, None]:
+    ) -> tuple[Tensor, Tensor | None, None, None, None, None]:
         hidden, weight, tokens, log_sums, entropies, kept = ctx.saved_tensors
         of_logprobs, of_entropies = gradients
         if of_logprobs is None:
@@ -106,20 +111,24 @@ class _TokenLogprobs(torch.autograd.Function):
         weight_gradient = torch.zeros_like(weight, dtype=torch.float32) if trained else None
         for first in range(0, len(tokens), ctx.chunk):
             part = slice(first, first + ctx.chunk)
-            scores = _logits(hidden[part], low, ctx.temperature).sub_(log_sums[part, None]) if kept is None else kept
+            scores = kept
+            if scores is None:
+                scores = _logits(hidden[part], low, ctx.temperature, ctx.softcap).sub_(log_sums[part, None])
             # Derivatives for the logit of v: d log p_y = 1[v = y] - p_v, and dH = -p_v (log p_v + H) for the entropy H.
             factor = of_logprobs[part].sum(1, keepdim=True)
             if of_entropies is not None:
                 factor = factor + of_entropies[part, None] * (scores + entropies[part, None])
             slope = scores.exp().mul_(-factor)
             slope.scatter_add_(1, tokens[part], of_logprobs[part])
+            if ctx.softcap:  # the derivative of tanh is 1 - tanh^2
+                slope *= (scores + log_sums[part, None]).mul_(ctx.temperature / ctx.softcap).square_().neg_().add_(1)
             slope = slope.div_(ctx.temperature).to(hidden.dtype)
             hidden_gradient[part] = slope @ low
             if weight_gradient is not None:
                 weight_gradient += slope.T @ hidden[part]
         found = None if weight_gradient is None else weight_gradient.to(weight.dtype)
-        return hidden_gradient, found, None, None, None
+        return hidden_gradient, found, None, None, None, None
 
 
-def _logits(hidden: Tensor, weight: Tensor, temperature: float) -> Tensor:
-    return (hidden @ weight.T).float().div_(temperature)
+def _logits(hidden: Tensor, weight: Tensor, temperature: float, softcap: float) -> Tensor:
+    return capped((hidden @ weight.T).float(), softcap).div_(temperature)

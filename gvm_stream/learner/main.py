@@ -4,6 +4,7 @@ the run."""
 from __future__ import annotations
 
 import logging
+import math
 import os
 import signal
 import time
@@ -171,17 +172,19 @@ class Learner:
         self._config, self._feed, self._metrics, self._settled = config, feed, metrics, settled
         self._track, self._ranks = track, ranks
         checkpoint = checkpoints[0] if checkpoints else None
-        source = str(checkpoint.path) if checkpoint else config.model.path
+        source = str(checkpoint.path) if checkpoint else config.model.source
         model = load_and_shard(source, config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
         self._trainer = Trainer(config, model, ranks)
         self._saver = Saver(
             root / "checkpoints",
             model,
-            config.model.path,
+            config.model.source,
             config.learner.keep_checkpoints,
             ranks,
             complete=[c.step for c in checkpoints],
             announce=lambda steps: feed.post(Checkpointed(steps=steps)),
+            failed=feed.interrupt,  # the allocator may be waiting for this checkpoint, and the learner for it
+            chat_template=config.data.chat_template,
         )
         self._best = BestModel(root, config.eval, config.run.steps, self._saver.describe)
         self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.published)
@@ -198,6 +201,8 @@ class Learner:
             self._step = self._saved = checkpoint.step
             self._version = max(self._version, checkpoint.version)
             log.info("continuing from %s", checkpoint.path)
+        saves = math.ceil((config.run.steps - self._step) / config.learner.checkpoint_every)
+        self._saver.rehearse(self._trainer.state_dict(), saves)
         if self._step < settled:
             log.info("batches %d to %d are trained on again", self._step, settled - 1)
 

@@ -2,30 +2,32 @@
 
 from __future__ import annotations
 
-import inspect
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
-from transformers import AutoModelForCausalLM, PreTrainedModel
+from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.errors import ModelError
 from gvm_stream.learner.batch import MicroBatch
 from gvm_stream.learner.distributed import Ranks, shard
 from gvm_stream.learner.energy import lm_head_energies
 from gvm_stream.learner.logprobs import token_energies, token_logprobs
-from gvm_stream.learner.lora import ADAPTER, add_adapter
+from gvm_stream.learner.lora import add_adapter
+from gvm_stream.models.adapters import merge_adapter
+from gvm_stream.models.files import base_of, is_adapter
+from gvm_stream.models.head import head_of, head_problem
+from gvm_stream.models.loading import first_line, load_base, text_model
 
 
 def load_model(path: str, dtype: str, device: str, *, gradient_checkpointing: bool = False) -> PreTrainedModel:
     """Load a causal LM (a folder or hub name) with weights of `dtype` and without dropout. Raise ModelError if it
-    cannot be loaded or lacks something that the learner needs.
+    cannot be loaded or lacks something that the learner needs. An adapter is added to the weights of its base model.
 
     `dtype` is a torch name, or "auto" for the type of the checkpoint. On a CPU, the weights are then mapped into
     memory, which all processes of a host share.
@@ -34,33 +36,27 @@ def load_model(path: str, dtype: str, device: str, *, gradient_checkpointing: bo
     bfloat16.
     """
     try:
-        kind = dtype if dtype == "auto" else getattr(torch, dtype)
-        loaded: Any = AutoModelForCausalLM.from_pretrained(path, dtype=kind, output_loading_info=True)
-        model, loading = loaded
-        model.to(device)
+        model, missing = load_base(path, dtype if dtype == "auto" else getattr(torch, dtype))
+        torch.nn.Module.to(model, device)  # in place; the override of transformers is not typed
     except (OSError, ValueError, KeyError, RuntimeError, AssertionError, SafetensorError) as error:
         # A torch without CUDA raises AssertionError if it is asked for a CUDA device.
         raise ModelError(
-            f"model {path!r} cannot be loaded as a causal LM in {dtype} on {device}: {_first_line(error)}"
+            f"model {path!r} cannot be loaded as a causal LM in {dtype} on {device}: {first_line(error)}"
         ) from error
     if getattr(model.config, "quantization_config", None):
         raise ModelError(
             f"model {path!r} is quantised, and the learner trains whole weights: take the one it was made of"
         )
-    if loading["missing_keys"]:
-        missing = sorted(loading["missing_keys"])
-        raise ModelError(f"model {path!r} lacks {len(missing)} of its weights, the first of them {missing[0]!r}")
-    if not isinstance(model, PreTrainedModel) or "logits_to_keep" not in inspect.signature(model.forward).parameters:
-        raise ModelError(
-            f"model {path!r} ({type(model).__name__}) takes no `logits_to_keep`, which the learner needs to compute "
-            "the logits of responses only"
-        )
+    if missing:
+        raise ModelError(f"model {path!r} lacks {len(missing)} of its weights, the first of them {min(missing)!r}")
+    if is_adapter(path):
+        merge_adapter(model, path)
     model.train(False)
-    if not _has_plain_head(model):
-        raise ModelError(
-            f"model {path!r} ({type(model).__name__}) changes its logits after the lm_head (bias, scale or soft cap), "
-            "which the learner does not support"
-        )
+    if problem := head_problem(model):
+        raise ModelError(f"model {path!r} ({type(model).__name__}) {problem}")
+    model.requires_grad_(False)  # a vision tower stays as it is
+    for part in (text_model(model), model.get_output_embeddings()):
+        part.requires_grad_(True)
     if gradient_checkpointing:
         checkpoint_layers(model)
     return model
@@ -94,9 +90,12 @@ def response_states(model: PreTrainedModel, batch: MicroBatch) -> Tensor:
     states: list[Tensor] = []
     hook = model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0]))
     try:
-        model(input_ids=batch.tokens, use_cache=False, logits_to_keep=position[:0])
+        no_logits = model(input_ids=batch.tokens, use_cache=False, logits_to_keep=position[:0]).logits
     finally:
         hook.remove()
+    if no_logits.requires_grad and not states[0].requires_grad:
+        # The lm_head alone is trained. FSDP sums gradients only if the backward pass goes through an output.
+        states[0] = states[0] + no_logits.sum()
     return states[0].flatten(0, 1).index_select(0, row * batch.tokens.shape[1] + position - 1)
 
 
@@ -115,7 +114,8 @@ def logprobs_and_entropies(
     """Return the log-probs of the response tokens, and the entropies of the distributions from which they were drawn,
     float32 [B, T] each, 0 in the padding, in nats. `states` come from `response_states`, which must run first: under
     FSDP it gathers the weight of the lm_head."""
-    logprobs, entropies = token_logprobs(states, lm_head_weight(model), response_tokens(batch), temperature)
+    hidden, weight, softcap = head_of(model, states)
+    logprobs, entropies = token_logprobs(hidden, weight, response_tokens(batch), temperature, softcap)
     return padded(logprobs, batch), padded(entropies, batch)
 
 
@@ -125,14 +125,16 @@ def compared_logprobs(
     """Return what `logprobs_and_entropies` returns, and the log-probs of `others`, int64 [N, K], which could have stood
     in place of the response tokens, float32 [B, T, K]."""
     tokens = torch.cat([response_tokens(batch)[:, None], others], 1)
-    logprobs, entropies = token_logprobs(states, lm_head_weight(model), tokens, temperature)
+    hidden, weight, softcap = head_of(model, states)
+    logprobs, entropies = token_logprobs(hidden, weight, tokens, temperature, softcap)
     everything = padded(logprobs, batch)
     return everything[..., 0], padded(entropies, batch), everything[..., 1:]
 
 
 def response_token_energies(model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float) -> Tensor:
     """Return `logprobs.token_energies` of the response tokens, float32 [B, T], 0 in the padding."""
-    return padded(token_energies(states, lm_head_weight(model), response_tokens(batch), temperature), batch)
+    hidden, weight, softcap = head_of(model, states)
+    return padded(token_energies(hidden, weight, response_tokens(batch), temperature, softcap), batch)
 
 
 def response_energies(
@@ -140,19 +142,20 @@ def response_energies(
 ) -> Tensor:
     """Return the squared norm of the gradient of every response's log-prob in the lm_head, float32 [B]. `states` come
     from `response_states`."""
+    hidden, weight, softcap = head_of(model, states)
     return lm_head_energies(
-        states.detach(),
-        lm_head_weight(model),
+        hidden,
+        weight,
         response_tokens(batch),
         batch.mask.sum(1).tolist(),
         temperature=temperature,
         seed=seed,
+        softcap=softcap,
     )
 
 
 def lm_head_weight(model: PreTrainedModel) -> Tensor:
-    """Return the weight of the lm_head, [V, d]. The logits are the last hidden states times this weight, as
-    `load_model` has checked."""
+    """Return the weight of the lm_head, [V, d]."""
     weight: Tensor = model.get_output_embeddings().weight
     return weight
 
@@ -169,41 +172,22 @@ def padded(values: Tensor, batch: MicroBatch) -> Tensor:
     return values.new_zeros((*batch.mask.shape, *values.shape[1:])).index_put((row, place), values)
 
 
-@torch.no_grad()
-def _has_plain_head(model: PreTrainedModel) -> bool:
-    """Return True if the logits are the hidden states times the lm_head's weight, without bias, scale or soft cap."""
-    head: Any = model.get_output_embeddings()
-    tokens = torch.arange(2, device=model.device)[None]
-    states = model.base_model(input_ids=tokens, use_cache=False)[0]
-    found, plain = model(input_ids=tokens, use_cache=False).logits, states @ head.weight.T
-    return head.bias is None and torch.allclose(
-        found, plain, rtol=1e-3, atol=1e-3 * float(plain.abs().max()), equal_nan=True
-    )
-
-
-def _first_line(error: Exception) -> str:
-    lines = str(error).strip().splitlines()
-    return lines[0] if lines else type(error).__name__
-
-
 def load_reference(config: Config, ranks: Ranks) -> PreTrainedModel:
     """Load `model.path` as the reference model, without gradients. It is divided among the ranks like the policy and
     computed in the same types. As long as the weights of both are equal, their log-probs are therefore equal bit for
     bit. Raise ModelError if it cannot be loaded."""
-    return load_and_shard(config.model.path, config, ranks).requires_grad_(False)
+    return load_and_shard(config.model.source, config, ranks).requires_grad_(False)
 
 
 def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpointing: bool = False) -> PreTrainedModel:
-    """Load a model for the learner, with master weights in float32. With several ranks, each keeps its part of them."""
+    """Load a model for the learner, with what is trained in float32. With several ranks, each keeps its part."""
     device, learner = config.learner.device, config.learner
+    at = device if ranks.size == 1 else "cpu"
     if learner.lora_rank:
-        if ranks.size > 1:
-            raise ConfigError(
-                f"learner.lora_rank = {learner.lora_rank} is for one process, and torchrun started several"
-            )
-        model = load_model(config.model.path, config.model.dtype, device, gradient_checkpointing=gradient_checkpointing)
-        add_adapter(model, learner, Path(path) if (Path(path) / ADAPTER).exists() else None)
-        return model
-    kind, at = ("float32", device) if ranks.size == 1 else ("auto", "cpu")
-    model = load_model(path, kind, at, gradient_checkpointing=gradient_checkpointing)
+        base = base_of(config.model.source)
+        model = load_model(base, config.model.dtype, at, gradient_checkpointing=gradient_checkpointing)
+        add_adapter(model, learner, path if is_adapter(path) else None)
+    else:
+        dtype = "float32" if ranks.size == 1 or is_adapter(path) else "auto"
+        model = load_model(path, dtype, at, gradient_checkpointing=gradient_checkpointing)
     return shard(model, ranks, device, config.model.dtype)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -14,9 +15,12 @@ from torch.func import functional_call
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
-from gvm_stream.learner.distributed import Ranks, SharedFeed, gather_weights, weights_of
+from gvm_stream.learner.distributed import Ranks, SharedFeed, weights_of
 from gvm_stream.learner.lora import has_adapter, in_place_of
-from gvm_stream.weights.canary import canary_logprobs, canary_tokens
+from gvm_stream.models.adapters import as_merged, iter_weights, whole
+from gvm_stream.models.loading import skeleton
+from gvm_stream.models.precision import dithered, fast_products
+from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_tokens
 from gvm_stream.weights.causal_lm import checkpoint_names
 from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Canary, Published
@@ -24,6 +28,8 @@ from gvm_stream.wire.messages import Canary, Published
 KEEP = 4
 """Number of newest weights files that are kept. It is enough for a producer that is still loading one when the next
 ones appear."""
+ROUNDING_EVERY = 20
+"""Number of versions between two measurements of the size of rounding, which changes slowly."""
 
 
 class Publisher:
@@ -47,6 +53,9 @@ class Publisher:
         self._host: dict[str, Tensor] = {}
         """The weights that are being written. The tensors are used again, because filling memory that has been used
         before is several times as fast."""
+        self._skeleton = skeleton(model.config)
+        """Names the weights as producers expect them, whatever checkpoint the model was loaded from."""
+        self._rounding = 0.0
 
     def publish(self, version: int, step: int) -> None:
         """Begin to publish the current weights, which were trained on `step` batches.
@@ -56,11 +65,18 @@ class Publisher:
         makes the sampling wait for each of them. Raise `WeightsError` if the previous version could not be written.
         """
         self.wait()
-        weights = weights_of(self._model, self._config.model.dtype)
-        canary = canary_of(self._model, weights)
-        if self._ranks.first and not self._host:
-            self._host = {n: torch.empty(t.shape, dtype=t.dtype, pin_memory=t.is_cuda) for n, t in weights.items()}
-        gather_weights(weights, self._ranks, self._host)
+        model, dtype = self._model, self._config.model.dtype
+        weights = None if has_adapter(model) else weights_of(model, dtype)
+        with fast_products(model.device, dtype):
+            if dtype == "bfloat16" and (not self._rounding or version % ROUNDING_EVERY == 0):
+                self._rounding = self._ranks.share(rounding_of(model, weights))
+            canary = canary_of(model, weights, self._rounding)
+        for name, part in weights.items() if weights else iter_weights(model, getattr(torch, dtype)):
+            tensor = whole(part)
+            if self._ranks.first:
+                if name not in self._host:
+                    self._host[name] = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
+                self._host[name].copy_(tensor)
         if self._ranks.first:
             self._writing = self._thread.submit(self._write, version, step, canary)
 
@@ -75,7 +91,7 @@ class Publisher:
 
     def _write(self, version: int, step: int, canary: Canary) -> None:
         try:
-            weights = checkpoint_names(self._model, self._host)
+            weights = checkpoint_names(self._skeleton, self._host)
             info = publish(
                 weights, self._folder, version, self._config.stream.weights_address, canary=canary, keep=KEEP
             )
@@ -86,19 +102,28 @@ class Publisher:
         self._feed.post(Published(weights=info, step=step))
 
 
-def canary_of(model: PreTrainedModel, weights: dict[str, Tensor]) -> Canary:
+def canary_of(model: PreTrainedModel, weights: dict[str, Tensor] | None, rounding: float = 0.0) -> Canary:
     """Return the canary of `weights`, which are the weights of `model` as they are published
-    (`distributed.weights_of`).
-
-    A sharded model computes with its own weights in the type of its mixed precision, which gives the same result. All
-    ranks must take part.
-    """
+    (`distributed.weights_of`), or None if the model has them in that type itself. All ranks must take part."""
     tokens = canary_tokens(model.config.get_text_config().vocab_size)
-    on_device = tokens.to(next(iter(weights.values())).device)
+    logprobs = canary_logprobs(partial(_forward, model, weights), tokens.to(model.device)).cpu()
+    return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
+
+
+def rounding_of(model: PreTrainedModel, weights: dict[str, Tensor] | None) -> float:
+    """Return `Canary.rounding`. The arguments are those of `canary_of`."""
+    tokens = canary_tokens(model.config.get_text_config().vocab_size)
+    with dithered(model, first_row=1):
+        return canary_rounding(partial(_forward, model, weights), tokens.to(model.device))
+
+
+def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, **inputs: object) -> object:
+    """Compute as an engine does. A sharded model takes its own weights in the type of its mixed precision, which gives
+    the same result."""
+    if weights is not None and not isinstance(model, FSDPModule):
+        return functional_call(model, in_place_of(model, weights) if has_adapter(model) else weights, (), inputs)
+    with as_merged(model):
+        output = model(**inputs)
     if isinstance(model, FSDPModule):
-        logprobs = canary_logprobs(model, on_device)
         model.reshard()  # because no backward pass follows
-    else:
-        by_place = in_place_of(model, weights) if has_adapter(model) else weights
-        logprobs = canary_logprobs(lambda **inputs: functional_call(model, by_place, (), inputs), on_device)
-    return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.cpu().numpy().tobytes())
+    return output

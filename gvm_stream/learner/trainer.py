@@ -26,6 +26,7 @@ from gvm_stream.learner.objective import Objective
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
 from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.metrics.labels import SkipCause
+from gvm_stream.models.precision import fast_products
 from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
 
@@ -201,7 +202,8 @@ class Trainer:
         chosen = make_filter(self._model, learner, noise)
         norm = 0.0
         try:
-            figures = self._gradient.accumulate(prepared, plan.compared, chosen, self.trained_steps, on_progress)
+            with fast_products(self._device, self._config.model.dtype):
+                figures = self._gradient.accumulate(prepared, plan.compared, chosen, self.trained_steps, on_progress)
             chosen.finish()
             skipped = figures.problem(learner.max_logprob_mismatch if first else math.inf)
             if not skipped:

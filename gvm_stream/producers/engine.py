@@ -31,6 +31,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     judged: VerifyItem = VerifyItem(answer="", response="")
     """What the verifier needs beside the response; for rollouts in an environment, `columns` has the task. Engines
     ignore it."""
+    stop_token_ids: tuple[int, ...] = ()
+    """Tokens that end this response, beside the end tokens of the engine."""
 
 
 class Completion(msgspec.Struct, frozen=True, kw_only=True):

@@ -167,6 +167,7 @@ class Episodes(Relay):
             episode.request,
             prompt_tokens=np.array(turn.prompt, np.int32),
             max_tokens=min(room, turn.max_tokens or room),
+            stop_token_ids=turn.stop_token_ids,
         )
         (end,) = self._generate([request])
         if episode.aborted.is_set():

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
+from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.producers.engine import Completion, Int32, Request
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.relay import Relay
@@ -223,11 +224,9 @@ def _forcing(config: Config) -> Int32:
     wanted, most = config.extra_answers, config.sampling.max_tokens
     if not wanted.cuts:
         return np.zeros(0, np.int32)
-    from transformers import AutoTokenizer
-
     marker = config.verifier.answer_marker
     text = wanted.text or (f"\n{marker}" if marker else FINAL_ANSWER)
-    tokens = AutoTokenizer.from_pretrained(config.model.path).encode(text, add_special_tokens=False)
+    tokens = load_tokenizer(config.model.source).encode(text, add_special_tokens=False)
     if wanted.cuts[-1] + len(tokens) >= most:
         raise ConfigError(
             f"learner.advantage_options: after {wanted.cuts[-1]} tokens of a response and the {len(tokens)} of "

@@ -12,13 +12,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import trio
 
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.file import agreed_values
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
+from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
 from gvm_stream.process import meanwhile, run_process, set_on_signal
 from gvm_stream.producers.engine import Engine
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
@@ -102,22 +102,15 @@ def prepare_engine(config: Config, name: str) -> tuple[Callable[[], Engine], Cal
     if config.producer.engine == "vllm":
         from gvm_stream.producers.engines.vllm import environment
 
-        environment.prepare()
+        environment.prepare(config.model.source)
     import torch
-    from transformers import AutoTokenizer
     from transformers.utils.logging import disable_progress_bar
-
-    from gvm_stream.data.encode import end_token_ids
 
     disable_progress_bar()
     torch.set_num_threads(config.producer.threads)
-    tokenizer = AutoTokenizer.from_pretrained(config.model.path)
-    make = _maker(config, end_token_ids(tokenizer, config.model.path), name)
-
-    def decode(tokens: Sequence[int]) -> str:
-        return msgspec.convert(tokenizer.decode(list(tokens), skip_special_tokens=True), str)
-
-    return make, decode
+    tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
+    end_tokens = end_token_ids(tokenizer, config.model.source)
+    return _maker(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
 
 
 def _self_test(config: Config) -> Callable[[Engine, Path], None] | None:
@@ -125,7 +118,7 @@ def _self_test(config: Config) -> Callable[[Engine, Path], None] | None:
         return None
     from gvm_stream.producers.self_test import self_test
 
-    return partial(self_test, model_path=config.model.path, dtype=config.model.dtype, max_length=_max_length(config))
+    return partial(self_test, model_path=config.model.source, dtype=config.model.dtype, max_length=_max_length(config))
 
 
 def _max_length(config: Config) -> int:
@@ -133,7 +126,7 @@ def _max_length(config: Config) -> int:
 
 
 def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
-    path, producer = config.model.path, config.producer
+    path, producer = config.model.source, config.producer
     max_length = _max_length(config)
     if producer.engine == "vllm":
         from gvm_stream.producers.engines.vllm.engine import VllmEngine, nccl_weights, start_vllm
@@ -163,8 +156,7 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
 
         return vllm
     if producer.engine == "vllm-server":
-        from transformers import AutoConfig
-
+        from gvm_stream.models.loading import model_config
         from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
         from gvm_stream.weights.causal_lm import expected_shapes
 
@@ -174,7 +166,7 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
                 expected_shapes(path),
                 slots=producer.slots,
                 max_length=max_length,
-                vocabulary=AutoConfig.from_pretrained(path).get_text_config().vocab_size,
+                vocabulary=model_config(path).get_text_config().vocab_size,
                 end_tokens=end_tokens,
                 kv_policy=producer.kv_policy,
                 stream=config.stream,

@@ -1,47 +1,63 @@
 """A test that runs before a producer takes work: does its engine report the log-probs that the learner will compute?
 
 An engine that reports log-probs before the temperature is applied, or that samples with a repetition penalty from the
-checkpoint's own configuration, runs without errors but trains badly.
+checkpoint's own configuration, runs without errors but trains badly. In bfloat16 such a fault can be smaller than
+rounding. It has a direction, though, and rounding has none: so the test also asks whether the log-probs fit a known
+fault clearly better than they fit plain sampling.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 import torch
+from torch import Tensor
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import ModelError
 from gvm_stream.learner.batch import Row, pack
 from gvm_stream.learner.model import response_logprobs
+from gvm_stream.models.loading import model_config
 from gvm_stream.producers.engine import Completion, Engine, Float32, Request
+from gvm_stream.producers.reference import reference_logits
 from gvm_stream.weights.canary import canary_tokens
-from gvm_stream.weights.causal_lm import copy_weights, load_causal_lm
 
 TEMPERATURES = (0.5, 1.0, 1.5)
-RESPONSES, TOKENS, PROMPT = 4, 16, 8
+RESPONSES, TOKENS, PROMPT = 3, 16, 6
 """Number of responses at each temperature, tokens per response, and tokens of the prompt."""
 LIMIT = {"float32": 2e-3, "bfloat16": 0.05}
-"""Mean difference in nats below which the test passes, by `model.dtype`."""
+"""Mean difference in nats that always passes, by `model.dtype`."""
+ROUNDINGS = 4.0
+"""In bfloat16, so many times the measured rounding of the model passes as well."""
+EVIDENCE = 3.0
+"""Number of standard errors by which a fault must fit better. For a correct engine it fits worse."""
 
 
 def self_test(engine: Engine, weights: Path, *, model_path: str, dtype: str, max_length: int) -> None:
-    """Sample at three temperatures and compare the log-probs with those of the learner's forward pass, which is
-    computed on the CPU in the model's dtype.
+    """Sample at three temperatures and compare the log-probs with those of one forward pass of transformers on the CPU,
+    in the model's dtype.
 
     The engine must have loaded the file `weights`, whose architecture is that of `model_path`, and must have no work.
     Raise `ModelError` if the log-probs differ or a response fails.
     """
-    model = load_causal_lm(model_path, dtype=getattr(torch, dtype), device=torch.device("cpu"), max_length=max_length)
-    copy_weights(model, weights)
-    vocabulary = model.get_input_embeddings().get_parameter("weight").shape[0]
-    prompt = canary_tokens(vocabulary)[: min(PROMPT, max_length - 1)].numpy().astype(np.int32)
+    samples = sample(engine, model_config(model_path).get_text_config().vocab_size, max_length)
+    rows = [[*request.prompt_tokens.tolist(), *completion.tokens.tolist()] for request, completion in samples]
+    logits, rounding = reference_logits(model_path, weights, dtype, rows)
+    judge(samples, logits, rounding, dtype)
+
+
+def sample(engine: Engine, vocabulary: int, max_length: int) -> list[tuple[Request, Completion]]:
+    """Return the requests of the test with their ends. Each prompt repeats itself, so that a model tends to go on with
+    tokens that a penalty would hit."""
+    tokens, length = canary_tokens(vocabulary).numpy().astype(np.int32), min(PROMPT, max_length - 1)
     requests = [
         Request(
             id=-1 - i,
-            prompt_tokens=prompt,
-            max_tokens=min(TOKENS, max_length - len(prompt)),
+            prompt_tokens=np.resize(tokens[3 * i : 3 * i + 3], length),
+            max_tokens=min(TOKENS, max_length - length),
             temperature=TEMPERATURES[i // RESPONSES],
         )
         for i in range(len(TEMPERATURES) * RESPONSES)
@@ -51,22 +67,75 @@ def self_test(engine: Engine, weights: Path, *, model_path: str, dtype: str, max
     ended: dict[int, Completion] = {}
     while engine.has_work():
         ended |= {completion.id: completion for completion in engine.step()}
+    for completion in ended.values():
+        if completion.finish not in ("stop", "length"):
+            raise ModelError(f"the engine's self-test failed: {completion.error or completion.finish}")
+    return [(request, ended[request.id]) for request in requests]
+
+
+def judge(samples: Sequence[tuple[Request, Completion]], logits: Tensor, rounding: float, dtype: str) -> None:
+    """Raise `ModelError` unless the samples are from plain sampling by these logits [rows, length, V], which rounding
+    moves by `rounding` nats."""
+    found: dict[str, list[Tensor]] = defaultdict(list)
+    for (request, completion), row in zip(samples, logits, strict=True):
+        tokens = torch.tensor([*request.prompt_tokens.tolist(), *completion.tokens.tolist()])
+        first = len(request.prompt_tokens) - 1
+        counts = torch.nn.functional.one_hot(tokens[:-1], row.shape[-1]).cumsum(0)[first:]
+        for name, scores, kept in _samplers(row[first : len(tokens) - 1].float(), counts, request.temperature):
+            expected = scores.gather(1, tokens[first + 1 :, None])[:, 0] - kept.logsumexp(-1)
+            found[name].append((torch.tensor(completion.logprobs) - expected).abs())
+    errors = {name: torch.cat(parts) for name, parts in found.items()}
+    plain = errors.pop("")
+    evident = [name for name, other in errors.items() if _evidence(plain - other) > EVIDENCE]
+    fault = min(evident, key=lambda name: float(errors[name].mean()), default="")
+    advice = (
+        "does it have the learner's weights, report log-probs after the temperature is applied, and sample without "
+        "penalties, top-k or top-p of the checkpoint's generation_config.json?"
+    )
+    temperatures = torch.tensor([request.temperature for request, end in samples for _ in end.tokens])
     for temperature in TEMPERATURES:
-        differences = []
-        for request in requests:
-            completion = ended[request.id]
-            if completion.finish not in ("stop", "length"):
-                raise ModelError(f"the engine's self-test failed: {completion.error or completion.finish}")
-            if request.temperature == temperature:
-                expected = learner_logprobs(model, request, completion)
-                differences.append(np.abs(completion.logprobs - expected))
-        found = float(np.concatenate(differences).mean())
-        if not found < LIMIT[dtype]:
+        mean = float(plain[temperatures == temperature].mean())
+        limit = max(LIMIT[dtype], ROUNDINGS * rounding / min(temperature, 1))
+        if not mean < limit:
             raise ModelError(
-                f"the engine's log-probs at temperature {temperature:g} differ from the learner's by {found:.3g} nats "
-                f"on average, less than {LIMIT[dtype]:g} was expected: does it report them after the temperature is "
-                "applied, and sample without penalties, top-k or top-p of the checkpoint's generation_config.json?"
+                f"the engine's log-probs at temperature {temperature:g} differ from the learner's by {mean:.3g} nats "
+                f"on average, less than {limit:.3g} was expected: {advice}"
             )
+    if fault:
+        raise ModelError(
+            f"the engine's log-probs differ from the learner's by {plain.mean():.3g} nats on average, and by only "
+            f"{errors[fault].mean():.3g} from those with {fault}: {advice}"
+        )
+
+
+def _samplers(logits: Tensor, counts: Tensor, temperature: float) -> Iterator[tuple[str, Tensor, Tensor]]:
+    """Yield plain sampling, without a name, and then each known fault: its name, the scores of all tokens [T, V], and
+    those of the tokens that it samples from. `counts` [T, V] says how often each token has occurred before."""
+    plain, own = logits / temperature, counts - counts[0]
+    yield "", plain, plain
+    yield "no temperature", logits, logits
+    for factor in (0.8, 0.95, 1.05, 1.25):
+        scores = plain / factor
+        yield f"{factor:g} times the temperature", scores, scores
+    for penalty in (1.02, 1.05, 1.2):
+        scores = plain.where(counts == 0, torch.minimum(plain / penalty, plain * penalty))
+        yield f"a repetition penalty of {penalty:g}", scores, scores
+    for penalty in (0.2, 0.6):
+        scores = plain - (own > 0) * (penalty / temperature)
+        yield f"a presence penalty of {penalty:g}", scores, scores
+    likeliest = plain.topk(min(plain.shape[1], 4096)).values
+    yield "top-k", plain, likeliest[:, :50]
+    shares = (likeliest - plain.logsumexp(-1, keepdim=True)).exp()
+    mass = shares.where(shares.cumsum(-1) - shares < 0.95, 0.0).sum(-1, keepdim=True).clamp(min=0.95)
+    yield "top-p", plain, plain + mass.log()
+
+
+def _evidence(gains: Tensor) -> float:
+    """Return the sum of the tokens' gains in standard errors. Neither the size of rounding nor a few outliers, as from
+    experts that are chosen differently, can make it large. Gains are cut to ±0.2 nats, so that all clear cases count
+    alike, and the smallest count for nothing."""
+    gains = gains.clamp(-0.2, 0.2)
+    return float(gains.sum() / (gains.square().sum() + 0.01).sqrt())
 
 
 @torch.no_grad()

@@ -26,6 +26,15 @@ TOLERANCE = {"float32": 1e-3, "bfloat16": 0.1}
 between two correct programs and below the difference that one wrong tensor makes."""
 TF32_TOLERANCE = 0.02
 """The same for float32 if the learner runs on a GPU, where it multiplies in TF32."""
+ROUNDINGS = 2.0
+"""In a model that rounds more, a difference of so many times `Canary.rounding` is accepted."""
+
+
+def canary_tolerance(config: Config, canary: m.Canary | None) -> float:
+    """Return the largest accepted mean difference of the canary's log-probs, in nats."""
+    tf32 = config.model.dtype == "float32" and config.learner.device.startswith("cuda")
+    least = TF32_TOLERANCE if tf32 else TOLERANCE[config.model.dtype]
+    return config.producer.canary_tolerance or max(least, ROUNDINGS * canary.rounding if canary else 0.0)
 
 
 class WeightUpdates:
@@ -49,9 +58,6 @@ class WeightUpdates:
     ) -> None:
         self._config, self._engine, self._weights, self._metrics = config, engine, weights, metrics
         self._ready, self._loaded, self._quarantine = ready, loaded, quarantine
-        tf32 = config.model.dtype == "float32" and config.learner.device.startswith("cuda")
-        default = TF32_TOLERANCE if tf32 else TOLERANCE[config.model.dtype]
-        self._tolerance = config.producer.canary_tolerance or default
         self._news = trio.Event()
         self._outcomes: trio.MemorySendChannel[WeightsLoaded | WeightsFailed]
         self._outcomes, self._outcome = trio.open_memory_channel[WeightsLoaded | WeightsFailed](1)
@@ -128,11 +134,12 @@ class WeightUpdates:
         if outcome.difference is None:
             return ""
         self._metrics.set("gvm_canary_difference", outcome.difference)
-        if outcome.difference <= self._tolerance:
+        tolerance = canary_tolerance(self._config, info.canary)
+        if outcome.difference <= tolerance:
             return ""
         reason = (
             f"with the weights of version {info.version} the engine's log-probs of the canary differ from the "
-            f"learner's by {outcome.difference:.3g} nats on average, at most {self._tolerance:g} are expected"
+            f"learner's by {outcome.difference:.3g} nats on average, at most {tolerance:.3g} are expected"
         )
         self.version, self._taking_work = -1, False
         self._metrics.set("gvm_engine_quarantined", 1)

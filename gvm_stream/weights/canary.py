@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 
 LENGTH = 64
+COPIES = 4
+"""Number of rows from which the size of rounding is measured."""
 
 
 def canary_tokens(vocab_size: int) -> Tensor:
@@ -30,3 +32,12 @@ def canary_logprobs(model: Callable[..., Any], tokens: Tensor) -> Tensor:
     1; float32 [T - 1] in nats. `model` is a causal LM of transformers or a callable with the same interface."""
     logits = model(input_ids=tokens[None], use_cache=False).logits[0, :-1]
     return torch.log_softmax(logits.float(), -1).gather(1, tokens[1:, None])[:, 0]
+
+
+@torch.no_grad()
+def canary_rounding(model: Callable[..., Any], tokens: Tensor) -> float:
+    """Return the mean difference of `canary_logprobs`, in nats, between the first row of a batch and the others, in a
+    model that rounds them differently (`models.precision.dithered`)."""
+    logits = model(input_ids=tokens.repeat(COPIES, 1), use_cache=False).logits[:, :-1]
+    logprobs = torch.stack([row.float().log_softmax(-1).gather(1, tokens[1:, None]) for row in logits])
+    return float((logprobs[1:] - logprobs[0]).abs().mean().nan_to_num(0.0, 0.0))

@@ -2,40 +2,50 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import cast
 
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
+from transformers import PreTrainedModel
 from transformers.core_model_loading import revert_weight_conversion
 
 from gvm_stream.errors import ModelError, WeightsError
+from gvm_stream.models.files import max_positions
+from gvm_stream.models.loading import load_base, load_skeleton
 
 FLOATING = ("F64", "F32", "F16", "BF16")
 
 
 def load_causal_lm(path: str, *, dtype: torch.dtype, device: torch.device, max_length: int) -> PreTrainedModel:
     """Load the model at `path` (a checkpoint folder or hub name) for inference on sequences of up to `max_length`
-    tokens. Raise `ModelError` if it cannot be loaded or is not supported."""
+    tokens. Raise `ModelError` if it cannot be loaded or is not supported. Of an adapter, this is the base model."""
     try:
-        loaded = AutoModelForCausalLM.from_pretrained(
-            path, dtype=dtype, attn_implementation="sdpa", output_loading_info=True
-        )
+        model, missing = load_base(path, dtype)
     except (OSError, ValueError, RuntimeError, ImportError, SafetensorError) as problem:
         reason = " ".join(str(problem).split())
         raise ModelError(f"model.path = {path!r} cannot be loaded as a causal language model: {reason}") from problem
-    model, info = cast("tuple[PreTrainedModel, dict[str, set[str]]]", loaded)
-    missing = info["missing_keys"]
     if missing:  # transformers would use random numbers for them
         raise ModelError(f"the checkpoint {path!r} lacks {_some(missing)}; all weights of the model were expected")
-    _check_attention(model.config.get_text_config(decoder=True), path, max_length)
+    positions = max_positions(model.config.get_text_config().to_dict())
+    if positions is not None and positions < max_length:
+        raise ModelError(f"the model {path!r} has {positions} positions; at least max_length = {max_length} expected")
+    if reason := batching_problem(model):
+        raise ModelError(f"model.path = {path!r}: {reason}")
+    vars(model).pop("_weight_conversions", None)  # published weights have the usual names, whatever its own files have
     model.requires_grad_(False)
     nn.Module.to(model, device)  # in place; the override of transformers is not typed
     return model
+
+
+def batching_problem(model: PreTrainedModel) -> str:
+    """Return why the transformers engine cannot generate with a model, or an empty string."""
+    if "position_ids" in inspect.signature(model.forward).parameters:
+        return ""
+    return f'{type(model).__name__} does not support position ids, which producer.engine = "transformers" needs'
 
 
 def copy_weights(model: PreTrainedModel, path: Path) -> None:
@@ -89,14 +99,7 @@ def shapes_of(model: PreTrainedModel) -> Shapes:
 def expected_shapes(path: str) -> Shapes:
     """Return the names and shapes of the weights of the model at `path` (a checkpoint folder or hub name) without
     loading them. Raise `ModelError` if its configuration cannot be loaded."""
-    try:
-        config = AutoConfig.from_pretrained(path)
-        with torch.device("meta"):
-            model = AutoModelForCausalLM.from_config(config)
-    except (OSError, ValueError, RuntimeError, ImportError) as problem:
-        reason = " ".join(str(problem).split())
-        raise ModelError(f"model.path = {path!r} cannot be loaded as a causal language model: {reason}") from problem
-    return shapes_of(model)
+    return shapes_of(load_skeleton(path))
 
 
 def check_weights_file(expected: Shapes, path: Path) -> None:
@@ -126,24 +129,6 @@ def check_tensors(expected: Shapes, found: Mapping[str, tuple[str, tuple[int, ..
                 f"{name} in {where} is {kind} {list(shape)}; "
                 f"a floating-point tensor {list(expected.shapes[name])} was expected"
             )
-
-
-def _check_attention(config: PreTrainedConfig, path: str, max_length: int) -> None:
-    """Raise `ModelError` for a model that would run but give wrong results. The engine supports only causal attention
-    to the whole prefix."""
-    positions = getattr(config, "max_position_embeddings", None)
-    if positions is not None and positions < max_length:
-        raise ModelError(f"the model {path!r} has {positions} positions; at least max_length = {max_length} expected")
-    window = getattr(config, "sliding_window", None)
-    kinds = getattr(config, "layer_types", None) or ["full_attention" if window is None else "sliding_attention"]
-    if "sliding_attention" in kinds and window is not None and window < max_length:
-        raise ModelError(
-            f"the model {path!r} attends to a window of {window} tokens; the transformers engine needs a window of at "
-            f"least max_length = {max_length}"
-        )
-    other = sorted(set(kinds) - {"full_attention", "sliding_attention"})
-    if other:
-        raise ModelError(f"the model {path!r} has layers of type {', '.join(other)}; only full attention is supported")
 
 
 def _some(names: set[str] | list[str]) -> str:

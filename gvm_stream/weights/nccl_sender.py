@@ -133,6 +133,8 @@ class NcclSender:
     ) -> None:
         """`host` is the address at which the producers' workers reach this process. `packed` is vLLM's option to send
         tensors packed into buffers, which needs the streams of a GPU."""
+        if device == torch.device("cuda"):  # a thread can only be set to a GPU with a number
+            device = torch.device("cuda", 0)
         self._folder, self._host, self._device, self._patience_s = folder, host, device, patience_s
         self._packed = packed
         self._receivers: dict[bytes, Receiver] = {}

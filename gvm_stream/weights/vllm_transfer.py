@@ -7,10 +7,12 @@ fetches it from the learner's weight server.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import torch
 import trio
@@ -141,9 +143,10 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
         self._in_force = {}
 
     def _load(self, weights: dict[str, Tensor], names: Iterable[str]) -> None:
-        initialize_layerwise_reload(self.model)
-        self.model.load_weights((name, weights[name]) for name in names)  # type: ignore[operator]
-        finalize_layerwise_reload(self.model, self.model_config)
+        with packing_experts(self.model) if self.device.type == "cpu" else nullcontext():
+            initialize_layerwise_reload(self.model)
+            self.model.load_weights((name, weights[name]) for name in names)  # type: ignore[operator]
+            finalize_layerwise_reload(self.model, self.model_config)
         pack_tied_weights(self.model)
 
 
@@ -196,6 +199,21 @@ def changed_modules(old: dict[str, Tensor], new: dict[str, Tensor]) -> list[str]
     """
     changed = {module_of(name) for name, tensor in new.items() if name not in old or not torch.equal(old[name], tensor)}
     return sorted((name for name in new if module_of(name) in changed), key=module_of)
+
+
+@contextmanager
+def packing_experts(model: nn.Module) -> Iterator[None]:
+    """Have vLLM pack the experts that are loaded in the block. Its kernels for CPUs read packed weights, and it packs
+    them only in a layer that has no kernel yet."""
+    methods: list[Any] = [getattr(module, "quant_method", None) for module in model.modules()]
+    kernels = [(method, method.moe_kernel) for method in methods if getattr(method, "moe_kernel", None)]
+    for method, _ in kernels:
+        method.moe_kernel = None
+    try:
+        yield
+    finally:
+        for method, kernel in kernels:
+            method.moe_kernel = method.moe_kernel or kernel
 
 
 def pack_tied_weights(model: nn.Module) -> None:

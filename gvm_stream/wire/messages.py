@@ -111,7 +111,7 @@ class Rollouts(Message, tag="rollouts", frozen=True, kw_only=True):
 # --- learner -> allocator ----------------------------------------------------------------------------------------
 
 
-class Canary(Message, frozen=True, kw_only=True):
+class Canary(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A token sequence and its log-probs under published weights. An engine that has loaded the weights correctly
     computes the same log-probs."""
 
@@ -119,6 +119,8 @@ class Canary(Message, frozen=True, kw_only=True):
     """Token ids, int32 [T]."""
     logprobs: bytes
     """Log-probs of tokens 1 .. T - 1, each given the tokens before it, at temperature 1, float32 [T - 1]."""
+    rounding: float = 0.0
+    """Mean difference of these log-probs that rounding alone makes, in nats; 0 if it was not measured."""
 
 
 class WeightsInfo(Message, frozen=True, kw_only=True):

@@ -32,6 +32,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
     from gvm_stream.commands.doctor import content, engines, machine, memory, network
+    from gvm_stream.config.rules import models_of
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
@@ -56,13 +57,16 @@ def checks(config: Config | None) -> Mapping[str, Check]:
         "keys": lambda: network.keys(stream),
         "metrics": lambda: network.metrics_port(config.metrics),
         "engine": lambda: engines.engine(config.producer),
-        "model": lambda: content.model(config.model.path),
+        "model": lambda: content.model(config.model.source),
+        "combination": lambda: content.combination(config),
         "context": lambda: content.context(config),
         "memory": lambda: memory.memory(config),
         "disk": lambda: machine.run_folder(Path(run.dir), content.disk_needed(config)),
         "data": lambda: content.data(config),
         "first prompt": lambda: content.prompt(config),
     }
+    if teacher := models_of(config).get("learner.teacher"):
+        table["teacher"] = lambda: content.model(teacher, "learner.teacher")
     if stream.weights_address:
         table["weights"] = lambda: network.address("stream.weights_address", stream.weights_address)
     if stream.nccl_address:
@@ -75,9 +79,12 @@ def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
 
     from gvm_stream.commands.verify.commands import escape_foreign_characters
     from gvm_stream.config.file import load_config
+    from gvm_stream.config.rules import check_settings
 
     escape_foreign_characters()
     config = load_config(options.config, overrides) if options.config else None
+    if config is not None:
+        check_settings(config)
     findings: dict[str, Finding] = {}
     for name, check in checks(config).items():
         findings[name] = check()

@@ -9,6 +9,7 @@ from typing import Literal
 
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.memory_needs import DTYPE_BYTES, shape_of
+from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import Config
 from gvm_stream.config.data import PromptSource, Split, prompt_sources
 from gvm_stream.config.verifier import used_kinds
@@ -21,6 +22,7 @@ from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
+from gvm_stream.models.files import base_of, split_revision
 
 ROWS = 1000
 """Number of rows per split that are checked. `gvm-stream verify check` checks all rows."""
@@ -38,15 +40,15 @@ def uses_hub(config: Config) -> bool:
     )
 
 
-def model(path: str) -> Finding:
+def model(path: str, key: str = "model.path") -> Finding:
     """Check the configuration, the tokenizer and the weight files of a model, without loading the weights."""
     try:
-        end_tokens = end_token_ids(load_tokenizer(path), path)
-        count = parameters(path)
+        end_tokens = end_token_ids(load_tokenizer(path, key=key), path)
+        count = shape_of(path, key).parameters
     except GvmStreamError as error:
-        return Finding("fail", str(error), "model.path must be a checkpoint folder or a hub name")
+        return Finding("fail", str(error), f"{key} must be a checkpoint folder or a hub name")
     found = f"{path}: {count / 1e6:,.3g} M parameters"
-    weights = _weights(path)
+    weights = _weights(base_of(path))
     if weights == "missing":
         return Finding("fail", f"{found}, but no *.safetensors file is there", "save the model with its weights")
     if weights == "remote":
@@ -56,6 +58,14 @@ def model(path: str) -> Finding:
         advice = "name eos_token_id in its generation_config.json: without it, responses end at sampling.max_tokens"
         return Finding("warn", f"{found}, but no end token", advice)
     return Finding("ok", found)
+
+
+def combination(config: Config) -> Finding:
+    try:
+        preflight(config)
+    except ConfigError as error:
+        return Finding("fail", str(error), "docs/models.md says what goes together")
+    return Finding("ok", "model, engine and learner go together")
 
 
 def context(config: Config) -> Finding:
@@ -97,7 +107,7 @@ def prompt(config: Config) -> Finding:
 def _encoder(config: Config) -> PromptEncoder | None:
     """Return what makes token ids of prompts, or None if the model's tokenizer cannot be loaded."""
     try:
-        tokenizer = load_tokenizer(config.model.path)
+        tokenizer = load_tokenizer(config.model.source)
     except ModelError:
         return None
     return PromptEncoder(tokenizer, config.data)
@@ -113,18 +123,23 @@ def _weights(path: str) -> Literal["local", "remote", "missing"]:
 
     if Path(path).is_dir():
         return "local" if any(Path(path).glob("*.safetensors")) else "missing"
+    hub_name, revision = split_revision(path)
     names = ("model.safetensors", "model.safetensors.index.json")
-    return "local" if any(isinstance(try_to_load_from_cache(path, name), str) for name in names) else "remote"
+    return (
+        "local"
+        if any(isinstance(try_to_load_from_cache(hub_name, name, revision=revision), str) for name in names)
+        else "remote"
+    )
 
 
 def disk_needed(config: Config) -> float:
     """Return the number of bytes that `run.dir` takes during the run: the checkpoints, one more while it is written,
     the published weights, and the rollouts that are kept for people. Return 0 if the model is not known."""
     try:
-        count = parameters(config.model.path)
+        count = parameters(config.model.source)
     except ModelError:
         return 0.0
-    checkpoints = (config.learner.keep_checkpoints + 1) * CHECKPOINT_BYTES
+    checkpoints = 0 if config.learner.lora_rank else (config.learner.keep_checkpoints + 1) * CHECKPOINT_BYTES
     kept = config.run.rollouts_mib << 20
     return float(kept + count * (checkpoints + PUBLISHED * DTYPE_BYTES[config.model.dtype]))
 
@@ -156,7 +171,7 @@ def data(config: Config) -> Finding:
 def _tasks(config: Config) -> Finding:
     """Load the environment and count its tasks."""
     try:
-        prompts = prepare_tasks(config, load_tokenizer(config.model.path), end_tokens=())
+        prompts = prepare_tasks(config, load_tokenizer(config.model.source), end_tokens=())
     except GvmStreamError as error:
         return Finding("fail", str(error), "correct the [environment] section")
     return Finding("ok", f"environment {config.environment.id}: {describe(prompts)}")

@@ -27,10 +27,10 @@ def memory(config: Config) -> Finding:
     learner may be on another machine.
     """
     try:
-        shape = shape_of(config.model.path)
+        shape = shape_of(config.model.source)
+        need = needs(config, shape)
     except ModelError:
         return Finding("warn", "not known: the model cannot be loaded", "see the model")
-    need = needs(config, shape)
     host, _ = parse_address(config.stream.address, "stream.address")
     too_small: Literal["fail", "warn"] = "fail" if is_loopback(host) else "warn"
     training = learner_memory(config, shape)

@@ -92,15 +92,16 @@ def _decide_splits(draft: Draft, data: str) -> None:
 def _hub_splits(draft: Draft, data: str) -> list[str]:
     from datasets import get_dataset_config_names, get_dataset_default_config_name, get_dataset_split_names
 
+    revision = draft.config().data.revision or None
     try:
         if not draft.config().data.name:
-            names = get_dataset_config_names(data)
-            default = get_dataset_default_config_name(data)
+            names = get_dataset_config_names(data, revision=revision)
+            default = get_dataset_default_config_name(data, revision=revision)
             if default is None:
                 raise ConfigError(f"--data {data}: say which part of it to use with --data.name={' or '.join(names)}")
             if len(names) > 1:
                 draft.decide("data.name", default, f"of {', '.join(names)}")
-        return list(get_dataset_split_names(data, draft.config().data.name or None))
+        return list(get_dataset_split_names(data, draft.config().data.name or None, revision=revision))
     except (OSError, ValueError) as error:
         raise DataError(f"--data {data}: no file, and no Hugging Face dataset can be read: {error}") from error
 

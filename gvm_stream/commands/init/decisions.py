@@ -15,7 +15,9 @@ from gvm_stream.commands.doctor.engines import engine
 from gvm_stream.commands.doctor.machine import usable_cpus
 from gvm_stream.commands.init.dataset import ROWS, Form, decide_columns, decide_source, form_of
 from gvm_stream.commands.init.draft import Draft
+from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import DataSection, ProducerSection, VerifierSection
+from gvm_stream.config.rules import check_template, needs_bfloat16_on_vllm
 from gvm_stream.data.check import Problem
 from gvm_stream.data.checkpoint import context_window
 from gvm_stream.data.encode import PromptEncoder
@@ -23,6 +25,7 @@ from gvm_stream.data.prepare import is_held_out, load_tokenizer, read_prompt
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.sources import RawRow, read_rows
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.models.files import ADAPTER, read_settings, with_revision
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -41,6 +44,8 @@ HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""
 NO_LIMIT = 1 << 30
 TOKEN_BYTES = 4
+THINKING_TOKENS = 4096
+"""Room for the reasoning of a model whose chat template has it think before it answers."""
 
 
 def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
@@ -52,20 +57,26 @@ def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
     draft = Draft(str(out), overrides)
     draft.decide("run.dir", f"runs/{Path(data).stem}", "below the folder in which the run is started")
     draft.decide("run.steps", 100, "batches; a run that has ended goes on with --resume and more steps")
-    tokenizer = load_tokenizer(model)
-    size = parameters(model)
+    source = with_revision(model, str(draft.given("model.revision")))
+    tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
+    size = parameters(source)
     draft.decide("model.path", model, f"{size / 1e6:,.3g} million parameters")
     decide_source(draft, data)
     decide_columns(draft, data)
     gpus = torch.cuda.device_count()
     decide_machine(draft, size, gpus)
     draft.decide("data.format", *_format(tokenizer))
+    check_template(draft.config())
+    if rank := read_settings(source, ADAPTER).get("r"):
+        draft.decide("learner.lora_rank", rank, "the model is an adapter, which is trained on; 0 would merge it")
+    if draft.config().producer.engine != "transformers" and needs_bfloat16_on_vllm(source):
+        draft.decide("model.dtype", "bfloat16", "vLLM computes linear attention in no other")
     rows = list(islice(read_rows(draft.config().data, "train"), ROWS))
     prompts = _read(draft.config().data, rows, None)
     form = _decide_verifier(draft, tokenizer, prompts, tiny=size < TINY)
     _decide_lengths(draft, tokenizer, rows, form)
     _decide_training(draft, {prompt.text for prompt in prompts}, tiny=size < TINY, gpu=gpus > 0)
-    draft.config()  # what was given on the command line has to go with the rest
+    preflight(draft.config())  # what was given on the command line has to go with the rest
     return draft
 
 
@@ -138,7 +149,8 @@ def _decide_verifier(
 def _decide_lengths(draft: Draft, tokenizer: PreTrainedTokenizerBase, rows: Sequence[RawRow], form: Form) -> None:
     config = draft.config()
     window = context_window(config) or NO_LIMIT
-    prompts = _read(config.data, rows, PromptEncoder(tokenizer, config.data))
+    encoder = PromptEncoder(tokenizer, config.data)
+    prompts = _read(config.data, rows, encoder)
     longest = max(len(prompt.tokens) // TOKEN_BYTES for prompt in prompts)
     most = min(_power_of_two(longest), window // 2)
     draft.decide("data.max_prompt_tokens", most, f"the longest of the first {len(prompts):,} prompts has {longest}")
@@ -148,8 +160,14 @@ def _decide_lengths(draft: Draft, tokenizer: PreTrainedTokenizerBase, rows: Sequ
         answer = max(len(tokenizer(prompt.answer, add_special_tokens=False)["input_ids"]) for prompt in prompts)
         least = 16 if config.data.format == "chat" else 1  # a chat model says a few words more
         wanted, reason = max(least, _power_of_two(2 * answer + 2)), f"the longest answer has {answer}"
+    if encoder.thinks():
+        wanted, reason = wanted + THINKING_TOKENS, f"{THINKING_TOKENS:,} more than an answer needs"
     if wanted > room:
         wanted, reason = room, f"what the context of {window:,} tokens has room for"
+    if encoder.thinks():
+        reason += "; the model begins with thinking"
+        if "enable_thinking" in str(tokenizer.chat_template):
+            reason += ", unless data.chat_template_kwargs.enable_thinking = false"
     draft.decide("sampling.max_tokens", wanted, reason)
 
 

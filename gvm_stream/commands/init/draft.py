@@ -29,6 +29,10 @@ class Draft:
     def __contains__(self, key: str) -> bool:
         return key in self._lines
 
+    def given(self, key: str) -> object:
+        """Return the value that a key has so far; an empty text if it has none."""
+        return self._lines.get(key, ("", ""))[0]
+
     def decide(self, key: str, value: object, reason: str) -> None:
         """Set a key, unless it was given on the command line."""
         self._lines[key] = self._lines.pop(key, (value, reason))  # last, because that is the order of the file

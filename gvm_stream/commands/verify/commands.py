@@ -162,7 +162,7 @@ def _encoder(config: Config) -> PromptEncoder | None:
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "critical")  # it would mention that there is no torch
     try:
         with without_torch():
-            tokenizer = load_tokenizer(config.model.path, download=False)
+            tokenizer = load_tokenizer(config.model.source, download=False)
     except ModelError:
         return None
     return PromptEncoder(tokenizer, config.data)

@@ -13,6 +13,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.batch import MicroBatch
+from gvm_stream.models.loading import text_model
 
 
 @dataclass(eq=False)
@@ -32,7 +33,7 @@ class Routers:
 
     def __init__(self, model: PreTrainedModel, loss: str) -> None:
         """`loss` is the name of the loss that needs them."""
-        recorder = (getattr(model, "_can_record_outputs", None) or {}).get("router_logits")
+        recorder = (getattr(text_model(model), "_can_record_outputs", None) or {}).get("router_logits")
         self._index = getattr(recorder, "index", 0)
         self._most = getattr(model.config.get_text_config(), "num_experts_per_tok", 1)
         kind, part = getattr(recorder, "target_class", None), getattr(recorder, "layer_name", None) or ""

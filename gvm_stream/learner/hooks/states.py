@@ -19,6 +19,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from gvm_stream.errors import ModelError
 from gvm_stream.estimators.critic import States
 from gvm_stream.learner.batch import MicroBatch
+from gvm_stream.models.loading import text_model
 
 DEPTH = 0.6
 """Place of the layer, from 0 for the first to 1 for the last."""
@@ -37,7 +38,7 @@ class StateReader:
     """Reads the states of one layer. All ranks reduce them in the same way, and so does a run that continues."""
 
     def __init__(self, model: PreTrainedModel) -> None:
-        layers = [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
+        layers = [module for module in text_model(model).modules() if isinstance(module, GradientCheckpointingLayer)]
         if not layers:
             raise ModelError(f"the advantage reads hidden states, and {type(model).__name__} has no layers to read")
         self._layer = layers[round(DEPTH * (len(layers) - 1))]

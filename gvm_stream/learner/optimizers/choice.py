@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import nn
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.errors import ConfigError
+from gvm_stream.config.rules import check_learner
 from gvm_stream.learner.optimizers.adamw import make_optimizer
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.optimizers.average import Average, WeightAverage
@@ -23,11 +23,7 @@ def make_optimizers(model: nn.Module, learner: LearnerSection) -> Optimizers:
     ConfigError if it cannot be created with its options."""
     if ":" in learner.optimizer:
         return ImportedOptimizer(model, learner)
-    if learner.optimizer_options:
-        raise ConfigError(
-            f"learner.optimizer_options = {learner.optimizer_options} are for an optimiser that is given as "
-            f'module:Class; learner.optimizer is "{learner.optimizer}"'
-        )
+    check_learner(learner)
     if learner.optimizer == "adamw":
         return Optimizers(make_optimizer(model, learner))
     muon = make_muon(model, learner)
@@ -37,11 +33,7 @@ def make_optimizers(model: nn.Module, learner: LearnerSection) -> Optimizers:
 
 def make_average(model: nn.Module, learner: LearnerSection) -> Average | None:
     """Create the average of the weights, if there is to be one. Raise ConfigError if there are to be two."""
-    if learner.average and learner.bema:
-        raise ConfigError(
-            f"learner.average = {learner.average:g} and learner.bema = {learner.bema:g} are two averages of the "
-            "weights; expected one of them to be 0"
-        )
+    check_learner(learner)
     if learner.bema:
         return BiasCorrectedAverage(model, learner.bema, learner.bema_correction)
     return WeightAverage(model, learner.average) if learner.average else None

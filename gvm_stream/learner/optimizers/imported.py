@@ -73,6 +73,23 @@ class ImportedOptimizer(Optimizers):
             change()
 
 
+def check_imported(learner: LearnerSection) -> None:
+    """Raise ConfigError or ModelError unless the optimiser can make a step, be saved and be restored, on a small
+    model."""
+    model = nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16))
+    optimizer = ImportedOptimizer(model, learner)
+    model(torch.eye(16)).square().sum().backward()
+    try:
+        optimizer.step(1.0)
+        with optimizer.averaged():
+            saved = optimizer.state_dict({})
+    except Exception as error:  # the code is the user's, which may raise anything
+        raise ConfigError(
+            f'learner.optimizer = "{learner.optimizer}" cannot make a step and save its state: {error}'
+        ) from error
+    optimizer.load_state_dict(saved, {})
+
+
 def _make(model: nn.Module, learner: LearnerSection) -> torch.optim.Optimizer:
     """Create the optimiser. Raise ConfigError if it cannot be imported, or does not take its options."""
     path, options = learner.optimizer, learner.optimizer_options

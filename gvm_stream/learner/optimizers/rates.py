@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gvm_stream.config import Config, LearnerSection
-from gvm_stream.errors import ConfigError
+from gvm_stream.config.rules import check_learner
 from gvm_stream.learner.figures import Figures
 from gvm_stream.wire.messages import NoiseStats
 
@@ -32,11 +32,7 @@ class LearningRates:
         """Raise ConfigError if the signal is needed and never measured."""
         self._learner, self._steps = config.learner, config.run.steps * config.learner.mini_batches
         self._signal = self._total = 0.0
-        if config.learner.snr_scaling and not config.learner.measure_every:
-            raise ConfigError(
-                f"learner.snr_scaling = {config.learner.snr_scaling:g} needs measurements of the gradient, and "
-                "learner.measure_every = 0 means that there are none; expected 1 or more"
-            )
+        check_learner(config.learner)
 
     def scale(self, step: int, figures: Figures) -> float:
         """Return the factor at optimiser step `step`, whose mini-batch has these figures."""

@@ -1,4 +1,4 @@
-"""What the learner asks of a teacher, and the check that both have the same tokens."""
+"""What the learner asks of a teacher."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ from typing import Protocol
 from torch import Tensor
 
 from gvm_stream.learner.batch import MicroBatch
+
+UNKNOWN_LOGPROB = -20.0
+"""Log-prob of a token that the teacher does not have. Models with one tokenizer pad their embeddings to different
+sizes, and the policy may sample from its padding."""
 
 
 @dataclass(frozen=True, eq=False)

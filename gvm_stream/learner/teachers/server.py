@@ -15,7 +15,8 @@ from gvm_stream.config import Config
 from gvm_stream.data.prepare import load_tokenizer
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.learner.batch import MicroBatch
-from gvm_stream.learner.teachers.base import Scores
+from gvm_stream.learner.teachers.base import UNKNOWN_LOGPROB, Scores
+from gvm_stream.models.loading import model_config
 
 if find_spec("httpx2") is None:
     raise ConfigError(
@@ -48,7 +49,10 @@ class ServerTeacher:
             self._name = self._ask(client, "GET", "v1/models", None)["data"][0]["id"]
             body = {"model": self._name, "prompt": TEXT, "add_special_tokens": False}
             found = self._ask(client, "POST", "tokenize", body)["tokens"]
-        expected = load_tokenizer(config.model.path)(TEXT, add_special_tokens=False)["input_ids"]
+        tokenizer = load_tokenizer(config.model.source)
+        self._shared = min(len(tokenizer), model_config(config.model.source).get_text_config().vocab_size)
+        """Number of tokens that both models are known to have."""
+        expected = tokenizer(TEXT, add_special_tokens=False)["input_ids"]
         if found != expected:
             raise ModelError(
                 f"the teacher {self._url} ({self._name}) has other tokens than model.path = {config.model.path!r}: "
@@ -66,24 +70,26 @@ class ServerTeacher:
             for batch, futures in zip(batches, answers, strict=True):
                 entries = [entry for future in futures for entry in future.result()]
                 sampled, tokens, logprobs = zip(*entries, strict=True)
-                device = batch.tokens.device
+                device, top_k = batch.tokens.device, min(map(len, tokens))
                 yield Scores(
                     torch.tensor(sampled, device=device),
-                    torch.tensor(tokens, device=device),
-                    torch.tensor(logprobs, device=device),
+                    torch.tensor([best[:top_k] for best in tokens], device=device),
+                    torch.tensor([best[:top_k] for best in logprobs], device=device),
                 )
 
     def _score(
         self, client: httpx2.Client, row: list[int], places: list[int]
     ) -> list[tuple[float, list[int], list[float]]]:
         """Return for each of the places in `row` the log-prob of its token, and the likeliest tokens with theirs."""
-        body = {"model": self._name, "prompt": row, "max_tokens": 1, "prompt_logprobs": self._top_k}
+        known = [token if token < self._shared else 0 for token in row]
+        body = {"model": self._name, "prompt": known, "max_tokens": 1, "prompt_logprobs": self._top_k}
         found = self._ask(client, "POST", "v1/completions", body)["choices"][0]["prompt_logprobs"]
         result = []
         for place in places:
             scores = {int(token): entry["logprob"] for token, entry in found[place].items()}
+            scores = {token: logprob for token, logprob in scores.items() if token < self._shared}
             best = sorted(scores, key=scores.__getitem__, reverse=True)[: self._top_k]
-            result.append((scores[row[place]], best, [scores[token] for token in best]))
+            result.append((scores.get(row[place], UNKNOWN_LOGPROB), best, [scores[token] for token in best]))
         return result
 
     def _ask(self, client: httpx2.Client, method: str, route: str, body: dict[str, Any] | None) -> Any:  # noqa: ANN401

@@ -9,8 +9,8 @@ import re
 import unicodedata
 
 _TAG = r"(?:think|thinking|thought|thoughts|reason|reasoning|reflection|scratchpad)"
-_CLOSING = re.compile(rf"[<\[◁]/{_TAG}[>\]▷]|<\|end_of_thought\|>", re.IGNORECASE)
-_OPENING = re.compile(rf"[<\[◁]{_TAG}[>\]▷]|<\|begin_of_thought\|>", re.IGNORECASE)
+_CLOSING = re.compile(rf"[<\[◁]/{_TAG}[>\]▷]|<\|end_of_thought\|>|<\|channel\|>final<\|message\|>", re.IGNORECASE)
+_OPENING = re.compile(rf"[<\[◁]{_TAG}[>\]▷]|<\|begin_of_thought\|>|<\|channel\|>analysis<\|message\|>", re.IGNORECASE)
 _ANSWER_OPENING = re.compile(r"<answer>", re.IGNORECASE)
 _ANSWER_CLOSING = re.compile(r"</answer>", re.IGNORECASE)
 

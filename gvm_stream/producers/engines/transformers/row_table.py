@@ -3,7 +3,7 @@ them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 import torch
@@ -58,6 +58,15 @@ class RowTable:
         """Return the number of tokens so far of rows 0 .. rows - 1."""
         lengths: list[int] = self.length[:rows].tolist()
         return lengths
+
+    def chunks(self, rows: Iterable[int], max_tokens: int) -> Iterator[tuple[list[int], int]]:
+        """Yield rows of similar length, at most `max_tokens` tokens with their padding, with the greatest length."""
+        lengths = self.lengths(len(self.length))
+        left = sorted(rows, key=lambda row: -lengths[row])
+        while left:
+            count = max(1, max_tokens // lengths[left[0]])
+            yield left[:count], lengths[left[0]]
+            left = left[count:]
 
     def index(self, values: Sequence[int]) -> Tensor:
         """Return `values` as an int64 tensor on the device of the table."""

@@ -27,9 +27,11 @@ from vllm.v1.engine.core_client import InprocClient
 from vllm.v1.request import Request as VllmRequest
 
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
-from gvm_stream.errors import ConfigError, ModelError, WeightsError
+from gvm_stream.config.rules import check_engine_options
+from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.producers.engine import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.requests import why_impossible, without_tokens
+from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.weights.canary import LENGTH
 from gvm_stream.weights.causal_lm import Shapes, check_weights_file
 from gvm_stream.weights.nccl_receiver import NcclWeights
@@ -225,7 +227,7 @@ class VllmEngine:
         params = SamplingParams(
             temperature=request.temperature,
             max_tokens=request.max_tokens,
-            stop_token_ids=self._end_tokens,
+            stop_token_ids=[*self._end_tokens, *request.stop_token_ids],
             ignore_eos=True,  # `stop_token_ids` has all end tokens
             logprobs=0,
             detokenize=False,
@@ -317,7 +319,6 @@ def start_vllm(
     the model.
     """
     ours: dict[str, Any] = {
-        "model": model_path,
         "dtype": dtype,
         "seed": seed,
         "max_num_seqs": slots + 1,  # one more for the canary
@@ -331,13 +332,14 @@ def start_vllm(
         "async_scheduling": False if kv_policy == "keep" else None,
         "weight_transfer_config": WeightTransferConfig(backend=BACKEND if weights == "file" else weights),
     }
-    if taken := sorted(ours.keys() & options.keys()):
-        raise ConfigError(f"producer.engine_options.{taken[0]} cannot be set: gvm-stream does")
+    check_engine_options(options)
     defaults: dict[str, Any] = {} if torch.cuda.is_available() else ON_CPU
     register()  # the entry point does this too, unless the installation is older than this code
     try:
         # In this context vLLM prefills as many tokens at a time as its throughput needs, and not only 2,048.
-        llm = LLMEngine.from_engine_args(EngineArgs(**(defaults | ours | options)), UsageContext.LLM_CLASS)
+        llm = LLMEngine.from_engine_args(
+            EngineArgs(**(defaults | ours | model_arguments(model_path, options))), UsageContext.LLM_CLASS
+        )
     except (TypeError, ValueError, OSError, RuntimeError) as problem:
         reason = " ".join(str(problem).split())
         raise ModelError(f"vLLM cannot serve model.path = {model_path!r}: {reason}") from problem

@@ -73,7 +73,7 @@ class Server:
             "temperature": request.temperature,
             "seed": seed if self._takes_seeds else None,
             "max_tokens": request.max_tokens,
-            "stop_token_ids": end_tokens,
+            "stop_token_ids": [*end_tokens, *request.stop_token_ids],
             "ignore_eos": True,  # `stop_token_ids` has all end tokens
             "logprobs": 0,
             "detokenize": False,

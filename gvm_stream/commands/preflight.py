@@ -1,0 +1,63 @@
+"""The one check by which `config`, `doctor` and `run` refuse a run that could not live, before a process starts."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from gvm_stream.config import Config
+from gvm_stream.config.rules import check_models, check_settings, models_of
+from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.estimators.routed import RoutedLoss
+from gvm_stream.learner.objective import Objective
+from gvm_stream.models.files import is_adapter, text_settings
+
+TESTED = {
+    *("llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_next", "gemma2", "gemma3_text"),
+    *("granite", "phi", "phi3", "olmo2", "lfm2", "gpt_oss"),
+}
+"""Types of the text models in docs/models.md."""
+
+
+def preflight(config: Config) -> None:
+    """Raise ConfigError if settings and models do not go together."""
+    try:
+        check_settings(config)
+        check_models(config)
+        routed = isinstance(Objective.of(config).loss, RoutedLoss)
+        for key, source in models_of(config).items():
+            kind = text_settings(source).get("model_type")
+            parts = key == "model.path" and (routed or config.learner.lora_rank or ":" in config.learner.optimizer)
+            if kind and (parts or kind not in TESTED or is_adapter(source)):  # importing torch takes seconds
+                _assemble(config, key, source, routed=routed)
+    except ModelError as error:
+        raise ConfigError(error.args[0]) from error
+
+
+def _assemble(config: Config, key: str, source: str, *, routed: bool) -> None:
+    """Put the learner's parts on a model without weights. Each raises what it would raise in the learner."""
+    from gvm_stream.learner.hooks.routers import Routers
+    from gvm_stream.learner.lora import add_adapter
+    from gvm_stream.learner.optimizers.imported import check_imported
+    from gvm_stream.models.adapters import load_adapter
+    from gvm_stream.models.head import head_problem
+    from gvm_stream.models.loading import load_skeleton
+    from gvm_stream.models.lora_targets import check_same_targets
+    from gvm_stream.weights.causal_lm import batching_problem
+
+    model, learner, policy = load_skeleton(source, key), config.learner, key == "model.path"
+    if text_settings(source)["model_type"] not in TESTED:
+        with suppress(RuntimeError):  # some models compute nothing without weights; the learner tries with them
+            if problem := head_problem(model):
+                raise ConfigError(f"{key} = {source!r} ({type(model).__name__}) {problem}")
+    if policy and config.producer.engine == "transformers" and (problem := batching_problem(model)):
+        raise ConfigError(f"{key} = {source!r}: {problem}")
+    if policy and routed:
+        Routers(model, learner.loss)
+    if policy and ":" in learner.optimizer:
+        check_imported(learner)
+    if policy and learner.lora_rank:
+        add_adapter(model, learner, source if is_adapter(source) else None)
+        if is_adapter(source):
+            check_same_targets(model, learner.lora_targets, source)
+    elif is_adapter(source):
+        load_adapter(model, source)

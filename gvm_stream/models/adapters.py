@@ -1,0 +1,182 @@
+"""Adapters of peft inside a model: loading one, and adding a LoRA adapter to the weights, one tensor at a time."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from functools import partial
+from importlib.util import find_spec
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from transformers import PreTrainedModel
+
+from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.models.files import split_revision
+from gvm_stream.models.loading import text_model
+
+NAME = "default"
+"""Name of the adapter in the model."""
+PREFIX = "base_model.model."
+"""Beginning of the names in an adapter's file."""
+_INERT = re.compile("base_layer|lora_A|lora_embedding_B")
+"""Tensors in an adapter's file that change nothing while the others are 0."""
+
+
+def has_adapter(model: PreTrainedModel) -> bool:
+    return bool(getattr(model, "peft_config", None))
+
+
+def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
+    """Put the adapter at `source` into the layers of `model`, in float32 and trainable, and return peft's wrapper of
+    the model. Raise ModelError unless every tensor of the adapter has its place, and every place its tensor."""
+    if find_spec("peft") is None:
+        raise ConfigError(f'the adapter {source!r} needs peft, which is not installed: pip install "gvm-stream[lora]"')
+    import peft
+
+    name, revision = split_revision(source)
+    ends = (model.get_input_embeddings(), model.get_output_embeddings())
+    tied = tuple(f"{PREFIX}{place}." for place, module in model.named_modules() if module in ends and is_tied(model))
+    try:
+        with warnings.catch_warnings(action="ignore"):  # what peft warns of is checked here
+            config: Any = peft.PeftConfig.from_pretrained(name, revision=revision)
+            tensors = peft.load_peft_weights(name, device="cpu", revision=revision)
+            tensors = _for_whole_model(model, config, tensors)
+            config.inference_mode = False
+            wrapper = peft.PeftModel(model, config, NAME)
+            result: Any = peft.set_peft_model_state_dict(wrapper, tensors, NAME)
+    except (OSError, ValueError, KeyError, TypeError, RuntimeError, SafetensorError) as error:
+        reason = " ".join(str(error).split())[:300]
+        raise ModelError(f"the adapter {source!r} cannot be loaded into its base model: {reason}") from error
+    if odd := [*result.unexpected_keys, *(key for key in result.missing_keys if f".{NAME}" in key)]:
+        raise ModelError(
+            f"the adapter {source!r} does not fit its base model: {len(odd)} tensors are missing or have no place, the "
+            f"first of them {odd[0]!r}"
+        )
+    if changing := [key for key in tensors if key.startswith(tied) and not _INERT.search(key) and tensors[key].any()]:
+        raise ModelError(
+            f"the adapter {source!r} has {changing[0].removeprefix(PREFIX)}, and the embedding and the lm_head of its "
+            "base model are one tensor; merge it with peft into a model in which they are two"
+        )
+    return wrapper
+
+
+def _for_whole_model(model: PreTrainedModel, config: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:  # noqa: ANN401
+    """Return the tensors of an adapter that was made for the text model of a multimodal checkpoint alone, as
+    `AutoModelForCausalLM` loads some, by their names in the whole model. `config` is changed to go with them."""
+    text = text_model(model)
+    if text is model.base_model or not any(name.startswith(f"{PREFIX}model.layers.") for name in tensors):
+        return tensors
+    place = next(name for name, module in model.named_modules() if module is text)
+    for key in ("target_modules", "target_parameters"):
+        if (names := getattr(config, key, None)) and not isinstance(names, str):
+            setattr(config, key, [name.removeprefix("model.") for name in names])
+    config.exclude_modules = config.exclude_modules or outside_text(model)
+    return {name.replace(f"{PREFIX}model.", f"{PREFIX}{place}.", 1): tensor for name, tensor in tensors.items()}
+
+
+def outside_text(model: PreTrainedModel) -> str | None:
+    """Return a pattern for the modules beside the text model, such as a vision tower; None if there are none."""
+    text = text_model(model)
+    others = [name for name, module in model.base_model.named_children() if text not in (module, model.base_model)]
+    return rf".*\b({'|'.join(others)})\..*" if others else None
+
+
+def merge_adapter(model: PreTrainedModel, source: str) -> None:
+    """Add the adapter at `source` to the weights of `model` for good. Raise ModelError if that cannot be done."""
+    wrapper = load_adapter(model, source)
+    with warnings.catch_warnings(action="ignore"):
+        wrapper.merge_and_unload()
+    vars(model).pop("peft_config", None)
+
+
+def lora_layers(model: PreTrainedModel) -> list[Any]:
+    """Return the modules that each add a part of the adapter to one tensor."""
+    return [module for module in model.modules() if "lora_B" in module._modules]
+
+
+def adapted_tensors(model: PreTrainedModel) -> list[str]:
+    """Return the usual names of the weights that the adapter adds to."""
+    adapted = {id(getattr(*_place(layer))) for layer in lora_layers(model)}
+    return [plain_name(name) for name, parameter in model.named_parameters() if id(parameter) in adapted]
+
+
+def is_tied(model: PreTrainedModel) -> bool:
+    return model.get_input_embeddings().weight is model.get_output_embeddings().weight
+
+
+def plain_name(name: str) -> str:
+    """Return the name that a weight has in the model without an adapter."""
+    return name.replace(".base_layer", "")
+
+
+def whole(tensor: Tensor) -> Tensor:
+    """Return all of a tensor that may be divided among the ranks. All ranks must call this."""
+    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+
+
+def iter_weights(model: PreTrainedModel, dtype: torch.dtype | None = None) -> Iterator[tuple[str, Tensor]]:
+    """Yield the weights by their usual names, tied ones once, in `dtype` if it is given. An adapter is added to each
+    only when its turn has come. All ranks must call this."""
+    layers = {id(getattr(*_place(layer))): layer for layer in lora_layers(model)}
+    seen: set[int] = set()
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if ".lora_" not in name and id(tensor) not in seen:
+            seen.add(id(tensor))
+            weight = _merged(layers[id(tensor)]) if id(tensor) in layers else tensor.detach()
+            weight = weight.to(dtype) if dtype and weight.is_floating_point() else weight
+            yield plain_name(name), weight
+
+
+@contextmanager
+def without_adapter(model: PreTrainedModel) -> Iterator[None]:
+    """Compute with the frozen weights alone while the block runs. This does nothing to a model without an adapter.
+    peft's own switch would freeze the adapter meanwhile, which FSDP does not follow."""
+    with ExitStack() as stack:
+        for layer in lora_layers(model):
+            layer.set_scale(NAME, 0)
+            stack.callback(layer.set_scale, NAME, 1)
+        yield
+
+
+@contextmanager
+def as_merged(model: PreTrainedModel) -> Iterator[None]:
+    """Compute as an engine does while the block runs: with the adapter added to the weights and the sum rounded to
+    their type. Each sum exists only while its layer runs."""
+
+    def merge(undo: ExitStack, layer: Any, inputs: object) -> None:  # noqa: ANN401
+        module, name = _place(layer)
+        frozen = getattr(module, name)
+        setattr(module, name, nn.Parameter(_merged(layer).to(frozen.dtype), requires_grad=False))
+        undo.callback(setattr, module, name, frozen)
+        layer.set_scale(NAME, 0)
+        undo.callback(layer.set_scale, NAME, 1)
+
+    with ExitStack() as stack:
+        for layer in lora_layers(model):
+            undo = stack.enter_context(ExitStack())
+            stack.enter_context(layer.register_forward_pre_hook(partial(merge, undo)))
+            stack.enter_context(layer.register_forward_hook(lambda *_, undo=undo: undo.close()))
+        yield
+
+
+def _place(layer: Any) -> tuple[nn.Module, str]:  # noqa: ANN401
+    """Return the module and the name of the tensor that a layer of the adapter adds to."""
+    return layer.get_base_layer(), getattr(layer, "parameter_name", "weight")
+
+
+@torch.no_grad()
+def _merged(layer: Any) -> Tensor:  # noqa: ANN401
+    """Return the frozen tensor of a layer plus its part of the adapter, whole and in float32."""
+    factors = [parameter for name, parameter in layer.named_parameters() if name.startswith("lora_")]
+    if any(isinstance(factor, DTensor) or factor.dtype != torch.float32 for factor in factors):  # under FSDP
+        memo = {id(factor): nn.Parameter(whole(factor).float()) for factor in factors}
+        layer = deepcopy(layer, memo | {id(shared): shared for shared in (layer.base_layer, layer._forward_pre_hooks)})
+    delta: Tensor = layer.get_delta_weight(NAME).float()
+    return delta.add_(whole(getattr(*_place(layer))))

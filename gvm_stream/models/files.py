@@ -1,0 +1,128 @@
+"""Finds the files of a model and reads the small ones, without torch or transformers.
+
+A model's *source* is a folder, a hub name, or `NAME@REVISION`. It holds a whole model, or an adapter that names its
+base model.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from gvm_stream.errors import ModelError
+
+ADAPTER = "adapter_config.json"
+"""File by which an adapter is recognised."""
+SMALL = ["*.json", "*.jinja", "*.txt", "*.model"]
+
+
+def with_revision(name: str, revision: str) -> str:
+    """Return the source of a hub model at a revision, which may be empty."""
+    return f"{name}@{revision}" if revision else name
+
+
+def split_revision(source: str) -> tuple[str, str | None]:
+    """Return the folder or hub name of a source, and its revision if it has one."""
+    name, _, revision = source.partition("@")
+    return (name, revision) if revision and not Path(source).exists() else (source, None)
+
+
+def small_files(source: str, *, download: bool = True) -> Path:
+    """Return the folder with the configuration and the tokenizer of a model. It does not exist if they are not to be
+    had: loading the model will say why."""
+    return Path(source) if Path(source).is_dir() else _from_hub(source, download)
+
+
+@cache
+def _from_hub(source: str, download: bool) -> Path:
+    from huggingface_hub import snapshot_download, try_to_load_from_cache
+    from huggingface_hub.utils.tqdm import disable_progress_bars
+
+    disable_progress_bars()
+    name, revision = split_revision(source)
+    files: dict[str, Any] = {"allow_patterns": SMALL, "ignore_patterns": ["*/*", "*.index.json"]}
+    with suppress(Exception):  # of one of several libraries
+        return Path(snapshot_download(name, revision=revision, local_files_only=not download, **files))
+    with suppress(ValueError):  # a cache that transformers has filled lacks the files that it does not read
+        for file in ("config.json", ADAPTER):
+            if isinstance(cached := try_to_load_from_cache(name, file, revision=revision), str):
+                return Path(cached).parent
+    return Path(source)
+
+
+def read_settings(source: str, name: str, *, download: bool = True) -> dict[str, Any]:
+    """Return the content of a JSON file of a model; empty if it has none. Raise ModelError if it cannot be read."""
+    path = small_files(source, download=download) / name
+    try:
+        settings = json.loads(path.read_text("utf-8")) if path.is_file() else {}
+    except (OSError, ValueError) as error:
+        raise ModelError(f"{name} of model.path = {source!r} cannot be read: {error}") from error
+    if not isinstance(settings, dict):
+        raise ModelError(f"{name} of model.path = {source!r} cannot be read: a JSON object was expected")
+    return settings
+
+
+def is_adapter(source: str) -> bool:
+    return (small_files(source) / ADAPTER).is_file()
+
+
+def base_of(source: str, *, download: bool = True) -> str:
+    """Return the source of the whole model: `source` itself, or the base model of an adapter. Raise ModelError if that
+    is not to be found."""
+    adapter = read_settings(source, ADAPTER, download=download)
+    if not adapter:
+        return source
+    name = str(adapter.get("base_model_name_or_path") or "")
+    if name:
+        # peft writes a relative path as it was typed, in some folder above the adapter.
+        places = [above / name for above in (Path.cwd(), *Path(source).absolute().parents)]
+        base = next((str(place) for place in places if (place / "config.json").is_file()), "")
+        base = base or with_revision(name, adapter.get("revision") or "")
+        folder = small_files(base, download=download)
+        if (folder / "config.json").is_file() and not (folder / ADAPTER).exists():
+            return base
+    raise ModelError(
+        f"{source!r} is an adapter, and base_model_name_or_path = {name!r} in its {ADAPTER} leads to no whole model; "
+        "expected the folder or hub name of the model that it was trained on"
+    )
+
+
+def holder_of(source: str, name: str, *, download: bool = True) -> str:
+    """Return the source whose file `name` counts: an adapter without one of its own has that of its base model."""
+    own = (small_files(source, download=download) / name).is_file()
+    return source if own else base_of(source, download=download)
+
+
+def text_settings(source: str) -> dict[str, Any]:
+    """Return config.json of the whole model, with the keys of its text model at the top."""
+    settings = read_settings(base_of(source), "config.json")
+    return settings | (settings.get("text_config") or {})
+
+
+def is_multimodal(source: str) -> bool:
+    return any(text_settings(source).get(part) for part in ("vision_config", "audio_config"))
+
+
+def rope_settings(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the scaling of positions in the settings of a text model, as any version of transformers writes it."""
+    rope = settings.get("rope_scaling") or settings.get("rope_parameters") or {}
+    rope = rope.get("full_attention") or rope
+    return {"rope_type": rope.get("type", "default"), **rope}
+
+
+def max_positions(settings: dict[str, Any]) -> int | None:
+    """Return the length of the longest sequence that a text model can be trained on, if its settings name one."""
+    positions: int | None = settings.get("max_position_embeddings") or settings.get("n_positions")
+    rope = rope_settings(settings)
+    original = rope.get("original_max_position_embeddings") or settings.get("original_max_position_embeddings")
+    if positions is None:
+        return None
+    if rope["rope_type"] in ("yarn", "linear") and not str(settings.get("model_type")).startswith("gemma3"):
+        return max(positions, int((original or positions) * (rope.get("factor") or 1)))
+    if rope["rope_type"] in ("longrope", "su"):
+        # Beyond this, transformers computes a token by the length of its batch, and vLLM by that of its context.
+        return int(original or positions)
+    return positions

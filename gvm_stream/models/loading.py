@@ -1,0 +1,84 @@
+"""Makes models of transformers, in the same way for learner, engines and checks.
+
+A multimodal checkpoint is loaded whole, so that it can be saved whole; only its text model is ever computed.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from transformers import AutoConfig, PreTrainedConfig, PreTrainedModel
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
+
+from gvm_stream.errors import ModelError
+from gvm_stream.models.files import base_of, split_revision
+
+
+def model_config(source: str) -> PreTrainedConfig:
+    """Return the configuration of the whole model at `source`."""
+    name, revision = split_revision(base_of(source))
+    config: PreTrainedConfig = AutoConfig.from_pretrained(name, revision=revision)
+    return config
+
+
+def load_base(
+    source: str, dtype: torch.dtype | str, weights: dict[str, Tensor] | None = None
+) -> tuple[PreTrainedModel, set[str]]:
+    """Load the whole model at `source`, without its adapter, and return it with the names of the weights that it
+    lacks. `weights` are used in place of its own. Errors are those of transformers."""
+    config = model_config(source)
+    name, revision = split_revision(base_of(source))
+    model, info = _class_of(config).from_pretrained(
+        name if weights is None else None,
+        revision=revision,
+        config=config,
+        state_dict=weights,
+        dtype=dtype,
+        attn_implementation=_attention(config),
+        output_loading_info=True,
+    )
+    return model, set(info["missing_keys"])
+
+
+def skeleton(config: PreTrainedConfig) -> PreTrainedModel:
+    """Return a model whose weights have shapes and no values."""
+    with torch.device("meta"):
+        model: PreTrainedModel = _class_of(config)._from_config(deepcopy(config))
+    return model
+
+
+def load_skeleton(source: str, key: str = "model.path") -> PreTrainedModel:
+    """Return the skeleton of the whole model at `source`. Raise ModelError, which names `key`, if there is none."""
+    try:
+        return skeleton(model_config(source))
+    except (OSError, ValueError, KeyError, RuntimeError, ImportError) as error:
+        raise ModelError(
+            f"{key} = {source!r} is no causal language model that can be loaded: {first_line(error)}"
+        ) from error
+
+
+def text_model(model: PreTrainedModel) -> nn.Module:
+    """Return the part of a model that turns tokens into the hidden states for the lm_head."""
+    found: nn.Module = model.base_model if model.config.get_text_config() is model.config else model.get_decoder()
+    return found
+
+
+def first_line(error: BaseException) -> str:
+    lines = str(error).strip().splitlines()
+    return lines[0] if lines else type(error).__name__
+
+
+def _class_of(config: PreTrainedConfig) -> Any:  # noqa: ANN401
+    for classes in (MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING):
+        if type(config) in classes and not config.is_encoder_decoder:
+            return classes[type(config)]
+    raise ValueError(f"transformers has no decoder-only model of the type {config.model_type!r}")
+
+
+def _attention(config: PreTrainedConfig) -> str | None:
+    """Return the kernel for attention, or None for the fastest. That one would leave out a cap on attention's logits
+    without a word, which vLLM applies."""
+    return "eager" if getattr(config.get_text_config(), "attn_logit_softcapping", None) else None

@@ -1,0 +1,45 @@
+"""Computing in bfloat16: how much it rounds, and how a CPU without instructions for it gets along."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.hooks import RemovableHandle
+from transformers import PreTrainedModel
+
+_PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
+
+
+def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
+    """Return a context in which the embeddings of the rows from `first_row` on are moved by the last bit of bfloat16.
+
+    Every later rounding then falls differently, as it does in another correct program. The difference between a row and
+    its dithered copy is therefore the size of rounding in this model with these weights.
+    """
+
+    def dither(module: nn.Module, inputs: object, output: Tensor) -> Tensor:
+        noise = torch.rand(output.shape, generator=torch.Generator().manual_seed(0)) - 0.5
+        noise[:first_row] = 0
+        return (output * (1 + torch.finfo(torch.bfloat16).eps * noise.to(output.device))).to(output.dtype)
+
+    return model.get_input_embeddings().register_forward_hook(dither)
+
+
+def fast_products(device: torch.device, dtype: str) -> AbstractContextManager[object]:
+    """Return a context for passes in `dtype`. Without instructions for bfloat16, torch multiplies such matrices up to
+    fifteen times as slowly as it does in float32."""
+    emulated = device.type == "cpu" and dtype == "bfloat16" and not torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    return _Float32Products() if emulated else nullcontext()  # type: ignore[no-untyped-call]
+
+
+class _Float32Products(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Multiplies bfloat16 matrices as hardware does: sums are float32, and the result is rounded once."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
+        if func in _PRODUCTS and all(arg.dtype == torch.bfloat16 for arg in args):
+            return func(*(arg.float() for arg in args), **(kwargs or {})).bfloat16()
+        return func(*args, **(kwargs or {}))

@@ -1,0 +1,36 @@
+"""What vLLM must be told about a model in order to compute it as the learner does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gvm_stream.models.files import (
+    base_of,
+    is_multimodal,
+    max_positions,
+    rope_settings,
+    split_revision,
+    text_settings,
+)
+
+
+def model_arguments(source: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `EngineArgs` for the model at `source`, with the user's `options`. Of an adapter, vLLM
+    loads the base model."""
+    name, revision = split_revision(base_of(source))
+    text = text_settings(source)
+    overrides: dict[str, Any] = {}
+    if rope_settings(text)["rope_type"] == "yarn":  # vLLM takes this number for the length that YaRN extends to
+        overrides["max_position_embeddings"] = max_positions(text)
+    if text.get("model_type") == "lfm2":  # vLLM reads keys that transformers does not write
+        twins = {"conv_dim": "hidden_size", "block_dim": "hidden_size", "block_ff_dim": "intermediate_size"}
+        overrides |= {key: text[twin] for key, twin in twins.items() if key not in text}
+    if overrides and "text_config" in text:
+        overrides = {"text_config": overrides}
+    return {
+        "model": name,
+        "revision": revision,
+        "language_model_only": is_multimodal(source),
+        **options,
+        "hf_overrides": overrides | options.get("hf_overrides", {}),
+    }
