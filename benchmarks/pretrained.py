@@ -29,6 +29,7 @@ from benchmarks.report import finish, free_address, machine, mean_interval, pars
 from examples.smollm2.make import FOLDER, write_prompts
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.store import load_prompt_set
+from gvm_stream.models.files import base_of, is_adapter
 from gvm_stream.unmatched import hide_unmatched
 
 CONFIG = FOLDER.parent / "smollm2_sums.toml"
@@ -114,7 +115,11 @@ def right_answers(path: str, prompts: tuple[Prompt, ...]) -> npt.NDArray[np.floa
 
     torch.set_num_threads(1)
     tokenizer: Any = AutoTokenizer.from_pretrained(path)
-    model: Any = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
+    model: Any = AutoModelForCausalLM.from_pretrained(base_of(path), dtype=torch.float32)
+    if is_adapter(path):
+        from peft import PeftModel
+
+        model = PeftModel.from_pretrained(model, path)
     digits = tokenizer.convert_tokens_to_ids(list("0123456789"))
     asked = [np.frombuffer(prompt.tokens, "<i4").tolist() for prompt in prompts]
     rows = [ids + [digits[int(digit)] for digit in p.answer] for ids, p in zip(asked, prompts, strict=True)]

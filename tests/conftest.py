@@ -12,6 +12,7 @@ from hypothesis import settings
 from gvm_stream.unmatched import hide_unmatched
 
 hide_unmatched()
+pytest.register_assert_rewrite("tests.matrix")
 settings.register_profile("repeatable", deadline=None, derandomize=True)
 settings.load_profile("repeatable")
 

@@ -11,14 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from gvm_stream.config import Config, DataSection, ModelSection
 from gvm_stream.learner.batch import Row, pack
 from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
-from gvm_stream.learner.model import checkpoint_layers, response_logprobs
-from gvm_stream.learner.publisher import canary_of
+from gvm_stream.learner.model import checkpoint_layers, load_model, response_logprobs
+from gvm_stream.learner.publisher import canary_of, rounding_of
+from gvm_stream.producers.weight_updates import canary_tolerance
 from gvm_stream.weights.canary import LENGTH, canary_logprobs, canary_tokens
 from gvm_stream.weights.causal_lm import copy_weights, load_causal_lm
 from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Canary
+from tests.families import save_family
 from tests.tiny_models import FAMILIES, VOCABULARY, save_tiny_model, tiny_model
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
@@ -88,3 +91,16 @@ def test_computing_them_leaves_the_training_as_it_was() -> None:
     assert all(torch.equal(t, before[n]) for n, t in model.state_dict().items())
     assert torch.equal(torch.get_rng_state(), random)
     assert all(p.grad is None and p.dtype == torch.float32 for p in model.parameters())
+
+
+def test_a_model_that_rounds_much_gets_the_tolerance_that_it_needs_and_no_more(tmp_path: Path) -> None:
+    model = load_model(str(save_family("Llama", tmp_path, initializer_range=0.6)), "float32", "cpu")
+    weights, exact = weights_of(model, "bfloat16"), weights_of(model)
+    canary = canary_of(model, weights, rounding_of(model, weights))
+    config = Config(model=ModelSection(path="-", dtype="bfloat16"), data=DataSection(train="-"))
+    name = "model.layers.1.mlp.up_proj.weight"
+    right, wrong = (
+        (logprobs_of(canary_of(model, one)) - logprobs_of(canary)).abs().mean()
+        for one in (exact, exact | {name: exact[name].flip(0)})
+    )
+    assert canary_tolerance(config, None) < right < canary_tolerance(config, canary) < wrong

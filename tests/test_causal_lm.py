@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from transformers import MambaConfig, MambaForCausalLM, PreTrainedModel, Qwen2Config, Qwen2ForCausalLM
+from transformers import MambaConfig, MambaForCausalLM, PreTrainedModel
 
 from gvm_stream.errors import ModelError
 from gvm_stream.weights.causal_lm import load_causal_lm
@@ -54,24 +54,6 @@ def test_a_checkpoint_without_all_weights_is_refused(llama: Path, tmp_path: Path
 def test_more_positions_than_the_model_has_are_refused(llama: Path) -> None:
     with pytest.raises(ModelError, match="64 positions; at least max_length = 65"):
         load(llama, max_length=65)
-
-
-def test_sliding_windows_shorter_than_a_row_are_refused(tmp_path: Path) -> None:
-    config = Qwen2Config(
-        vocab_size=VOCABULARY,
-        hidden_size=16,
-        intermediate_size=16,
-        num_hidden_layers=2,
-        num_attention_heads=2,
-        num_key_value_heads=2,
-        use_sliding_window=True,
-        sliding_window=32,
-        max_window_layers=1,
-    )
-    Qwen2ForCausalLM(config).save_pretrained(tmp_path)
-    with pytest.raises(ModelError, match=r"window of 32 tokens; .* at least max_length = 64"):
-        load(tmp_path)
-    assert load(tmp_path, max_length=32).config.sliding_window == 32
 
 
 def test_a_model_without_attention_is_refused(tmp_path: Path) -> None:

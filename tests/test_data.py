@@ -757,7 +757,7 @@ STRETCHED = {"rope_type": "linear", "rope_theta": 10000.0, "factor": 4.0}
             {},
             "data.max_prompt_tokens = 60 and sampling.max_tokens = 50 make 110 tokens",
         ),
-        ({"sliding_window": 64}, {}, "context window of .* has 64"),
+        ({"sliding_window": 64}, {}, ""),
         ({"vocab_size": 8}, {}, "makes the token [0-9]+ for train-1, but the model knows only the tokens below 8"),
         ({"max_position_embeddings": 110}, {}, ""),
         ({"max_position_embeddings": 100, "rope_parameters": STRETCHED}, {"engine": "vllm"}, ""),

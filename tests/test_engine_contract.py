@@ -500,3 +500,10 @@ def test_whatever_happens_every_request_ends_once_with_spans_and_logprobs_of_its
     assert engine.generated_tokens == sum(len(completion.tokens) for completion in ended)
     for completion in ended:
         assert_logprobs(dict(enumerate(weights)), requests[completion.id], completion)
+
+
+def test_stop_tokens_of_a_request_end_that_request_alone(make_engine: Factory, model: Path) -> None:
+    stops = tuple(range(VOCABULARY))
+    plain, stopping = requests_for([prompt(1, 2)] * 2, max_tokens=5)
+    ended = run(make_engine(model), [plain, replace(stopping, stop_token_ids=stops)])
+    assert [(ended[i].finish, len(ended[i].tokens)) for i in (0, 1)] == [("length", 5), ("stop", 1)]

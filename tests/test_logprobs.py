@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
-from transformers import GraniteConfig, GraniteForCausalLM, LlamaConfig, LlamaForCausalLM, PreTrainedModel
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
 
 from gvm_stream.errors import ModelError
 from gvm_stream.learner import logprobs as module
@@ -205,19 +205,3 @@ def test_checkpointing_a_model_without_layers_for_it_is_an_error() -> None:
     model = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, hidden_size=32, num_hidden_layers=0))
     with pytest.raises(ModelError, match=r"learner\.gradient_checkpointing is of no use to LlamaForCausalLM"):
         checkpoint_layers(model)
-
-
-def test_a_model_that_changes_its_logits_is_refused(tmp_path: Path) -> None:
-    GraniteForCausalLM(
-        GraniteConfig(
-            vocab_size=VOCABULARY,
-            hidden_size=16,
-            intermediate_size=16,
-            num_hidden_layers=1,
-            num_attention_heads=2,
-            num_key_value_heads=2,
-            logits_scaling=8.0,
-        )
-    ).save_pretrained(tmp_path)
-    with pytest.raises(ModelError, match=r"GraniteForCausalLM.* changes its logits after the lm_head"):
-        load_model(str(tmp_path), "float32", "cpu")

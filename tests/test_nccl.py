@@ -216,3 +216,11 @@ def test_a_server_takes_its_weights_by_the_same_calls(
             assert run(engine, requests_for(random_prompts(1)))[0].spans == ((2, 0, 12),)
         finally:
             engine.close()
+
+
+def test_the_sender_numbers_the_device_that_the_learner_passes(tmp_path: Path) -> None:
+    environment.prepare()
+    from gvm_stream.weights.nccl_sender import NcclSender
+
+    senders = [NcclSender(tmp_path, "127.0.0.1", torch.device(name), 1.0) for name in ("cuda", "cuda:2")]
+    assert [torch.cuda._get_device_index(sender._device) for sender in senders] == [0, 2]  # as `set_device` asks

@@ -8,11 +8,13 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+import torch
+from transformers import RepetitionPenaltyLogitsProcessor, TemperatureLogitsWarper, TopPLogitsWarper
 
 from gvm_stream.errors import ModelError
 from gvm_stream.producers.engine import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
-from gvm_stream.producers.self_test import self_test
+from gvm_stream.producers.self_test import TEMPERATURES, judge, self_test
 from tests.tiny_models import full_forward_logprobs, save_tiny_model
 
 MAX_LENGTH = 60
@@ -99,3 +101,40 @@ def test_logprobs_that_are_no_numbers_are_refused(model: Path) -> None:
 
     with pytest.raises(ModelError, match="by nan nats"):
         check(engine_for(model, Broken), model)
+
+
+def judge_rounded(seed: int, rounding: float, fault=None) -> None:
+    """Judge an engine whose logits are off by `rounding` at random, and which applies a processor of transformers."""
+    torch.manual_seed(seed)
+    logits, samples = 8 + 2 * torch.randn(9, 1, 500) + torch.randn(9, 16, 500), []
+    for row, temperature in zip(logits, TEMPERATURES * 3, strict=True):
+        tokens, logprobs = [0], []
+        for exact in row:
+            scores = (exact + rounding * torch.randn(500))[None] / temperature
+            scores = (fault(torch.tensor([tokens]), scores) if fault else scores)[0].log_softmax(-1)
+            tokens.append(int(scores.exp().multinomial(1)))
+            logprobs.append(float(scores[tokens[-1]]))
+        request = Request(id=0, prompt_tokens=np.int32([0]), max_tokens=16, temperature=temperature)
+        end = Completion(id=0, tokens=np.int32(tokens[1:]), logprobs=np.float32(logprobs), spans=(), finish="length")
+        samples.append((request, end))
+    judge(samples, logits, rounding, "bfloat16")
+
+
+@pytest.mark.parametrize("rounding", [0.01, 0.07, 0.3])
+def test_rounding_of_any_size_is_no_fault(rounding: float) -> None:
+    for seed in range(20):
+        judge_rounded(seed, rounding)
+
+
+@pytest.mark.parametrize(
+    ("fault", "name"),
+    [
+        (TemperatureLogitsWarper(1.07), "1.05 times the temperature"),
+        (RepetitionPenaltyLogitsProcessor(1.02), "a repetition penalty"),
+        (TopPLogitsWarper(0.92), "top-p"),
+    ],
+)
+def test_a_fault_of_the_size_of_rounding_is_found_by_its_direction(fault, name: str) -> None:
+    for seed in range(5):
+        with pytest.raises(ModelError, match=f"from those with {name}"):
+            judge_rounded(seed, 0.07, fault)

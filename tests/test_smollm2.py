@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -40,3 +41,11 @@ def test_smollm2_is_asked_in_its_own_template_once() -> None:
     text = str(tokenizer.decode(memoryview(prompt.tokens).cast("i").tolist()))
     assert text.endswith(f"<|im_start|>user\n{prompt.text}<|im_end|>\n<|im_start|>assistant\n")
     assert text.count("<|im_start|>") == text.count("<|im_end|>") + 1 == 3  # system, user, assistant
+
+
+def test_in_bfloat16_a_correct_vllm_passes_and_every_fault_is_found() -> None:
+    command = [sys.executable, "-m", "benchmarks.self_test", "--json", "--seeds=3", "--faulty-seeds=1"]
+    found = json.loads(subprocess.run(command, cwd=ROOT, check=True, capture_output=True).stdout.splitlines()[-1])
+    for alarms in (found["self_test"], found["canary"]):
+        assert alarms.pop("none") == 0
+        assert set(alarms.values()) == {1}

@@ -161,6 +161,9 @@ class Supervisor:
 
     async def _watch_learner(self) -> None:
         while status := await self._learner.wait():
+            if status > 0 and self._stopping:  # a second signal would end the allocator before it has said why
+                with trio.move_on_after(self._config.stream.silence_s):
+                    await self.allocator.wait()
             if status > 0 or not self._may_restart(self._learner, status):
                 self._fail(f"the learner ended ({_status(status)}): {self._learner.last_words()}")
                 return

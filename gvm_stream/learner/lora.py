@@ -7,7 +7,6 @@ them, and checkpoints are ordinary adapters.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from copy import copy
 from importlib.util import find_spec
@@ -21,7 +20,16 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.models.adapters import NAME, PREFIX, iter_weights, load_adapter, plain_name, whole
+from gvm_stream.models.adapters import (
+    NAME,
+    PREFIX,
+    for_both_classes,
+    inject,
+    iter_weights,
+    load_adapter,
+    plain_name,
+    whole,
+)
 from gvm_stream.models.adapters import has_adapter as has_adapter
 from gvm_stream.models.adapters import without_adapter as without_adapter
 from gvm_stream.models.files import ADAPTER as ADAPTER
@@ -35,7 +43,7 @@ def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Pat
     not fit."""
     if find_spec("peft") is None:
         raise ConfigError('learner.lora_rank needs peft, which is not installed: pip install "gvm-stream[lora]"')
-    from peft import LoraConfig, PeftModel
+    from peft import LoraConfig
 
     before = set(model.modules())
     if checkpoint is not None:
@@ -43,10 +51,7 @@ def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Pat
     else:
         targets = lora_targets(model, learner.lora_targets)
         config = LoraConfig(r=learner.lora_rank, lora_alpha=learner.lora_alpha, task_type="CAUSAL_LM", **targets)  # type: ignore[arg-type]
-        with warnings.catch_warnings(action="ignore"):  # of what it corrects itself
-            PeftModel(model, config, NAME)
-        # peft shortens long lists of names, and would take a short one for that of the experts when it loads them.
-        config.target_modules = targets["target_modules"]
+        inject(model, config)
     for module in set(model.modules()) - before:
         module.training = False  # no dropout: the learner must compute what the engines have sampled from
 
@@ -81,4 +86,4 @@ def save_adapter(model: PreTrainedModel, folder: Path, weights: dict[str, Tensor
     config.base_model_name_or_path, config.revision = split_revision(base)
     config.inference_mode = True
     config.save_pretrained(folder)
-    save_file(weights, folder / "adapter_model.safetensors", metadata={"format": "pt"})
+    save_file(for_both_classes(model, weights), folder / "adapter_model.safetensors", metadata={"format": "pt"})

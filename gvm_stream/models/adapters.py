@@ -19,7 +19,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.models.files import split_revision
-from gvm_stream.models.loading import text_model
+from gvm_stream.models.loading import has_text_class, text_model
 
 NAME = "default"
 """Name of the adapter in the model."""
@@ -31,6 +31,17 @@ _INERT = re.compile("base_layer|lora_A|lora_embedding_B")
 
 def has_adapter(model: PreTrainedModel) -> bool:
     return bool(getattr(model, "peft_config", None))
+
+
+def inject(model: PreTrainedModel, config: Any) -> Any:  # noqa: ANN401
+    """Put a new adapter into the layers of `model`, in float32, and return peft's wrapper of the model."""
+    from peft import PeftModel
+
+    names = deepcopy(config.target_modules)
+    with warnings.catch_warnings(action="ignore"):  # of what it corrects itself
+        wrapper = PeftModel(model, config, NAME)
+    config.target_modules = names  # peft shortens them, and would later take a short name for that of the experts
+    return wrapper
 
 
 def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
@@ -49,9 +60,9 @@ def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
             tensors = peft.load_peft_weights(name, device="cpu", revision=revision)
             tensors = _for_whole_model(model, config, tensors)
             config.inference_mode = False
-            wrapper = peft.PeftModel(model, config, NAME)
+            wrapper = inject(model, config)
             result: Any = peft.set_peft_model_state_dict(wrapper, tensors, NAME)
-    except (OSError, ValueError, KeyError, TypeError, RuntimeError, SafetensorError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError, SafetensorError) as error:
         reason = " ".join(str(error).split())[:300]
         raise ModelError(f"the adapter {source!r} cannot be loaded into its base model: {reason}") from error
     if odd := [*result.unexpected_keys, *(key for key in result.missing_keys if f".{NAME}" in key)]:
@@ -70,15 +81,31 @@ def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
 def _for_whole_model(model: PreTrainedModel, config: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:  # noqa: ANN401
     """Return the tensors of an adapter that was made for the text model of a multimodal checkpoint alone, as
     `AutoModelForCausalLM` loads some, by their names in the whole model. `config` is changed to go with them."""
-    text = text_model(model)
-    if text is model.base_model or not any(name.startswith(f"{PREFIX}model.layers.") for name in tensors):
+    if not has_text_class(model.config) or not any(name.startswith(f"{PREFIX}model.layers.") for name in tensors):
         return tensors
-    place = next(name for name, module in model.named_modules() if module is text)
+    place = _text_prefix(model)
     for key in ("target_modules", "target_parameters"):
         if (names := getattr(config, key, None)) and not isinstance(names, str):
             setattr(config, key, [name.removeprefix("model.") for name in names])
-    config.exclude_modules = config.exclude_modules or outside_text(model)
-    return {name.replace(f"{PREFIX}model.", f"{PREFIX}{place}.", 1): tensor for name, tensor in tensors.items()}
+    whole_names = tuple(f"{PREFIX}model.{name}." for name, _ in model.base_model.named_children())
+    return {
+        name if name.startswith(whole_names) else name.replace(f"{PREFIX}model.", place, 1): tensor
+        for name, tensor in tensors.items()
+    }
+
+
+def for_both_classes(model: PreTrainedModel, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors of an adapter also by their names in the text model alone, where `AutoModelForCausalLM` loads
+    that. peft takes those that fit; if none does, it only warns and adds nothing."""
+    if not has_text_class(model.config):
+        return tensors
+    place = _text_prefix(model)
+    return tensors | {name.replace(place, f"{PREFIX}model."): tensor.clone() for name, tensor in tensors.items()}
+
+
+def _text_prefix(model: PreTrainedModel) -> str:
+    text = text_model(model)
+    return next(f"{PREFIX}{name}." for name, module in model.named_modules() if module is text)
 
 
 def outside_text(model: PreTrainedModel) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from copy import deepcopy
 from typing import Any, NamedTuple
 
 import torch
@@ -43,8 +44,13 @@ def head_problem(model: PreTrainedModel) -> str:
     what it does after the lm_head can be seen."""
     if "logits_to_keep" not in inspect.signature(model.forward).parameters:
         return "takes no `logits_to_keep`, which the learner needs to compute the logits of responses only"
+    if meta := model.device.type == "meta":  # its layers cannot run
+        model = deepcopy(model)
+        width = model.get_output_embeddings().weight.shape[1]
+        vars(model.base_model)["forward"] = lambda *_, **__: _Output(
+            [torch.empty(1, 2, width, device="meta", dtype=model.dtype)]
+        )
     head: Any = model.get_output_embeddings()
-    meta = model.device.type == "meta"
     ramp = torch.linspace(-50, 50, len(head.weight), device="cpu" if meta else model.device).repeat(1, 2, 1)
     states: list[Tensor] = []
     with (
@@ -58,6 +64,13 @@ def head_problem(model: PreTrainedModel) -> str:
     if direct and found.shape == ramp.shape and torch.allclose(found, capped(ramp * scale, softcap), atol=1e-4):
         return ""
     return "makes its logits by more than an lm_head with a bias, a scale and a soft cap, which the learner supports"
+
+
+class _Output(list[Tensor]):
+    """The output of a text model that has nothing but its last hidden states."""
+
+    def __getattr__(self, name: str) -> Tensor | None:
+        return self[0] if name == "last_hidden_state" else None
 
 
 def _scale_and_softcap(model: PreTrainedModel) -> tuple[float, float]:

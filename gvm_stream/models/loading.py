@@ -66,6 +66,13 @@ def text_model(model: PreTrainedModel) -> nn.Module:
     return found
 
 
+def has_text_class(config: PreTrainedConfig) -> bool:
+    """Return whether `AutoModelForCausalLM` loads only the text model of such a checkpoint."""
+    return type(config) in MODEL_FOR_CAUSAL_LM_MAPPING and MODEL_FOR_CAUSAL_LM_MAPPING[type(config)] is not _class_of(
+        config
+    )
+
+
 def first_line(error: BaseException) -> str:
     lines = str(error).strip().splitlines()
     return lines[0] if lines else type(error).__name__

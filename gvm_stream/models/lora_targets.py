@@ -53,10 +53,12 @@ def lora_targets(model: PreTrainedModel, names: Sequence[str]) -> dict[str, Any]
                 "it out, or train all weights with learner.lora_rank = 0"
             )
     chosen = [target for target in targets if any(map(target.matches, names or ["all-linear"]))]
+    endings = tuple(f".{target.name}" for target in chosen)
+    namesakes = {name for name, _ in model.named_modules() if name.endswith(endings)} - {t.full_name for t in chosen}
     return {
         "target_modules": [target.name for target in chosen if target.kind in ("linear", "embedding")],
         "target_parameters": [target.name for target in chosen if target.kind in ("experts", "router")] or None,
-        "exclude_modules": outside_text(model),
+        "exclude_modules": outside_text(model) if namesakes else None,
     }
 
 

@@ -30,10 +30,12 @@ RESPONSES, TOKENS, PROMPT = 3, 16, 6
 """Number of responses at each temperature, tokens per response, and tokens of the prompt."""
 LIMIT = {"float32": 2e-3, "bfloat16": 0.05}
 """Mean difference in nats that always passes, by `model.dtype`."""
-ROUNDINGS = 4.0
+ROUNDINGS = 2.5
 """In bfloat16, so many times the measured rounding of the model passes as well."""
 EVIDENCE = 3.0
 """Number of standard errors by which a fault must fit better. For a correct engine it fits worse."""
+UNEXPLAINED = 0.9
+"""Largest share of the mean difference that such a fault may leave."""
 
 
 def self_test(engine: Engine, weights: Path, *, model_path: str, dtype: str, max_length: int) -> None:
@@ -101,7 +103,7 @@ def judge(samples: Sequence[tuple[Request, Completion]], logits: Tensor, roundin
                 f"the engine's log-probs at temperature {temperature:g} differ from the learner's by {mean:.3g} nats "
                 f"on average, less than {limit:.3g} was expected: {advice}"
             )
-    if fault:
+    if fault and errors[fault].mean() < UNEXPLAINED * plain.mean():
         raise ModelError(
             f"the engine's log-probs differ from the learner's by {plain.mean():.3g} nats on average, and by only "
             f"{errors[fault].mean():.3g} from those with {fault}: {advice}"

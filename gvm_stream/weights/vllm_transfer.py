@@ -144,10 +144,25 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
 
     def _load(self, weights: dict[str, Tensor], names: Iterable[str]) -> None:
         with packing_experts(self.model) if self.device.type == "cpu" else nullcontext():
+            direct = self._load_directly(weights)
             initialize_layerwise_reload(self.model)
-            self.model.load_weights((name, weights[name]) for name in names)  # type: ignore[operator]
+            self.model.load_weights((name, weights[name]) for name in names if name not in direct)  # type: ignore[operator]
             finalize_layerwise_reload(self.model, self.model_config)
         pack_tied_weights(self.model)
+
+    @torch.no_grad()
+    def _load_directly(self, weights: dict[str, Tensor]) -> set[str]:
+        """Load the experts and the attention sinks of gpt-oss, and return their names. vLLM copies them past its weight
+        loaders, so its reloading layer by layer would drop them without a word."""
+        if self.model_config.hf_config.model_type != "gpt_oss":
+            return set()
+        direct = {name: tensor for name, tensor in weights.items() if ".experts." in name or name.endswith(".sinks")}
+        model: Any = self.model
+        model.load_weights(direct.items())
+        for module in model.modules():
+            if "w13_weight" in module._parameters:
+                module.quant_method.process_weights_after_loading(module)
+        return set(direct)
 
 
 def weights_of(update: Update) -> dict[str, Tensor]:

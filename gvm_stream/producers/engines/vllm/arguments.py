@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
 from gvm_stream.models.files import (
     base_of,
     is_multimodal,
@@ -20,17 +22,21 @@ def model_arguments(source: str, options: dict[str, Any]) -> dict[str, Any]:
     name, revision = split_revision(base_of(source))
     text = text_settings(source)
     overrides: dict[str, Any] = {}
+    defaults: dict[str, Any] = {}
     if rope_settings(text)["rope_type"] == "yarn":  # vLLM takes this number for the length that YaRN extends to
         overrides["max_position_embeddings"] = max_positions(text)
     if text.get("model_type") == "lfm2":  # vLLM reads keys that transformers does not write
-        twins = {"conv_dim": "hidden_size", "block_dim": "hidden_size", "block_ff_dim": "intermediate_size"}
+        twins = {"conv_dim": "hidden_size", "block_dim": "hidden_size"}
         overrides |= {key: text[twin] for key, twin in twins.items() if key not in text}
+        if not torch.cuda.is_available():  # the kernel for CPUs gives wrong results for queries of this model's shape
+            defaults["compilation_config"] = {"custom_ops": ["-rotary_embedding"]}
     if overrides and "text_config" in text:
         overrides = {"text_config": overrides}
     return {
         "model": name,
         "revision": revision,
         "language_model_only": is_multimodal(source),
+        **defaults,
         **options,
         "hf_overrides": overrides | options.get("hf_overrides", {}),
     }
