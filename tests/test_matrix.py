@@ -13,7 +13,9 @@ from tests.matrix.rows import FACTORS, Row, table, write_config
 from tests.matrix.short_life import live_shortly, short_config
 from tests.matrix.tables import PAGE, with_tables
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:torch.distributed is disabled, unavailable or uninitialized", "ignore:Found unexpected adapter keys"
+)
 LIVING, REFUSED = table()
 AT_ONCE = 2
 
@@ -46,7 +48,10 @@ def test_a_row_lives_a_short_life(row, tmp_path):
 @pytest.mark.vllm
 @pytest.mark.parametrize(
     "row",
-    [Row("gpt-oss", "bfloat16", "vllm", "lora", 2, teacher="teacher"), Row("Qwen3-MoE", engine="vllm", average="ema")],
+    [
+        Row("gpt-oss", "float32", "vllm", "lora", 2, teacher="teacher"),
+        Row("Qwen3-Next", "bfloat16", "vllm", ranks=2, optimizer="muon"),
+    ],
     ids=str,
 )
 def test_some_rows_live_a_whole_life(row, tmp_path):

@@ -23,6 +23,7 @@ from gvm_stream.wire.messages import (
     Batch,
     BatchRequest,
     Checkpointed,
+    Goodbye,
     Heartbeat,
     Published,
     Settled,
@@ -66,6 +67,8 @@ class Feed:
         self._published: Published | None = None
         self._checkpointed: Checkpointed | None = None
         self._interrupted = False
+        self._left = False
+        """True after the goodbye. The allocator would answer any further message by asking for a new hello."""
         self.stop: Stop | None = None
         """Set once the allocator has ended the run. May be read in any thread."""
 
@@ -167,7 +170,7 @@ class Feed:
                     self._unsettled.pop(step, None)
                 case Stop() as stop:
                     self.stop = stop
-                case Welcome():  # the allocator has been started again
+                case Welcome() if not self._left:  # the allocator has been started again
                     self._repeat()
                 case _:
                     continue
@@ -187,6 +190,8 @@ class Feed:
                 self._published = message
             case Checkpointed():
                 self._checkpointed = message
+            case Goodbye():
+                self._left = True
             case _:
                 pass
         self._outbox.send_nowait(message)
@@ -242,6 +247,6 @@ class Feed:
         """Return the next heartbeat, or None if the learner hangs: the allocator must then take it for dead."""
         if self._waiting_for:
             self._health.turn()
-        if self._health.hanging():
+        if self._left or self._health.hanging():
             return None
         return Heartbeat(waiting_for=self._waiting_for, busy=self._health.is_busy)

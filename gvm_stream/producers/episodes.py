@@ -159,7 +159,8 @@ class Episodes(Relay):
         """Have the engine generate a turn. Return its completion if it has no end that the rollout could go on from."""
         known = episode.transcripts.get(turn.speaker)
         first = known.first_prompt if known else len(turn.prompt)
-        room = self._max_tokens - (len(turn.prompt) - first)
+        # What was sampled counts even if the template has taken it out of the prompt, as many do with reasoning.
+        room = self._max_tokens - max(len(turn.prompt) - first, episode.tokens)
         if room < 1 or first > self._max_prompt_tokens:
             episode.cut = True
             return m.Said(turn=turn.turn, tokens=(), logprobs=(), cut=True, problem="the context length is used up")

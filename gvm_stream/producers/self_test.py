@@ -45,10 +45,11 @@ def self_test(engine: Engine, weights: Path, *, model_path: str, dtype: str, max
     The engine must have loaded the file `weights`, whose architecture is that of `model_path`, and must have no work.
     Raise `ModelError` if the log-probs differ or a response fails.
     """
-    samples = sample(engine, model_config(model_path).get_text_config().vocab_size, max_length)
+    config = model_config(model_path).get_text_config()
+    samples = sample(engine, config.vocab_size, max_length)
     rows = [[*request.prompt_tokens.tolist(), *completion.tokens.tolist()] for request, completion in samples]
     logits, rounding = reference_logits(model_path, weights, dtype, rows)
-    judge(samples, logits, rounding, dtype)
+    judge(samples, logits, rounding, dtype, experts=bool(getattr(config, "num_experts_per_tok", 0)))
 
 
 def sample(engine: Engine, vocabulary: int, max_length: int) -> list[tuple[Request, Completion]]:
@@ -75,9 +76,12 @@ def sample(engine: Engine, vocabulary: int, max_length: int) -> list[tuple[Reque
     return [(request, ended[request.id]) for request in requests]
 
 
-def judge(samples: Sequence[tuple[Request, Completion]], logits: Tensor, rounding: float, dtype: str) -> None:
+def judge(
+    samples: Sequence[tuple[Request, Completion]], logits: Tensor, rounding: float, dtype: str, *, experts: bool = False
+) -> None:
     """Raise `ModelError` unless the samples are from plain sampling by these logits [rows, length, V], which rounding
-    moves by `rounding` nats."""
+    moves by `rounding` nats. In a model with `experts`, rounding sends a few tokens to other experts, which changes them
+    far more; so a difference counts only if it shows in at least half of the tokens."""
     found: dict[str, list[Tensor]] = defaultdict(list)
     for (request, completion), row in zip(samples, logits, strict=True):
         tokens = torch.tensor([*request.prompt_tokens.tolist(), *completion.tokens.tolist()])
@@ -96,9 +100,11 @@ def judge(samples: Sequence[tuple[Request, Completion]], logits: Tensor, roundin
     )
     temperatures = torch.tensor([request.temperature for request, end in samples for _ in end.tokens])
     for temperature in TEMPERATURES:
-        mean = float(plain[temperatures == temperature].mean())
-        limit = max(LIMIT[dtype], ROUNDINGS * rounding / min(temperature, 1))
-        if not mean < limit:
+        here = plain[temperatures == temperature]
+        mean, limit = float(here.mean()), max(LIMIT[dtype], ROUNDINGS * rounding)
+        if dtype == "bfloat16":  # a low temperature enlarges the rounding of logits
+            limit /= min(temperature, 1)
+        if not (here.clamp(max=2 * limit).mean() if experts else mean) < limit:
             raise ModelError(
                 f"the engine's log-probs at temperature {temperature:g} differ from the learner's by {mean:.3g} nats "
                 f"on average, less than {limit:.3g} was expected: {advice}"

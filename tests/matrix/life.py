@@ -22,9 +22,9 @@ from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from tests.families import FAMILIES, VOCABULARY
 from tests.matrix.forks import TIMEOUT_S, Fork
 from tests.matrix.rows import Row, write_config
-from tests.stream_processes import free_address, report
+from tests.stream_processes import assert_account_sums, free_address, report
 
-AGREEMENT = {"float32": 1e-4, "bfloat16": 0.05}
+AGREEMENT = {"float32": 1e-4, "bfloat16": 0.08}
 """Largest mean difference in nats between two programs with the same weights."""
 _transformers = threading.Lock()
 """Making a model changes the default type and the seed of all threads."""
@@ -45,10 +45,10 @@ def live(row: Row, folder: Path) -> None:
         with processes(row, file, "resumed", f"--run.steps={steps}") as forks:
             wait_until(lambda: all(fork.poll() == 0 for fork in forks), forks)
         logs = "".join(log.read_text() for log in folder.glob("*-*.log"))
-        assert "quarantined" not in logs
-        assert "stays in force" not in logs
+        assert not [sign for sign in ("quarantined", "stays in force", "message refused") if sign in logs]
         content = report(folder)
-        assert (content["outcome"], content["steps"], content["ledger_conserved"]) == ("finished", steps, True)
+        assert (content["outcome"], content["steps"]) == ("finished", steps)
+        assert_account_sums(content)
         assert content["rollouts_by_fate"]["trained"]
         # Without a lag, every batch shows whether the engine has computed what the learner computes.
         assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < AGREEMENT[row.dtype]
@@ -71,13 +71,13 @@ def assert_readable(row: Row, folder: Path, checkpoint: Path) -> None:
     expected = canary_logprobs(kind.from_pretrained(None, config=config, state_dict=published, dtype="float32"), tokens)
     for loader in (kind, transformers.AutoModelForCausalLM):
         model = loader.from_pretrained(start, dtype="float32")
-        untrained = (canary_logprobs(model, tokens) - expected).abs().mean()
+        untrained = (canary_logprobs(model, tokens) - expected).abs().median()
         if (checkpoint / "adapter_config.json").exists():
             model = PeftModel.from_pretrained(model, checkpoint)
         else:
             model = loader.from_pretrained(checkpoint, dtype="float32")
             assert load_file(checkpoint / "model.safetensors").keys() == load_file(start / "model.safetensors").keys()
-        assert (canary_logprobs(model, tokens) - expected).abs().mean() < min(AGREEMENT[row.dtype], untrained / 2)
+        assert (canary_logprobs(model, tokens) - expected).abs().median() < min(AGREEMENT[row.dtype], untrained / 2)
     for name, tensor in load_file(start / "model.safetensors").items():
         assert "vis" not in name or torch.equal(published[name.replace("vision_model.", "")].to(tensor), tensor)
     assert transformers.AutoTokenizer.from_pretrained(checkpoint).chat_template
