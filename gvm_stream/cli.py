@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import io
 import logging
 import os
 import select
@@ -247,6 +248,8 @@ def _config(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError("give a configuration file")
     config = load_config(path, overrides)
     preflight(config)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")  # TOML and JSON are, whatever the locale is
     implied = msgspec.to_builtins(derived(config))
     if options.json:
         sys.stdout.write(plain(msgspec.json.encode({"config": config, "derived": implied}).decode()) + "\n")

@@ -123,6 +123,7 @@ def tuned(folder, **settings):
     [
         ("Llama", "lora", {"lora_dropout": 0.3, "use_rslora": True}),
         ("Llama", "full", {"use_dora": True, "modules_to_save": ["lm_head"]}),
+        ("Llama", "lora", {"init_lora_weights": "pissa"}),
         ("Qwen3-MoE", "lora", {}),
         ("Qwen3.5", "lora", {}),
         ("Gemma-3", "lora", {"target_modules": r".*language_model.*[qv]_proj"}),
@@ -187,3 +188,5 @@ def test_a_bfloat16_adapter_of_71eaae2_goes_on_in_float32_with_its_moments(tmp_p
     example = str(ROOT / "examples" / "arithmetic.toml")
     assert cli.main(["eval", "--config", example, "--checkpoint", str(old), "--eval.prompts=4", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["samples"] == 16
+    other = f"--model.path={TOKENIZER.with_name('teacher')}"
+    assert cli.main(["eval", "--config", example, "--checkpoint", str(old), other]) == 1

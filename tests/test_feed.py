@@ -335,3 +335,17 @@ async def test_what_was_done_is_given_up_after_the_patience() -> None:
     async with feed_of(stream) as feed:
         feed.send(DONE)
         await trio.to_thread.run_sync(feed.settle, 0.1)  # nobody is there
+
+
+async def test_nothing_is_repeated_after_the_goodbye() -> None:
+    async with staged(local_stream()) as stage:
+        await stage.join()
+        goodbye = m.Goodbye(reason="done")
+        for message in (PUBLISHED, goodbye):
+            stage.feed.send(message)
+        await stage.next(PUBLISHED, goodbye)
+        await stage.restart()
+        stage.allocator.say(m.Stop(reason="done", final=True))
+        await trio.to_thread.run_sync(stage.feed.wait_for_stop)
+        stage.feed.send(CHECKPOINTED)
+        await stage.next(CHECKPOINTED)

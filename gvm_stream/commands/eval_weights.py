@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.models.files import base_of, is_adapter
+from gvm_stream.models.files import ADAPTER, base_of, is_adapter, read_settings
 from gvm_stream.producers.engine import Engine
 
 WEIGHTS = "model.safetensors"
@@ -66,6 +66,8 @@ def _export(config: Config, source: str, folder: Path) -> None:
         base = base_of(source)
     except ModelError as error:  # the run may have been made on another machine
         base = base_of(config.model.source)
+        if Path(base).name != Path(read_settings(source, ADAPTER).get("base_model_name_or_path") or "").name:
+            raise
         sys.stderr.write(f"warning: {error}; {base!r} is taken for it\n")
     model = load_model(base, config.model.dtype, "cpu")
     if is_adapter(source):

@@ -16,6 +16,7 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.model_content import model_content
 from gvm_stream.errors import ConfigError, plain
+from gvm_stream.models.tokens import read_template
 
 AGREED = (
     "model.path",
@@ -312,7 +313,7 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         config.data,
         train=resolve(config.data.train),
         heldout=resolve(config.data.heldout),
-        chat_template=resolve(config.data.chat_template),
+        chat_template=read_template(resolve(config.data.chat_template)),  # the run keeps it, whatever the file becomes
         train_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.train_sets.items()},
         heldout_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.heldout_sets.items()},
     )

@@ -6,6 +6,7 @@ with one sentence. None of them imports torch or reads weights.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Mapping
 from difflib import get_close_matches
@@ -18,8 +19,18 @@ import msgspec
 from gvm_stream.config import Config, LearnerSection
 from gvm_stream.config.model_content import token_ids
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.models.files import ADAPTER, max_positions, read_settings, small_files, text_settings
+from gvm_stream.models.files import (
+    ADAPTER,
+    holder_of,
+    max_positions,
+    read_settings,
+    small_files,
+    split_revision,
+    text_settings,
+)
 from gvm_stream.models.tokens import load_tokenizer, own_template, read_template
+
+log = logging.getLogger(__name__)
 
 VLLM_ARGUMENTS = {
     *("model", "dtype", "seed", "max_num_seqs", "max_model_len", "scheduling_policy", "generation_config"),
@@ -30,10 +41,7 @@ TEMPLATE_ARGUMENTS = {
     *("messages", "conversation", "chat_template", "add_generation_prompt", "continue_final_message", "tokenize"),
 }
 """Arguments of a chat template that gvm-stream sets itself."""
-LORA_VARIANTS = (
-    *("use_dora", "use_qalora", "lora_bias", "modules_to_save", "trainable_token_indices", "layer_replication"),
-    "alora_invocation_tokens",
-)
+LORA_VARIANTS = ("use_dora", "use_qalora", "lora_bias", "modules_to_save", "trainable_token_indices")
 """Settings of peft with which an adapter is more than two factors for each matrix."""
 
 
@@ -47,8 +55,7 @@ def check_settings(config: Config) -> None:
 def check_models(config: Config) -> None:
     """Apply the rules about the files of model and teacher. Files that are not to be had break no rule."""
     for key, source in models_of(config).items():
-        if text_settings(source).get("quantization_config"):
-            raise ConfigError(f"{key} = {source!r} is quantised; expected a model with whole weights, as in bfloat16")
+        _check_files(key, source)
     check_room(config, max_positions(text_settings(config.model.source)))
     check_template(config)
     _check_adapter(config)
@@ -118,6 +125,23 @@ def check_tokens(config: Config) -> None:
             )
 
 
+def _check_files(key: str, source: str) -> None:
+    name, revision = split_revision(source)
+    if revision and not small_files(source).is_dir() and small_files(name).is_dir():
+        pin = "model.revision" if key == "model.path" else f"{key}_revision"
+        raise ConfigError(f'{pin} = "{revision}" is not to be had; expected a commit, tag or branch of {name}')
+    if text_settings(source).get("quantization_config"):
+        raise ConfigError(f"{key} = {source!r} is quantised; expected a model with whole weights, as in bfloat16")
+    adapter = read_settings(source, ADAPTER)
+    if odd := next(filter(adapter.get, ("alora_invocation_tokens", "num_virtual_tokens", "layer_replication")), ""):
+        raise ConfigError(f"{key} = {source!r} is an adapter with {odd}; expected one that can be merged into weights")
+    ends = read_settings(holder_of(source, "generation_config.json"), "generation_config.json").get("eos_token_id")
+    if not all(isinstance(token, int | None) for token in (ends if isinstance(ends, list) else [ends])):
+        raise ConfigError(
+            f"generation_config.json of {key} = {source!r} has eos_token_id = {ends!r}; expected numbers of tokens"
+        )
+
+
 def _check_revisions(config: Config) -> None:
     data, learner = config.data, config.learner
     sets = {f"data.heldout_sets.{name}": one for name, one in data.heldout_sets.items()}
@@ -178,6 +202,8 @@ def check_template(config: Config) -> None:
 def _check_adapter(config: Config) -> None:
     """An adapter that is trained on keeps its form."""
     learner, adapter = config.learner, read_settings(config.model.source, ADAPTER)
+    if not learner.lora_rank and (learner.lora_targets or learner.lora_alpha != LearnerSection().lora_alpha):
+        log.warning("learner.lora_targets and learner.lora_alpha have no effect with learner.lora_rank = 0")
     if not adapter or not learner.lora_rank:
         return
     what = f"model.path = {config.model.path!r} is an adapter with"
@@ -196,6 +222,8 @@ def _check_adapter(config: Config) -> None:
             f"{what} lora_alpha = {adapter.get('lora_alpha')}, which it keeps; leave out learner.lora_alpha = "
             f"{learner.lora_alpha:g}"
         )
+    if learner.lora_alpha != adapter.get("lora_alpha"):
+        log.warning("%s lora_alpha = %s, which holds in place of learner.lora_alpha", what, adapter.get("lora_alpha"))
 
 
 def needs_bfloat16_on_vllm(source: str) -> bool:

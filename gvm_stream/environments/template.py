@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 import re
+import uuid
 from dataclasses import replace
 from typing import Any
 
 from renderers.base import ParsedResponse, ParsedToolCall, RenderedTokens, ToolCallParseStatus
 from renderers.configs import DefaultRendererConfig
-from renderers.default import DefaultRenderer
+from renderers.default import DefaultRenderer, _decode_tool_call_arguments
 
 from gvm_stream.models.tokens import MARK as MARK
 from gvm_stream.models.tokens import end_of_turn, framing_tokens
@@ -44,6 +45,8 @@ class ChatTemplateRenderer(DefaultRenderer):
         options = (config and config.model_extra) or {}
         named = (tokenizer.eos_token_id, *options.get(END_TOKENS, ()), end_of_turn(tokenizer, options))
         self._end_tokens = [token for token in dict.fromkeys(named) if token is not None]
+        special = [re.escape(token.content) for token in tokenizer.added_tokens_decoder.values() if token.special]
+        self._special, self._fence = re.compile(f"(?:{'|'.join(special) or '(?!)'})+"), uuid.uuid4().hex
         super().__init__(_KeepingTags(tokenizer, self._end_tokens), config)
 
     def get_stop_token_ids(self) -> list[int]:
@@ -66,14 +69,13 @@ class ChatTemplateRenderer(DefaultRenderer):
         """Return the prompt of the next turn, or None if the template does not just add text for new messages."""
         before = [{"role": "user", "content": "?"}, {"role": "assistant", "content": MARK}]
         try:
-            options = {**(self.config.model_extra or {}), "tools": tools, "tokenize": False}
-            text = self._tokenizer.apply_chat_template([*before, *new_messages], add_generation_prompt=True, **options)
+            text = self._text([*before, *new_messages], tools, add_generation_prompt=True)
         except Exception:  # a template may raise anything about messages that it does not expect
             return None
         _, found, added = text.partition(MARK)
         if not found:
             return None
-        new = list(self._tokenizer.encode(added, add_special_tokens=False))
+        new = self._encode(added)
         last = previous_completion_ids[-1:]
         if last and last[0] in self._end_tokens:  # the model has ended its turn itself
             if new[:1] != last:
@@ -85,6 +87,34 @@ class ChatTemplateRenderer(DefaultRenderer):
             message_indices=[-1] * len(old) + [0] * len(new),
             message_roles=[message["role"] for message in new_messages],
         )
+
+    def _apply(
+        self, messages: list[Any], *, tools: list[Any] | None = None, add_generation_prompt: bool = False
+    ) -> list[int]:
+        return self._encode(self._text(messages, tools, add_generation_prompt=add_generation_prompt))
+
+    def _text(self, messages: list[Any], tools: list[Any] | None, *, add_generation_prompt: bool) -> str:
+        """Apply the template. Where anyone but the model spells a special token, it stands between two fences."""
+
+        def fenced(content: Any) -> Any:  # noqa: ANN401
+            if isinstance(content, list):
+                return [{**part, "text": fenced(part["text"])} if "text" in part else part for part in content]
+            return content and self._special.sub(rf"{self._fence}\g<0>{self._fence}", content)
+
+        chat = [
+            message if message["role"] == "assistant" else {**message, "content": fenced(message.get("content"))}
+            for message in _decode_tool_call_arguments(messages)
+        ]
+        options = {**(self.config.model_extra or {}), **({"tools": tools} if tools else {}), "tokenize": False}
+        return str(self._tokenizer.apply_chat_template(chat, add_generation_prompt=add_generation_prompt, **options))
+
+    def _encode(self, text: str) -> list[int]:
+        """Return the token ids of a result of `_text`. What is between fences stays text."""
+        return [
+            token
+            for number, part in enumerate(text.split(self._fence))
+            for token in self._tokenizer.encode(part, add_special_tokens=False, split_special_tokens=bool(number % 2))
+        ]
 
 
 def _call(text: str) -> ParsedToolCall:

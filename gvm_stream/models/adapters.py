@@ -60,6 +60,8 @@ def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
             tensors = peft.load_peft_weights(name, device="cpu", revision=revision)
             tensors = _for_whole_model(model, config, tensors)
             config.inference_mode = False
+            if model.device.type == "meta":  # PiSSA and others begin by taking the weights apart
+                config.init_lora_weights = True
             wrapper = inject(model, config)
             result: Any = peft.set_peft_model_state_dict(wrapper, tensors, NAME)
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError, SafetensorError) as error:

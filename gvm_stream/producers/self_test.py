@@ -80,8 +80,8 @@ def judge(
     samples: Sequence[tuple[Request, Completion]], logits: Tensor, rounding: float, dtype: str, *, experts: bool = False
 ) -> None:
     """Raise `ModelError` unless the samples are from plain sampling by these logits [rows, length, V], which rounding
-    moves by `rounding` nats. In a model with `experts`, rounding sends a few tokens to other experts, which changes them
-    far more; so a difference counts only if it shows in at least half of the tokens."""
+    moves by `rounding` nats. In a model with `experts`, rounding sends a few tokens to other experts, which changes
+    them far more; so a difference counts only if it shows in at least half of the tokens."""
     found: dict[str, list[Tensor]] = defaultdict(list)
     for (request, completion), row in zip(samples, logits, strict=True):
         tokens = torch.tensor([*request.prompt_tokens.tolist(), *completion.tokens.tolist()])

@@ -22,7 +22,7 @@ from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
-from gvm_stream.models.files import base_of, split_revision
+from gvm_stream.models.files import base_of, split_revision, text_settings
 
 ROWS = 1000
 """Number of rows per split that are checked. `gvm-stream verify check` checks all rows."""
@@ -65,6 +65,8 @@ def combination(config: Config) -> Finding:
         preflight(config)
     except ConfigError as error:
         return Finding("fail", str(error), "docs/models.md says what goes together")
+    if not text_settings(config.model.source):
+        return Finding("warn", "not known: the model cannot be loaded", "see the model")
     return Finding("ok", "model, engine and learner go together")
 
 
