@@ -121,9 +121,11 @@ def test_a_teacher_with_other_padding_speaks_of_the_tokens_that_both_have(tmp_pa
     assert (scores.sampled == UNKNOWN_LOGPROB).tolist() == [last >= shared, False]
 
 
-def test_products_in_float32_are_those_of_bfloat16():
+@pytest.mark.parametrize("bias", [False, True])
+def test_products_in_float32_are_those_of_bfloat16(monkeypatch, bias):
+    monkeypatch.setattr("gvm_stream.models.precision._BLOCK", 100)
     torch.manual_seed(0)
-    layer, inputs = torch.nn.Linear(32, 8).bfloat16(), torch.randn(4, 32).bfloat16()
+    layer, inputs = torch.nn.Linear(32, 8, bias).bfloat16(), torch.randn(4, 32).bfloat16()
     with _Float32Products():
         found = layer(inputs)
     torch.testing.assert_close(found, layer(inputs))

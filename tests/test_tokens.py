@@ -79,6 +79,12 @@ def test_what_an_environment_says_stays_text(model):
     assert renderer.bridge_to_next_turn(expected, said, chat).token_ids == expected + said + expected
 
 
+def test_the_beginning_of_the_next_turn_is_no_end_token(model):
+    template = "{% for m in messages %}<|user|>{{ m.content }}{% endfor %}<|assistant|>"
+    tokenizer = load_tokenizer(model, chat_template=template)
+    assert tokenizer.convert_ids_to_tokens(end_token_ids(tokenizer, model)) == ["~", "<|end|>"]
+
+
 def test_the_final_channel_of_gpt_oss_is_its_answer():
     reasoning = "<|channel|>analysis<|message|>maybe 3"
     assert answer_text(f"{reasoning}<|end|><|start|>assistant<|channel|>final<|message|>2", "") == "2"

@@ -12,6 +12,8 @@ from torch.utils.hooks import RemovableHandle
 from transformers import PreTrainedModel
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
+_BLOCK = 1 << 22
+"""Number of weights that are converted at a time. Larger copies would each need new pages from the system."""
 
 
 def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
@@ -41,5 +43,8 @@ class _Float32Products(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
         if func in _PRODUCTS and all(arg.dtype == torch.bfloat16 for arg in args):
+            if func is torch.ops.aten.mm.default and args[1].numel() > _BLOCK:
+                left, blocks = args[0].float(), args[1].split(max(1, _BLOCK // len(args[1])), dim=1)
+                return torch.cat([func(left, block.float()).bfloat16() for block in blocks], dim=1)
             return func(*(arg.float() for arg in args), **(kwargs or {})).bfloat16()
         return func(*args, **(kwargs or {}))

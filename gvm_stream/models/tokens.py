@@ -97,13 +97,20 @@ def named_end_tokens(source: str, of_tokenizer: int | None = None) -> tuple[int,
 
 def end_of_turn(tokenizer: PreTrainedTokenizerBase, template_kwargs: Mapping[str, Any]) -> int | None:
     """Return the special token that the chat template writes after the assistant's answer, if there is one."""
-    chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": MARK}]
+    question, answer = {"role": "user", "content": "?"}, {"role": "assistant", "content": MARK}
+
+    def after(*more: dict[str, str], prompt: bool = False) -> str:
+        chat = [question, answer, *more]
+        text = tokenizer.apply_chat_template(chat, add_generation_prompt=prompt, tokenize=False, **template_kwargs)
+        return str(text).partition(MARK)[2].lstrip()
+
     try:
-        after = str(tokenizer.apply_chat_template(chat, tokenize=False, **template_kwargs)).partition(MARK)[2].lstrip()
+        # Some templates always begin another turn, which is not the end of this one.
+        texts = [after(), after(question)] if after() == after(prompt=True) else [after()]
     except Exception:  # there is no template, or it raises something about messages that it does not expect
         return None
-    added = tokenizer.added_tokens_decoder.items()
-    return next((number for number, token in added if token.special and after.startswith(token.content)), None)
+    special = {number: token.content for number, token in tokenizer.added_tokens_decoder.items() if token.special}
+    return next((number for number, token in special.items() if all(text.startswith(token) for text in texts)), None)
 
 
 def framing_tokens(tokenizer: PreTrainedTokenizerBase, end_tokens: Iterable[int | None]) -> frozenset[int]:
