@@ -22,7 +22,7 @@ def test_too_little_room_is_found_before_any_weights_are_published(tmp_path, mon
     usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     with pytest.raises(
-        ModelError, match=r"checkpoints cannot be saved .*: 2 of them at a time take 2 MiB \(1 MiB free"
+        ModelError, match=r"checkpoints cannot be saved .*: No space .* for 2 of them, 1 MiB each \(1 MiB free"
     ):
         train(short_config(Row(), tmp_path))
     assert not list((tmp_path / "run").iterdir())

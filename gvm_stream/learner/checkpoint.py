@@ -146,7 +146,7 @@ class Saver:
         weights = _size(p for p in self._model.parameters() if p.requires_grad or not has_adapter(self._model))
         state = _size(leaf for leaf in tree_leaves(trainer_state) if isinstance(leaf, Tensor))
         if at_once * (weights + state) > shutil.disk_usage(trial).free:
-            raise ModelError(f"{at_once} of them at a time take {at_once * (weights + state) / 2**20:.0f} MiB")
+            raise ModelError(f"No space left on device for {at_once} of them, {(weights + state) / 2**20:.0f} MiB each")
         with (trial / "largest").open("wb") as file:
             file.truncate(max(weights, state // self._ranks.size))  # takes no room, and finds a limit on files
 

@@ -34,7 +34,8 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
 def fast_products(device: torch.device, dtype: str) -> AbstractContextManager[object]:
     """Return a context for passes in `dtype`. Without instructions for bfloat16, torch multiplies such matrices up to
     fifteen times as slowly as it does in float32."""
-    emulated = device.type == "cpu" and dtype == "bfloat16" and not torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    native = torch.backends.mkldnn.is_available() and torch.ops.mkldnn._is_mkldnn_bf16_supported()  # type: ignore[no-untyped-call]
+    emulated = device.type == "cpu" and dtype == "bfloat16" and not native
     return _Float32Products() if emulated else nullcontext()  # type: ignore[no-untyped-call]
 
 

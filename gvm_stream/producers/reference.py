@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import multiprocessing
+import json
 import os
+import subprocess
 import sys
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers.utils.logging import disable_progress_bar
 
+from gvm_stream.errors import ModelError
 from gvm_stream.models.loading import load_base
 from gvm_stream.models.precision import dithered, fast_products
-from gvm_stream.producers.engine import Float32
 
 BYTES_PER_THREAD = 1 << 30
 """The pass gets a thread for so many bytes of weights, as far as there are processors."""
@@ -28,17 +29,20 @@ def reference_logits(source: str, weights: Path, dtype: str, rows: list[list[int
     """Return the logits, float32 [rows, length, V], of the model at `source` with the file `weights`, and the mean
     change in nats that rounding makes to the log-prob of a likely token, which is 0 in float32. The file is mapped into
     memory, and the model's own weights are not read."""
-    if "vllm.model_executor.models.transformers" in sys.modules:
-        # vLLM runs some families by the classes of transformers, which it changes for the whole process.
-        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), disable_progress_bar) as pool:
-            logits, rounding = pool.submit(_forward, source, weights, dtype, rows).result()
-    else:
-        logits, rounding = _forward(source, weights, dtype, rows)
-    return torch.from_numpy(logits), rounding
+    if "vllm.model_executor.models.transformers" not in sys.modules:
+        return _forward(source, weights, dtype, rows)
+    # vLLM runs some families by the classes of transformers, which it changes for the whole process.
+    with TemporaryDirectory(prefix="gvm-stream-") as folder:
+        out = f"{folder}/logits"
+        command = [sys.executable, "-m", __name__, source, str(weights), dtype, json.dumps(rows), out]
+        if status := subprocess.run(command, check=False).returncode:
+            raise ModelError(f"the forward pass of the self-test ended with status {status}; its error is in the log")
+        found = load_file(out)
+        return found["logits"].clone(), float(found["rounding"])
 
 
 @torch.no_grad()
-def _forward(source: str, weights: Path, dtype: str, rows: list[list[int]]) -> tuple[Float32, float]:
+def _forward(source: str, weights: Path, dtype: str, rows: list[list[int]]) -> tuple[Tensor, float]:
     model, _ = load_base(source, getattr(torch, dtype), load_file(weights))
     tokens = pad_sequence([torch.tensor(row[:-1]) for row in rows], batch_first=True, padding_value=rows[0][0])
     copies = tokens[::DITHERED] if dtype == "bfloat16" else tokens[:0]
@@ -51,6 +55,16 @@ def _forward(source: str, weights: Path, dtype: str, rows: list[list[int]]) -> t
         torch.set_num_threads(threads)
     logits, again = both[: len(rows)], both[len(rows) :]
     if not len(again):
-        return logits.numpy(), 0.0
+        return logits, 0.0
     changes = (logits[::DITHERED].log_softmax(-1) - again.log_softmax(-1)).abs()
-    return logits.numpy(), float((changes * (again / 2).softmax(-1)).sum(-1).mean())
+    return logits, float((changes * (again / 2).softmax(-1)).sum(-1).mean())
+
+
+def _main(source: str, weights: str, dtype: str, rows: str, out: str) -> None:
+    disable_progress_bar()
+    logits, rounding = _forward(source, Path(weights), dtype, json.loads(rows))
+    save_file({"logits": logits.clone(), "rounding": torch.tensor(rounding)}, out)
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -30,6 +30,8 @@ def with_tables(page: str, lived: dict[Row, bool]) -> str:
     }
     for name, (head, *rows) in tables.items():
         text = "".join(f"| {' | '.join(map(str, row))} |\n" for row in (head, ["---"] * len(head), *rows))
-        page, found = re.subn(f"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", f"\n{text}\n", page, flags=re.DOTALL)
+        page, found = re.subn(
+            f"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", f"\n{text}\n", page, count=1, flags=re.DOTALL
+        )
         assert found == 1
     return page

@@ -50,8 +50,9 @@ class ServerTeacher:
             body = {"model": self._name, "prompt": TEXT, "add_special_tokens": False}
             found = self._ask(client, "POST", "tokenize", body)["tokens"]
         tokenizer = load_tokenizer(config.model.source)
-        self._shared = min(len(tokenizer), model_config(config.model.source).get_text_config().vocab_size)
-        """Number of tokens that both models are known to have."""
+        self._vocab_size = model_config(config.model.source).get_text_config().vocab_size
+        self._shared = len(tokenizer)
+        """Number of tokens that the teacher is known to have."""
         expected = tokenizer(TEXT, add_special_tokens=False)["input_ids"]
         if found != expected:
             raise ModelError(
@@ -87,7 +88,7 @@ class ServerTeacher:
         result = []
         for place in places:
             scores = {int(token): entry["logprob"] for token, entry in found[place].items()}
-            scores = {token: logprob for token, logprob in scores.items() if token < self._shared}
+            scores = {token: logprob for token, logprob in scores.items() if token < self._vocab_size}
             best = sorted(scores, key=scores.__getitem__, reverse=True)[: self._top_k]
             result.append((scores.get(row[place], UNKNOWN_LOGPROB), best, [scores[token] for token in best]))
         return result
