@@ -60,10 +60,10 @@ class Stranger:
         self._socket.send_multipart(frames)
 
     def answer(self) -> m.ToPeer:
-        """The next message that is no heartbeat: a busy allocator may send one before it answers."""
+        """The next message that is not for all: heartbeats and new weights may come before an answer."""
         while True:
             assert self._socket.poll(PATIENCE_MS), "no answer"
-            if not isinstance(message := decode_to_peer(self._socket.recv_multipart()), m.Alive):
+            if not isinstance(message := decode_to_peer(self._socket.recv_multipart()), m.Alive | m.NewWeights):
                 return message
 
     def answer_to(self, message: m.ToAllocator) -> m.ToPeer:
