@@ -5,7 +5,7 @@ from every reward, length and gradient energy, closing visits with their coeffic
 512 prompts out of P with 16 rollouts each on average, of the same with 8, and of all P prompts at once with 16 (there
 the plan counts with its share per rollout, settling not at all). Rates are per second of CPU time of one core, medians
 of several; what a visit costs once is spread over its rollouts, so larger visits are faster. `bytes_per_prompt` is what
-P prompts take at rest, their ids left out.
+P prompts take at rest, their ids left out. Learned estimates are given a task, tokens and an embedding of each prompt.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ import tracemalloc
 from collections.abc import Iterator
 
 import numpy as np
+from threadpoolctl import threadpool_limits
 
 from benchmarks.report import finish, machine, parser, say
-from gvm_stream.allocator import Fate, OnlineAllocator, Rollouts, Scored, Settings
+from gvm_stream.allocator import Fate, Features, OnlineAllocator, Rollouts, Scored, Settings
 
 SLOTS = 256
 
@@ -35,6 +36,14 @@ def allocator(prompts: list[str], per_step: int, policy: str, per_prompt: int = 
         seed=0,
     )
     made.add(prompts)
+    if made.settings.learns:
+        rng, count = np.random.default_rng(0), len(prompts)
+        features = Features(
+            labels={"task": rng.integers(0, 20, count).tolist()},
+            tokens=list(rng.integers(0, 50_000, (count, 16))),
+            vectors={"embedding": rng.random((count, 64), np.float32)},
+        )
+        made.describe(prompts, features)
     return made
 
 
@@ -83,9 +92,9 @@ def pairs_per_second_at_once(a: OnlineAllocator, pairs: int, rollouts: float) ->
     return 1 / ((planned - started) / rollouts + (time.process_time() - planned) / done)
 
 
-def bytes_per_prompt(prompts: list[str]) -> float:
+def bytes_per_prompt(prompts: list[str], policy: str) -> float:
     tracemalloc.start()
-    a = allocator(prompts, 512, "neyman")
+    a = allocator(prompts, 512, policy)
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return used / len(a.prompts.ids)
@@ -103,7 +112,7 @@ def measure(count: int, policy: str, pairs: int, repeats: int) -> dict[str, floa
         ],
     }
     medians = {name: round(statistics.median(values)) for name, values in rates.items()}
-    return {"prompts": count, **medians, "bytes_per_prompt": round(bytes_per_prompt(prompts), 1)}
+    return {"prompts": count, **medians, "bytes_per_prompt": round(bytes_per_prompt(prompts, policy), 1)}
 
 
 def main() -> None:
@@ -113,6 +122,7 @@ def main() -> None:
     arguments.add_argument("--pairs", type=int, default=200_000)
     arguments.add_argument("--repeats", type=int, default=3)
     options = arguments.parse_args()
+    threadpool_limits(1)
     rows = [measure(int(count), options.policy, options.pairs, options.repeats) for count in options.prompts.split(",")]
     rates = [row["pairs_per_second"] for row in rows]
     result = {"benchmark": "allocator", "machine": machine(), "policy": options.policy, "rows": rows}

@@ -157,14 +157,19 @@ def accuracy_at(run: dict[str, Any], tokens: float) -> float:
     return float(np.interp(tokens, run["tokens"], monotone(run["accuracy"], run["samples"])))
 
 
-def compare(runs: dict[str, dict[int, dict[str, Any]]], targets: Sequence[float], most: float) -> dict[str, Any]:
+def compare(
+    runs: dict[str, dict[int, dict[str, Any]]], targets: Sequence[float], most: float, bases: Sequence[str] = BASES
+) -> dict[str, Any]:
     """Of each method the tokens to every target, its accuracy after `most` tokens, and how many times fewer tokens it
     takes than the bases."""
     result: dict[str, Any] = {}
     for method, of in runs.items():
         row: dict[str, Any] = {
             "accuracy_at_equal_tokens": mean_interval([accuracy_at(run, most) for run in of.values()]),
-            "pass_at_k": {k: mean_interval([run["pass_at_k"][k] for run in of.values()]) for k in ("1", "4")},
+            "pass_at_k": {
+                k: mean_interval([run["pass_at_k"][k] for run in of.values()])
+                for k in next(iter(of.values()))["pass_at_k"]
+            },
             "entropy": mean_interval([run["entropy"] for run in of.values()]),
             "tokens_to": {},
             "fewer_than": {},
@@ -177,7 +182,7 @@ def compare(runs: dict[str, dict[int, dict[str, Any]]], targets: Sequence[float]
                 "reached": len(reached),
                 **(mean_interval(reached) if len(reached) == len(found) else {}),
             }
-            for base in BASES:
+            for base in bases:
                 if base in runs and base != method:
                     row["fewer_than"].setdefault(base, {})[str(target)] = _ratio(runs[base], of, target)
         result[method] = row | {"runs": of}

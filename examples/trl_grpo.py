@@ -27,6 +27,10 @@ WAYS: dict[str, tuple[int, Settings | None]] = {
         4,
         Settings(budget=Rollouts(rollouts=8), min_rollouts=4, max_rollouts=32),
     ),
+    "groups of 8 for the prompts that elimination selects": (
+        8,
+        Settings(policy="elimination", min_rollouts=8, shadow_uniform=0),
+    ),
     "2 rollouts for each of many prompts, accepted ones only": (
         2,
         Settings(coefficient="reinforce", budget=Rollouts(rollouts=2), max_rollouts=2),
@@ -35,7 +39,7 @@ WAYS: dict[str, tuple[int, Settings | None]] = {
 """Size of a group, and what the allocator is told; None without allocator."""
 
 
-def questions(name: str) -> list[dict[str, Any]]:
+def questions(name: str | Path) -> list[dict[str, Any]]:
     rows = [json.loads(line) for line in (TASK / name).read_text().splitlines()]
     return [{"prompt": [{"role": "user", "content": row["prompt"]}], "answer": row["answer"]} for row in rows]
 
@@ -46,7 +50,9 @@ def right(completions: list[list[dict[str, str]]], answer: list[str], **_: objec
     return [float(text.rpartition("####")[1:] == ("####", gold)) for text, gold in zip(texts, answer, strict=True)]
 
 
-def train(way: str, seed: int, tokens: int, heldout: int) -> tuple[float, float]:
+def train(
+    way: str, seed: int, tokens: int, heldout: int, prompts: str | Path = "train_more.jsonl", lr: float = 3e-4
+) -> tuple[float, float]:
     """Return the held-out accuracy before and after training on this many generated tokens."""
     from gvm_stream.unmatched import hide_unmatched
 
@@ -101,7 +107,7 @@ def train(way: str, seed: int, tokens: int, heldout: int) -> tuple[float, float]
             gradient_accumulation_steps=1,
             max_completion_length=MOST_TOKENS,
             max_steps=100_000,
-            learning_rate=3e-4,
+            learning_rate=lr,
             lr_scheduler_type="constant",
             seed=seed,
             beta=0.0,
@@ -118,7 +124,7 @@ def train(way: str, seed: int, tokens: int, heldout: int) -> tuple[float, float]
             "model": model,
             "args": arguments,
             "reward_funcs": spending.reward,
-            "train_dataset": Dataset.from_list(questions("train_more.jsonl")),
+            "train_dataset": Dataset.from_list(questions(prompts)),
             "processing_class": tokenizer,
             "callbacks": [spending],
         }

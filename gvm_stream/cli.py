@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NoReturn
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
 from gvm_stream.commands.init.commands import add_command as add_init_command
 from gvm_stream.commands.keys import add_commands as add_keys_commands
+from gvm_stream.commands.prompts import add_command as add_prompts_command
 from gvm_stream.commands.report.commands import add_command as add_report_command
 from gvm_stream.commands.rollouts import add_command as add_rollouts_command
 from gvm_stream.commands.simulate.commands import add_command as add_simulate_command
@@ -129,7 +130,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     add_verify_commands(verify)
     add_keys_commands(verbs.add_parser("keys", help="manage the keys of processes that may join a run over a network"))
-    add_simulate_command(verbs.add_parser("simulate", help="compare allocation policies in a simulated world"))
+    add_simulate_command(
+        verbs.add_parser("simulate", help="compare allocation policies in a simulated world or on records")
+    )
     add_doctor_command(verbs.add_parser("doctor", help="check a machine before a run costs money", epilog=OVERRIDES))
 
     add_status_command(
@@ -139,6 +142,7 @@ def _parser() -> argparse.ArgumentParser:
     add_rollouts_command(
         verbs.add_parser("rollouts", help="show prompts of a run with their responses and verdicts", epilog=OVERRIDES)
     )
+    add_prompts_command(verbs.add_parser("prompts", help="list the prompts of a run: active, solved or hopeless"))
     add_top_command(verbs.add_parser("top", help="watch a run in progress live", epilog=OVERRIDES))
 
     config = verbs.add_parser("config", help="print the resolved configuration and what it implies", epilog=OVERRIDES)

@@ -27,7 +27,7 @@ from examples.trl_grpo import TASK, questions, right
 from gvm_stream.integrations.trl import GRPOTrainer
 
 
-def trainer(folder, steps, reward=right):
+def trainer(folder, steps, reward=right, **options):
     arguments = trl.GRPOConfig(
         output_dir=folder, num_generations=4, per_device_train_batch_size=16, steps_per_generation=2,
         gradient_accumulation_steps=1, max_completion_length=40, max_steps=steps, use_cpu=True, bf16=False,
@@ -35,7 +35,7 @@ def trainer(folder, steps, reward=right):
     )
     made = GRPOTrainer(
         str(TASK / "model"), reward, arguments, Dataset.from_list(questions("train.jsonl")[:40]),
-        processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
+        processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"), **options,
     )
     made.remove_callback(PrinterCallback)
     return made
@@ -78,6 +78,13 @@ made = trainer({str(tmp_path)!r}, 8)
 made.train(resume_from_checkpoint=True)
 print(made._groups.allocator.settled_steps, made.state.global_step)
 from gvm_stream.allocator import Rollouts, Settings
+odd = []
+def only_odd_vary(answer, **_):
+    odd.extend(int(gold) % 2 for gold in answer)
+    return [float(i % 2 and int(gold) % 2) for i, gold in enumerate(answer)]
+selecting = Settings(policy="elimination", budget=Rollouts(rollouts=4), min_rollouts=4, shadow_uniform=0)
+trainer({str(tmp_path / "selecting")!r}, 36, only_odd_vary, allocation=selecting, label_columns=["answer"]).train()
+assert sum(odd[:160]) < 110 < 140 < sum(odd[-160:]), (sum(odd[:160]), sum(odd[-160:]))
 try:
     GRPOTrainer("m", right, made.args, [], allocation=Settings(budget=Rollouts(rollouts=12), min_rollouts=4))
 except ValueError as error:
@@ -120,6 +127,6 @@ def test_the_example_prints_a_table(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     rows = [line.split("|") for line in done.stdout.splitlines() if line.startswith("| ")][1:]
-    assert len(rows) == 3
+    assert len(rows) == 4
     assert all(0.2 < float(row[2]) < 0.6 for row in rows)
     assert "Before training: 0.3" in done.stdout

@@ -62,10 +62,10 @@ if __name__ == "__main__":
         max_concurrent_rollouts=24, max_staleness=2, disable_tqdm=True, logging_steps=1,
     )
     trainer = AsyncGRPOTrainer(
-        str(TASK / "model"), right, arguments, train_dataset=Dataset.from_list(questions("train.jsonl")),
+        str(TASK / "model"), right, arguments, train_dataset=Dataset.from_list(questions("train.jsonl")[:12]),
         processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
         peft_config=LoraConfig(r=16, target_modules=["q_proj", "v_proj"]),
-        allocation=Settings(budget=Rollouts(rollouts=4)),
+        allocation=Settings(policy="elimination", budget=Rollouts(rollouts=4)),
     )
     trainer.remove_callback(PrinterCallback)
     trainer.train()

@@ -27,6 +27,7 @@ from tensordict import TensorDict  # noqa: E402
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ  # noqa: E402
 from verl.trainer.ppo.v1.trainer_base import PPOTrainer  # noqa: E402
 from verl.utils import tensordict_utils  # noqa: E402
+from verl.utils.dataset.rl_dataset import collate_fn  # noqa: E402
 from verl.utils.import_utils import load_class_from_fqn  # noqa: E402
 
 pytestmark = [pytest.mark.stream, pytest.mark.filterwarnings("ignore")]
@@ -133,3 +134,32 @@ def test_prompts_get_as_many_rollouts_as_they_need_and_count_alike(config, mode:
         size = rows.sum()
         spread = (advantages[rows, 0] * rewards[rows, -1]).sum().item()
         assert spread == pytest.approx(8 * share * (1 - share) * size / (size - 1), rel=1e-4)
+
+
+@pytest.mark.parametrize("chunk", [1, 2])
+def test_the_trainer_reads_more_prompts_than_it_needs_and_samples_those_with_signal(config, chunk: int) -> None:
+    config = config.copy()
+    config.trainer.v1.sampler.sampler_kwargs = {"policy": "elimination"}
+    config.data = {"train_batch_size": 2, "gen_batch_size": chunk}
+    trainer = type("Trainer", (PPOTrainer,), dict.fromkeys(PPOTrainer.__abstractmethods__))
+    trainer = trainer.__new__(trainer)
+    trainer.config, trainer.trainer_mode, trainer.train_dataloader_it = config, "sync", None
+    rows = [{"raw_prompt": [{"role": "user", "content": str(i)}], "index": i, "data_source": "x"} for i in range(8)]
+    trainer.train_dataloader = torch.utils.data.DataLoader(rows, chunk, collate_fn=collate_fn)
+    sampler = trainer._build_replay_buffer()
+    sampler.poll_interval = 0.05
+    manager = load_class_from_fqn(config.actor_rollout_ref.rollout.agent.agent_loop_manager_class)(config, None)
+    worker, sampled = Worker(config), []
+
+    def remote(prompts: TensorDict) -> object:
+        sampled.extend(RATES[i] for i in prompts["index"])
+        return worker.remote(prompts)
+
+    manager.agent_loop_workers = [SimpleNamespace(generate_sequences=SimpleNamespace(remote=remote))]
+    trainer.agent_loop_manager = manager
+    for trainer.global_steps in range(1, 21):
+        trainer._add_batch_to_generate()
+        made, _ = sampler.sample(global_steps=trainer.global_steps, partition_id="train", batch_size=2)
+        transfer_queue.kv_clear(keys=made.keys, partition_id="train")
+        assert len(made.keys) == 16
+    assert sampled.count(0.5) >= 32  # of 40; 20 in the order of the data

@@ -97,13 +97,13 @@ def draw_chain(rng: random.Random) -> Chain:
     start = total = rng.randint(1, 9)
     steps = []
     for _ in range(level):
-        step = _draw_step(total, rng)
+        step = draw_step(total, rng)
         total = step.apply(total)
         steps.append(step)
     return Chain(start, tuple(steps))
 
 
-def _draw_step(total: int, rng: random.Random) -> Step:
+def draw_step(total: int, rng: random.Random) -> Step:
     wants_product = rng.random() < PRODUCT_RATE
     largest_factor = min(9, MAX_TOTAL // total) if total else 0
     if wants_product and largest_factor >= 2:

@@ -1,4 +1,4 @@
-"""Allocation for a training loop that chooses its prompts itself, and only asks how many rollouts each should get.
+"""Allocation for a training loop that has its own prompts, and asks which to sample and how many rollouts each gets.
 
 The numbers follow from results of earlier batches alone, so the gradient of every prompt stays unbiased.
 """
@@ -17,9 +17,12 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED, down_sample
-from gvm_stream.allocator.planner import Planner
+from gvm_stream.allocator.learned.estimates import population_of
+from gvm_stream.allocator.learned.features import Features
+from gvm_stream.allocator.planner import PlannedVisit, Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.selection.selector import Selection
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import PromptId
 from gvm_stream.rewards import SUCCESS_REWARD
@@ -44,13 +47,15 @@ class Settled(NamedTuple):
 class BatchAllocator:
     """Tells a training loop how many rollouts its next prompts should get. The loop keeps its own batches:
 
+        chosen = allocator.select(candidates, count)              # optional: indices of the prompts to sample
         sizes = allocator.sizes(prompts)                          # [B], now; nothing is reserved
         advantages, _ = allocator.settle(ids, rewards, tokens)    # [N] each, one id for each rollout
 
     A prompt is known by any text that stays the same, and need not be added first. All methods may be called from
     several threads. Of the settings, those that plan steps and repeat failed attempts are not used.
 
-    Raise ValueError for a policy that chooses prompts or changes its plan during a visit, and for `retire_alpha`.
+    Raise ValueError for a policy that picks from all prompts or changes its plan during a visit, and for
+    `retire_alpha`.
     """
 
     def __init__(self, settings: Settings, *, seed: int) -> None:
@@ -67,7 +72,57 @@ class BatchAllocator:
         """Newest policy version that is known of."""
         self._recent: dict[int, None] = {}
         """Positions of the prompts that were asked for, the newest first."""
+        self._draws = 0
+        self._offered: list[int] = []
+        """Positions of the newest candidates, with which a few are compared."""
+        self._weights: dict[int, float] = {}
+        """Unbiased form: the weight of each prompt when it was last selected."""
         self._begin()
+
+    def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
+        """Give features of prompts, so that each gets its prior from prompts like it. Raise ValueError for bad features
+        or unless the estimates are learned. Nothing has changed then."""
+        with self._lock:
+            population = population_of(self._estimates)
+            encoded = population.encode(features, len(prompts))
+            population.describe(np.array(self._positions(prompts), np.int64), encoded)
+
+    def candidates_for(self, count: int) -> int:
+        """Return how many candidates to offer to `select` for `count` prompts. From more, it takes the best ones less
+        regularly; from fewer, it has to take worse ones."""
+        return self._planner.selector.candidates_for(count) if self._planner.selector else count
+
+    def select(
+        self, candidates: Sequence[PromptId], count: int | None = None, *, strata: Sequence[str] | None = None
+    ) -> Ints:
+        """Return the indices of the candidates to sample, in rising order. Only `elimination` prefers some to others.
+
+        With `count`, they are exactly so many, and each of the `strata` (a name for each candidate) keeps the share
+        that it has of the candidates. Without, each is drawn by its own chance, so a loop may ask about one at a time.
+        In the unbiased form, `settle` applies the weight from the last time that a prompt was selected.
+
+        Raise ValueError for a count out of reach, strata that do not fit, and a prompt that is not a text.
+        """
+        offered = len(candidates)
+        if count is not None and not (hasattr(count, "__index__") and 0 <= count <= offered):
+            raise ValueError(f"count = {count!r}, expected an integer from 0 to the {offered} candidates")
+        if strata is not None and (count is None or len(strata) != offered):
+            raise ValueError(f"{len(strata)} strata with count = {count}, expected {offered} and a count")
+        with self._lock:
+            asked, selector = np.array(self._positions(candidates), np.int64), self._planner.selector
+            if selector is None or count == 0 or not offered:
+                return np.arange(offered)[:count]
+            self._draws += 1
+            rng = np.random.default_rng((self._seed, self._draws, 5))
+            if count is None:
+                self._offered = (asked.tolist() + self._offered)[: max(RECENT, offered)]
+                drawn = selector.thin(self._planner.view(np.array(self._offered), self.version, rng), offered)
+            else:
+                of = np.zeros(offered, np.int64) if strata is None else np.unique(strata, return_inverse=True)[1]
+                drawn = selector.select(self._planner.view(asked, self.version, rng), count, of)
+            if selector.policy.unbiased:
+                self._weights.update(zip(asked[drawn.indices].tolist(), drawn.weights.tolist(), strict=True))
+            return drawn.indices
 
     def sizes(self, prompts: Sequence[PromptId], total: int | None = None) -> Ints:
         """Return the number of rollouts [B] that each prompt should get now.
@@ -84,12 +139,12 @@ class BatchAllocator:
         with self._lock:
             asked = self._positions(prompts)
             if total is not None:
-                plan = self._planner.plan(asked, self.version, self.version, Rollouts(rollouts=total / count))
+                plan = self._plan(asked, Rollouts(rollouts=total / count))
                 return np.array([visit.rollouts for visit in plan])
             self._recent = {**dict.fromkeys(asked), **self._recent}
             together = list(islice(self._recent, max(RECENT, len(set(asked)))))
             self._recent = dict.fromkeys(together)
-            planned = self._planner.plan(together, self.version, self.version)
+            planned = self._plan(together)
             size_of = {visit.prompt: visit.rollouts for visit in planned}
             return np.array([size_of[position] for position in asked])
 
@@ -115,10 +170,11 @@ class BatchAllocator:
         with self._lock:
             sampled = self.version if version is None else version
             of, mean = np.array(self._positions(prompts), np.int64), self.settings.budget.rollouts
-            different = np.unique(of)
-            view = self._planner.view(different, sampled)
-            for position, weight in zip(different.tolist(), view.weight.tolist(), strict=True):
-                rows = np.flatnonzero(of == position)
+            order = np.argsort(of, kind="stable")
+            different, starts = np.unique(of[order], return_index=True)
+            factors = self._planner.view(different, sampled).weight * self._selection_weights(different.tolist())
+            groups = np.split(order, starts)[1:]
+            for position, weight, rows in zip(different.tolist(), factors.tolist(), groups, strict=True):
                 scored = rows[~np.isnan(reward[rows])]
                 if len(scored):
                     advantages[scored] = mean * weight * self._coefficients(reward[scored])
@@ -148,6 +204,12 @@ class BatchAllocator:
                 "estimates": self._estimates.state_dict(),
                 "recent": list(self._recent),
                 "version": self.version,
+                "selection": {
+                    "selector": self._planner.selector and self._planner.selector.state_dict(),
+                    "draws": self._draws,
+                    "offered": list(self._offered),
+                    "weights": list(self._weights.items()),
+                },
             }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -160,6 +222,10 @@ class BatchAllocator:
             self._prompts.add(state["ids"])
             self._estimates.load_state_dict(state["estimates"])
             self._recent, self.version = dict.fromkeys(state["recent"]), state["version"]
+            if (saved := state.get("selection")) and saved["selector"] and self._planner.selector:
+                self._planner.selector.load_state_dict(saved["selector"])
+                self._draws, self._offered = saved["draws"], list(saved["offered"])
+                self._weights = dict(saved["weights"]) if self._planner.selector.policy.unbiased else {}
 
     # --- inside ---
 
@@ -168,6 +234,17 @@ class BatchAllocator:
         self._prompts = Prompts(self._seed, self._estimates.grow, self._estimates.reset)
         # The gain is measured by visits that `OnlineAllocator` plans.
         self._planner = Planner(msgspec.structs.replace(self.settings, shadow_uniform=0.0), self._estimates, self._seed)
+        self._draws, self._offered, self._weights = 0, [], {}
+
+    def _selection_weights(self, positions: list[int]) -> Floats:
+        return np.array([self._weights.get(position, 1.0) for position in positions])
+
+    def _plan(self, positions: list[int], budget: Rollouts | None = None) -> list[PlannedVisit]:
+        selection = None
+        if self._weights:
+            weights = self._selection_weights(positions)
+            selection = Selection(np.arange(len(positions)), 1 / weights, weights, shadows=0)
+        return self._planner.plan(positions, self.version, self.version, budget, selection)
 
     def _positions(self, prompts: Sequence[PromptId]) -> list[int]:
         known = self._prompts.position

@@ -15,6 +15,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
@@ -71,6 +72,8 @@ class FixedGroups:
         policy = settings.make_policy()
         if (settings.design or policy.designs[0]) != "planned" or type(policy).refill is not Policy.refill:
             raise ValueError(f"policy {settings.policy!r} changes its plan within a step, which fixed groups cannot")
+        if settings.budget.rollouts < 2:  # a shadow visit may have two rollouts
+            settings = msgspec.structs.replace(settings, shadow_uniform=0.0)
         self.allocator = OnlineAllocator(settings, seed=seed, policy=Multiples(of=policy, n=n))
         self.allocator.add(prompts)
         self.n = n
@@ -173,3 +176,6 @@ class Multiples(Policy, frozen=True, kw_only=True):
 
     def select(self, view: View, count: int) -> Ints | None:
         return self.of.select(view, count)
+
+    def unwrapped(self) -> Policy:
+        return self.of

@@ -15,8 +15,9 @@ fixed set of prompts: a slow (long, hard) visit is waited for, never replaced by
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from typing import Any
 
@@ -24,14 +25,19 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.account import ByAcceptance, TokenAccount
-from gvm_stream.allocator.budget import divided
 from gvm_stream.allocator.explain import Explanation, explain
+from gvm_stream.allocator.learned.estimates import population_of
+from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.ledger import Ledger, Reception
 from gvm_stream.allocator.outcome_check import energy_problem, outcome_problem
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.selection.census import Census, count_states
+from gvm_stream.allocator.selection.steps import SAMPLE as SAMPLE
+from gvm_stream.allocator.selection.steps import plan_step
 from gvm_stream.allocator.settings import Settings
+from gvm_stream.allocator.statistics.calibration import Calibration
 from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.types import (
     ClosedGroup,
@@ -44,9 +50,6 @@ from gvm_stream.allocator.types import (
 from gvm_stream.allocator.visits import UNMADE, Visits
 
 STATE_FORMAT = 4
-SAMPLE = 512
-"""Number of prompts that are looked at to decide how many share a step. With a million prompts, a look at all of them
-would take longer than planning."""
 
 
 class Told(msgspec.Struct, frozen=True):
@@ -90,11 +93,17 @@ class OnlineAllocator:
     # --- prompts ---
 
     def add(
-        self, prompts: Iterable[PromptId], visit_costs: Iterable[float] | None = None, *, frequency: float = 1.0
+        self,
+        prompts: Iterable[PromptId],
+        visit_costs: Iterable[float] | None = None,
+        *,
+        frequency: float = 1.0,
+        stratum: str = "",
     ) -> None:
         """Add prompts, which take part from the next epoch on. `visit_costs` says what a visit to each prompt costs
         before its first rollout, in generated tokens, for policies that choose how many prompts share a step. Prompts
-        with `frequency` 2 are visited twice as often as those with 1.
+        with `frequency` 2 are visited twice as often as those with 1. `elimination` moves visits only between prompts
+        of the same frequency and `stratum`, so each such set keeps its share.
 
         Raise ValueError for a prompt that exists already or is not a string, for a frequency that is not above 0 or
         with a policy that chooses the prompts itself, and unless the costs are as many finite numbers of at least 0. No
@@ -103,14 +112,24 @@ class OnlineAllocator:
         if frequency != 1 and self.planner.selects:
             raise ValueError(f"frequency = {frequency:g}: policy {self.settings.policy!r} chooses the prompts itself")
         if visit_costs is None:
-            self.prompts.add(prompts, frequency)
+            self.prompts.add(prompts, frequency, stratum)
             return
         prompts, costs = list(prompts), np.array(list(visit_costs), np.float64)
         if costs.shape != (len(prompts),) or not np.all(np.isfinite(costs) & (costs >= 0)):
             raise ValueError(f"visit_costs must be {len(prompts)} finite numbers of at least 0, one for each prompt")
         first = len(self.prompts.ids)
-        self.prompts.add(prompts, frequency)
+        self.prompts.add(prompts, frequency, stratum)
         self.estimates.set_visit_costs(first, costs)
+
+    def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
+        """Give features of prompts that were added, so that each gets its prior from prompts like it.
+
+        Raise KeyError for an unknown prompt, and ValueError for bad features or unless the estimates are learned.
+        Nothing has changed then.
+        """
+        population = population_of(self.estimates)
+        positions = np.array([self.prompts.position[prompt] for prompt in prompts], np.int64)
+        population.describe(positions, population.encode(features, len(positions)))
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
         """Take prompts from `source`, which may be endless, as steps need them. The newest `window` prompts are held,
@@ -283,6 +302,21 @@ class OnlineAllocator:
         prompt."""
         return explain(prompt, self.planner, self.prompts, self._visits)
 
+    def census(self) -> Census:
+        """Return how many prompts are active, solved and hopeless, and what selecting them has saved."""
+        prompts, selector = count_states(self.planner, len(self.prompts.ids), self._versions[-1]), self.planner.selector
+        return Census(
+            prompts=prompts,
+            skipped_tokens={state: round(selector.skipped_tokens[state]) if selector else 0 for state in prompts},
+            calibration_error=self.calibration.error(),
+            variance=None if math.isnan(self.variance) else self.variance,
+            variance_target=self.variance_target,
+        )
+
+    @property
+    def calibration(self) -> Calibration:
+        return self._visits.calibration
+
     @property
     def roster(self) -> Prompts:
         """Another name for `prompts`."""
@@ -307,7 +341,7 @@ class OnlineAllocator:
     @property
     def gain(self) -> Gain:
         """What the policy has saved over uniform allocation so far, measured by the shadow-uniform visits."""
-        return self._visits.gain.estimate()
+        return (self._visits.signal if self.planner.measures_signal else self._visits.gain).estimate()
 
     @property
     def by_acceptance(self) -> ByAcceptance:
@@ -325,6 +359,11 @@ class OnlineAllocator:
         the energies and coefficients of the rollouts. NaN before the first settled batch, and after `load_state_dict`
         until the next one."""
         return self._visits.variance
+
+    @property
+    def variance_target(self) -> float | None:
+        """What `variance` was planned to be; None unless the policy is `elimination`."""
+        return self._visits.variance_target
 
     # --- state ---
 
@@ -386,25 +425,12 @@ class OnlineAllocator:
         settings, step = self.settings, self._next_step()
         if step is None:
             return False
-        version = self._versions[-1]
-        prompts, budget = None, None
-        if self.planner.selects:
-            candidates = self.prompts.candidates(
-                settings.prompts_per_step, version, settings.readmit_versions, self._visits.is_busy
-            )
-            prompts = self.planner.select(candidates, step, version)
-        if prompts is None:
-            count = settings.prompts_per_step
-            if self.planner.spreads:
-                count, budget = self.planner.share(self.prompts.coming(SAMPLE), step, version)
-            prompts = self._next_prompts(count)
-            if budget is not None and 0 < len(prompts) < count:
-                budget = divided(budget, count / len(prompts), settings.max_rollouts)
-        if not prompts:
+        planned = plan_step(self.planner, self.prompts, step, self._versions[-1], self._visits.is_busy)
+        if not planned:
             return False
         # The oldest policy that may sample is that after step - max_lag batches, or the first one.
         behind = min(self.settled_steps - (step - settings.max_lag), len(self._versions) - 1)
-        self._visits.open_step(step, self._versions[-1 - behind], self.planner.plan(prompts, step, version, budget))
+        self._visits.open_step(step, self._versions[-1 - behind], planned)
         return True
 
     def _next_prompts(self, count: int, exclude: frozenset[int] = frozenset()) -> list[int]:

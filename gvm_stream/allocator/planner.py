@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from dataclasses import replace
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from gvm_stream.allocator.arrays import Ints
-from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens
+from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.planning import SLACK
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, View
+from gvm_stream.allocator.policies.elimination import Elimination
+from gvm_stream.allocator.policies.planned import Uniform
+from gvm_stream.allocator.selection.selector import Selection, Selector
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.stopping import StoppingRule
@@ -32,6 +36,8 @@ class PlannedVisit(NamedTuple):
     rule: StoppingRule | None
     spread: float = 0.0
     """What `Policy.between_prompts` returns for the prompt."""
+    chance: float = 1.0
+    """As in `Selection.chances`."""
 
 
 class Planner:
@@ -44,7 +50,13 @@ class Planner:
         self.design = settings.design or self.policy.designs[0]
         self.two_stage = type(self.policy).second_stage is not Policy.second_stage
         self.refills = type(self.policy).refill is not Policy.refill
-        self.selects = type(self.policy).select is not Policy.select
+        inner = self.policy.unwrapped()
+        self.selects = type(inner).select is not Policy.select
+        self.selector = Selector(inner, settings.budget.rollouts) if isinstance(inner, Elimination) else None
+        self.measures_signal = isinstance(inner, Elimination) and not inner.unbiased
+        """True if the gain is that of `SignalMeter`, because the policy changes the objective."""
+        self.variance_target: float | None = None
+        """Variance of the mean gradient that the newest selection is planned to have."""
         self.price = math.nan
         """Decrease of variance per token of the last rollout granted in the newest step."""
         self.price_factor = 1.0
@@ -53,6 +65,19 @@ class Planner:
         """True if the policy decides how many prompts share the budget of a step."""
         self._seed = seed
         self._shadow_share = 0.0 if settings.policy == "uniform" else settings.shadow_uniform
+        self._shadow_rollouts = max(settings.budget.rollouts, 2 if self.measures_signal else 1)
+        if self.measures_signal:  # half of them are drawn uniformly, half among the selected prompts
+            self._shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
+
+    @property
+    def gain_measure(self) -> Literal["signal", "variance"] | None:
+        """What the gain over uniform allocation compares; None if shadow visits are made just like the others."""
+        if self.selector is not None:
+            return "signal" if self.measures_signal else "variance"
+        settings, budget = self.settings, self.settings.budget
+        bound = isinstance(budget, Rollouts) and budget.rollouts in (settings.min_rollouts, settings.max_rollouts)
+        alike = isinstance(self.policy.unwrapped(), Uniform) or (bound and not self.spreads)
+        return None if alike and self.design == "planned" and not self.refills else "variance"
 
     def select(self, usable: Ints, step: int, version: int) -> list[int] | None:
         """Return the prompts of a step if the policy chooses them, otherwise None."""
@@ -62,6 +87,12 @@ class Planner:
         chosen = self.policy.select(self.view(usable, version, self._rng(step, 1), step), count)
         return None if chosen is None else chosen.tolist()
 
+    def draw(self, candidates: Ints, count: int, strata: Ints, shares: Floats, step: int, version: int) -> Selection:
+        """Return `count` of the candidates, as `Selector.select` draws them."""
+        assert self.selector is not None
+        view = self.view(candidates, version, self._rng(step, 1), step)
+        return self.selector.select(view, count, strata, shares, self._shadow_share)
+
     def share(self, some: Ints, step: int, version: int) -> tuple[int, AnyBudget]:
         """Return how many prompts should share a step, and the budget for each. The decision is based on `some` of the
         prompts."""
@@ -70,16 +101,29 @@ class Planner:
             return prompts, budget
         return self.policy.prompts_of_step(self.view(some, version, self._rng(step, 4), step), budget, prompts)
 
-    def plan(self, prompts: list[int], step: int, version: int, budget: AnyBudget | None = None) -> list[PlannedVisit]:
+    def plan(
+        self,
+        prompts: list[int],
+        step: int,
+        version: int,
+        budget: AnyBudget | None = None,
+        selection: Selection | None = None,
+    ) -> list[PlannedVisit]:
         """Return the visits to the prompts of a step, in the same order. `budget`, if it is given, replaces that of the
-        settings for each prompt."""
+        settings for each prompt. `selection` says how the prompts were drawn."""
         rng = self._rng(step, 0)
         view = self.view(np.array(prompts), version, rng, step)
-        mean = self.settings.budget.rollouts
+        mean = self._shadow_rollouts
         share = self._shadow_share
         if budget is not None:  # keeps their share of all rollouts if the other visits have fewer
             share *= min(1.0, budget.rollouts / mean)
+        if self.measures_signal:
+            share /= 1 - share  # of those that were not drawn uniformly
         shadow = rng.random(len(prompts)) < share
+        chances = np.ones(len(prompts))
+        if selection is not None:
+            view, chances = replace(view, weight=view.weight * selection.weights), selection.chances
+            shadow = (np.arange(len(prompts)) < selection.shadows) | (shadow & self.measures_signal)
         rollouts = (math.floor(mean) + (rng.random(len(prompts)) < mean % 1)).astype(np.int64)
         rules: list[StoppingRule | None] = [None] * len(prompts)
         rest = np.flatnonzero(~shadow)
@@ -95,9 +139,11 @@ class Planner:
             if plan.rules is not None:
                 for i, rule in zip(rest.tolist(), plan.rules, strict=True):
                     rules[i] = rule
+        if selection is not None:
+            self.variance_target = self._target(view, rollouts)
         columns = (rollouts.tolist(), view.weight.tolist(), _priors(view), shadow.tolist(), rules)
         spread = self.policy.between_prompts(view).tolist()
-        return [PlannedVisit(*row) for row in zip(prompts, *columns, spread, strict=True)]
+        return [PlannedVisit(*row) for row in zip(prompts, *columns, spread, chances.tolist(), strict=True)]
 
     def stand_in(self, prompt: int, rollouts: int, version: int) -> PlannedVisit:
         """Return a visit to another prompt that takes the place of one that is left out."""
@@ -131,14 +177,15 @@ class Planner:
     def view(self, prompts: Ints, version: int, rng: np.random.Generator | None = None, step: int = 0) -> View:
         s, e = self.settings, self.estimates
         posterior = e.posterior(prompts, version)
-        success, failure = e.energies(prompts)
+        cost = e.costs(prompts)
+        success, failure = e.energies(prompts, cost)
         return View(
             prompts=prompts,
             posterior=posterior,
             energy_success=success,
             energy_failure=failure,
-            cost=e.costs(prompts),
-            weight=weights(s.objective, posterior.mean(), s.coefficient),
+            cost=cost,
+            weight=weights(s.objective, posterior.mean(), s.coefficient) * self.policy.unwrapped().weights(posterior),
             visits=e.visits(prompts),
             version=version,
             coefficient=s.coefficient,
@@ -152,14 +199,23 @@ class Planner:
             steps=s.steps,
         )
 
+    def _target(self, view: View, rollouts: Ints) -> float:
+        """Return the variance that the budget asks for, or else the one that it is expected to buy."""
+        budget, variance = self._known(self.settings.budget), view.variance() / len(rollouts) ** 2
+        if isinstance(budget, Variance):
+            return budget.relative * float(variance.sum()) / (budget.rollouts - view.offset)
+        if self.design != "planned":
+            rollouts = self._apply(view, budget, planned=True).rollouts
+        return float((variance / (rollouts - view.offset)).sum())
+
     def _known(self, budget: AnyBudget) -> AnyBudget:
         """Return a budget in rollouts in place of one that needs token costs, while no response length is known."""
         if isinstance(budget, Tokens | Price) and not self.estimates.knows_costs:
             return Rollouts(rollouts=budget.rollouts)
         return budget
 
-    def _apply(self, view: View, budget: AnyBudget) -> Plan:
-        plan = self.policy.plan if self.design == "planned" else self.policy.plan_rounds
+    def _apply(self, view: View, budget: AnyBudget, *, planned: bool = False) -> Plan:
+        plan = self.policy.plan if planned or self.design == "planned" else self.policy.plan_rounds
         if isinstance(budget, Tokens):
             # Responses may grow until the least rollouts cost more than the budget, which is then raised to that cost.
             # The factor allows for rounding.
@@ -171,10 +227,13 @@ class Planner:
         return np.random.default_rng((self._seed, step, purpose))
 
     def state_dict(self) -> dict[str, Any]:
-        return {"price": self.price, "price_factor": self.price_factor}
+        selector = {} if self.selector is None else {"selector": self.selector.state_dict()}
+        return {"price": self.price, "price_factor": self.price_factor, **selector}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.price, self.price_factor = state["price"], state["price_factor"]
+        if self.selector is not None and "selector" in state:
+            self.selector.load_state_dict(state["selector"])
 
 
 def _priors(view: View) -> list[tuple[float, float]]:

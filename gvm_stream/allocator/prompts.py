@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.selection.strata import Strata
 from gvm_stream.allocator.turns import Turns
 from gvm_stream.allocator.types import PromptId
 
@@ -31,6 +32,7 @@ class Prompts:
         self._cursor = 0
         self._turns: Turns | None = None
         """Exists once prompts were added with a frequency other than 1."""
+        self.strata = Strata()
         self._source: Iterator[PromptId] | None = None
         self._window = 0
         self._drawn = 0
@@ -38,7 +40,7 @@ class Prompts:
         self._window_order: dict[int, None] = {}
         """Positions that hold prompts of the source, oldest first."""
 
-    def add(self, prompts: Iterable[PromptId], frequency: float = 1.0) -> None:
+    def add(self, prompts: Iterable[PromptId], frequency: float = 1.0, stratum: str = "") -> None:
         if not 0 < frequency < math.inf:
             raise ValueError(f"frequency = {frequency:g} must be a finite number above 0")
         fresh = list(prompts)
@@ -50,6 +52,7 @@ class Prompts:
             self._turns.add(len(fresh), frequency)
         self.position.update(zip(fresh, range(len(self.ids), len(self.ids) + len(fresh)), strict=True))
         self.ids += fresh
+        self.strata.add(len(fresh), frequency, stratum)
         self._grow(len(fresh))
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
@@ -199,6 +202,7 @@ class Prompts:
             "drawn": self._drawn,
             "window_order": list(self._window_order),
             "turns": None if self._turns is None else self._turns.state_dict(),
+            "strata": list(self.strata.runs),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -208,7 +212,7 @@ class Prompts:
         if self.ids and self.ids != ids:
             raise ValueError(f"it holds {len(ids)} prompts, other ones than the {len(self.ids)} of this allocator")
         self._grow(len(ids) - len(self.ids))
-        self.ids = ids
+        added, self.ids = bool(self.ids), ids
         self.position = {prompt: i for i, prompt in enumerate(ids)}
         self.quarantined = set(state["quarantined"])
         self.retired = dict(state["retired"])
@@ -218,3 +222,8 @@ class Prompts:
         if turns := state.get("turns"):  # older states have none
             self._turns = Turns(self._seed)
             self._turns.load_state_dict(turns)
+        if "strata" in state:
+            self.strata = Strata(state["strata"])
+        elif not added:
+            frequencies = self._turns.frequencies.tolist() if self._turns else [1.0] * len(ids)
+            self.strata = Strata((1, frequency, "") for frequency in frequencies)

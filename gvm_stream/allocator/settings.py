@@ -10,10 +10,14 @@ import numpy as np
 
 from gvm_stream.allocator import budget as budgets
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
+from gvm_stream.allocator.learned.estimates import LearnedEstimates
 from gvm_stream.allocator.objectives import Objective, Own
 from gvm_stream.allocator.policies import Coefficient, Design, Policy, View, make_policy
+from gvm_stream.allocator.policies.elimination import Elimination
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
+
+OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +44,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     shadow_uniform: float = 0.05
     """Share of visits that get the same number of rollouts whatever the policy says, to measure the gain of the
     policy."""
+    estimates: Literal["auto", "counts", "learned"] = "auto"
+    """`counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior for each
+    prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for `elimination`."""
     memory_versions: tuple[float, float] = (16.0, 128.0)
     """Numbers of policy versions after which the fast and the slow counts of earlier visits have decayed to 1/e."""
     prior: tuple[float, float] = (0.5, 0.5)
@@ -112,7 +119,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"prior = {self.prior} must be finite numbers above 0")
         if self.reward_range is not None and not self.reward_range[0] < self.reward_range[1]:
             raise ValueError(f"reward_range = {self.reward_range} must rise")
+        if self.estimates not in ("auto", "counts", "learned"):
+            raise ValueError(f"estimates = {self.estimates!r} must be auto, counts or learned")
+        for field in msgspec.structs.fields(self) if self.learns else ():
+            if field.name in OF_COUNTS and (given := getattr(self, field.name)) != field.default:
+                raise ValueError(f'{field.name} = {given} has no effect on learned estimates: set estimates = "counts"')
         self._try(policy, design)
+
+    @property
+    def learns(self) -> bool:
+        """True if the estimates are the learned ones."""
+        return isinstance(self.make_policy(), Elimination) if self.estimates == "auto" else self.estimates == "learned"
 
     def _try(self, policy: Policy, design: Design) -> None:
         """Plan for a prompt of which nothing is known, so that the policy raises its errors about the settings at
@@ -141,6 +158,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         return make_policy(self.policy, self.options)
 
     def make_estimates(self) -> Estimates:
+        if self.learns:
+            return LearnedEstimates(memory=self.memory_versions, prior=self.prior, max_tokens=self.max_tokens)
         return Estimates(
             memory=self.memory_versions,
             prior=self.prior,

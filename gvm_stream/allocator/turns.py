@@ -16,13 +16,13 @@ class Turns:
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._draws, self._now = 0, 0.0
-        self._frequency: Floats = np.zeros(0)
+        self.frequencies: Floats = np.zeros(0)
         self._due: Floats = np.zeros(0)
 
     def add(self, count: int, frequency: float) -> None:
         window = np.floor(self._now * frequency)
         self._due = np.concatenate([self._due, (window + self._random(count)) / frequency])
-        self._frequency = np.concatenate([self._frequency, np.full(count, frequency)])
+        self.frequencies = np.concatenate([self.frequencies, np.full(count, frequency)])
 
     def coming(self, usable: Ints, count: int) -> Ints:
         """Return the `count` prompts among `usable` that are due first, or all if there are fewer."""
@@ -35,7 +35,7 @@ class Turns:
         """Return the same prompts as `coming`, and count a visit to each."""
         chosen = self.coming(usable, count)
         if len(chosen):
-            frequency, due = self._frequency[chosen], self._due[chosen]
+            frequency, due = self.frequencies[chosen], self._due[chosen]
             self._now = max(self._now, float(due[-1]))
             # A prompt that was retired for a while does not make up for the visits that it has missed.
             window = np.maximum(np.floor(due * frequency) + 1, np.floor(self._now * frequency) - 1)
@@ -50,11 +50,11 @@ class Turns:
         return {
             "draws": self._draws,
             "now": self._now,
-            "frequency": self._frequency.astype("<f8").tobytes(),
+            "frequency": self.frequencies.astype("<f8").tobytes(),
             "due": self._due.astype("<f8").tobytes(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._draws, self._now = state["draws"], state["now"]
-        self._frequency = np.frombuffer(state["frequency"], "<f8").astype(np.float64)
+        self.frequencies = np.frombuffer(state["frequency"], "<f8").astype(np.float64)
         self._due = np.frombuffer(state["due"], "<f8").astype(np.float64)

@@ -54,6 +54,7 @@ class Visit:
 
     __slots__ = (
         "assisted",
+        "chance",
         "entries",
         "failed",
         "failures",
@@ -84,7 +85,7 @@ class Visit:
         self.number, self.step = number, step
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
         self.rule = cast("AnyRule | None", plan.rule)
-        self.spread = plan.spread
+        self.spread, self.chance = plan.spread, plan.chance
         self.target = self.first
         """Number of rollouts to launch, as far as it is decided."""
         self.left = self.target
@@ -117,7 +118,9 @@ class Visit:
 
     def plan(self) -> PlannedVisit:
         """Return the plan that the visit began with."""
-        return PlannedVisit(self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule, self.spread)
+        return PlannedVisit(
+            self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule, self.spread, self.chance
+        )
 
     def launch(self, work: int) -> None:
         self.state = State.SAMPLING
@@ -234,7 +237,7 @@ class Visit:
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> Visit:
         visit = cls.__new__(cls)
-        state = {"spread": 0.0, "assisted": False, **state}  # a saved state may lack them
+        state = {"spread": 0.0, "chance": 1.0, "assisted": False, **state}  # a saved state may lack them
         if state["closed"]:
             reached = State.SETTLED if state["settled"] else State.CANCELLED if state["dropped"] else State.COMPLETE
         else:
@@ -259,3 +262,4 @@ class Step(msgspec.Struct):
     """Number of visits that have not ended."""
     piloting: int = 0
     """Number of visits of a two-stage policy whose pilot has not ended."""
+    variance_target: float | None = None

@@ -19,6 +19,8 @@ from gvm_stream.allocator.account import ByAcceptance, TokenAccount
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.planner import PlannedVisit, Planner
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.selection.signal import SignalMeter
+from gvm_stream.allocator.statistics.calibration import Calibration
 from gvm_stream.allocator.statistics.gain import GainMeter
 from gvm_stream.allocator.types import (
     Cancelled,
@@ -81,14 +83,18 @@ class Visits:
         self._pending: dict[int, tuple[int, float | None]] = {}
         """Maps scored work whose fate is open to (visit, energy that was reported after the verdict, or None)."""
         self.gain = GainMeter()
+        self.signal = SignalMeter()
+        self.calibration = Calibration()
         self.by_acceptance = ByAcceptance()
         self.variance = math.nan
         """Variance of the mean gradient of the newest settled batch, computed from its energies and coefficients."""
+        self.variance_target: float | None = None
 
     # --- opening and launching ---
 
     def open_step(self, number: int, min_version: int, planned: Iterable[PlannedVisit]) -> None:
         step = self.steps[number] = Step(number=number, min_version=min_version)
+        step.variance_target = self._planner.variance_target
         for p in planned:
             if p.rollouts:
                 self._open(step, p)
@@ -188,6 +194,8 @@ class Visits:
             "launch": [list(entry) for entry in sorted({e for e in self._launch if self._wants_launch(e[1])})],
             "pending": [[work, *entry] for work, entry in self._pending.items()],
             "gain": msgspec.to_builtins(self.gain),
+            "signal": msgspec.to_builtins(self.signal),
+            "calibration": msgspec.to_builtins(self.calibration),
             "by_acceptance": msgspec.to_builtins(self.by_acceptance),
         }
 
@@ -201,6 +209,8 @@ class Visits:
         self._pending = {work: (visit, energy) for work, visit, energy in state["pending"]}
         self._busy = Counter(visit.prompt for visit in self.visits.values())
         self.gain = msgspec.convert(state["gain"], GainMeter)
+        self.signal = msgspec.convert(state.get("signal", {}), SignalMeter)
+        self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
         self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)
 
     def redo(self) -> None:
@@ -356,11 +366,17 @@ class Visits:
             if visit.state is State.COMPLETE:
                 error = self._error(visit, self._closed[number].members)
                 variance += error
-                self.gain.observe(visit.shadow, error + visit.spread, visit.tokens + self._visit_cost(visit))
+                if self._planner.measures_signal:
+                    self.signal.observe(self._closed[number], visit.chance)
+                else:
+                    self.gain.observe(visit.shadow, error + visit.spread, visit.tokens + self._visit_cost(visit))
                 self.by_acceptance.observe(self._closed[number], visit.tokens)
+                if not visit.assisted:
+                    self.calibration.observe(self._closed[number], visit.first)
             if visit.rule is not None:
                 visits, rollouts, tokens = visits + 1, rollouts + len(visit.works), tokens + visit.tokens
         self.variance = variance / len(step.visits) ** 2 if step.visits else math.nan
+        self.variance_target = step.variance_target
         if visits and self._planner.design == "sequential":
             self._planner.spent(visits, rollouts, tokens)
 

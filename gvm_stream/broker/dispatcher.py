@@ -43,6 +43,7 @@ from gvm_stream.broker.run_state import Effects, RunState, recover
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.broker.tally import Tally
 from gvm_stream.config import Config
+from gvm_stream.data.features import features_of
 from gvm_stream.data.prompts import Prompt, PromptSet, measured, set_of
 from gvm_stream.data.starts import drawn_length, most_tokens
 from gvm_stream.metrics import Metrics
@@ -78,7 +79,7 @@ class Dispatcher:
         """True if the learner measures gradient energies. The producers' estimates are then not used, because they are
         in another unit."""
         self._config = config
-        self.state = _beginning(config, prompts)
+        self.state = initial_state(config, prompts)
         heldout_sets = {set_of(prompt.id) for prompt in prompts.heldout} - {""}
         metrics.name_labels("gvm_heldout_set_accuracy", sorted(heldout_sets))
         self.cancel: set[tuple[int, int]] = set()
@@ -102,7 +103,7 @@ class Dispatcher:
         if before == self._config:
             recover(self.state, saved.snapshot, saved.journal)
         else:
-            state = _beginning(before, prompts)
+            state = initial_state(before, prompts)
             recover(state, saved.snapshot, saved.journal)
             self.state.continue_from(state)
             self._entries = self._entries_per_snapshot  # the journal before this point needs the other configuration
@@ -179,7 +180,7 @@ class Dispatcher:
                 )
             elif type(outcome) is Cancelled and stopping:
                 outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens)
-            results.append(Result(work, rollout.attempt, outcome, digest))
+            results.append(Result(work, rollout.attempt, outcome, digest, rollout.rejected[: m.MAX_ANSWER_CHARACTERS]))
             peer.returned(work, rollout.attempt)
         extra_tokens = sum([rollout.extra_tokens for rollout in rollouts])
         entry = Reported(peer.key, peer.heard, tuple(results), seconds, extra_tokens)
@@ -371,8 +372,12 @@ def _entropy(payload: Payload, sampled: int) -> float | None:
     return max(-total / sampled, 0.0) if sampled else None
 
 
-def _beginning(config: Config, prompts: PromptSet) -> RunState:
+def initial_state(config: Config, prompts: PromptSet) -> RunState:
     """Return the state of a run in which nothing has happened."""
     lengths = (len(prompt.tokens) // 4 for prompt in prompts.train)
     heldout = [prompt.id for prompt in measured(prompts.heldout, config.eval.prompts)]
-    return RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths)
+    state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths)
+    if state.allocator.settings.learns:
+        for ids, features in features_of(prompts.train, config.data):
+            state.allocator.describe(ids, features)
+    return state

@@ -36,6 +36,8 @@ class Result(_Entry, frozen=True, array_like=True, gc=False):
     outcome: Outcome
     digest: int = 0
     """64-bit hash of the response's token ids; 0 unless the rollout is scored."""
+    rejected: str = ""
+    """As in `Rollout.rejected`."""
 
 
 class Reported(_Entry, tag="report", frozen=True, array_like=True, gc=False):

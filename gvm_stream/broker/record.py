@@ -12,6 +12,7 @@ import msgspec
 import zmq
 
 from gvm_stream.allocator.account import TokenAccount
+from gvm_stream.allocator.selection.census import Census
 from gvm_stream.allocator.types import Fate
 from gvm_stream.broker.diagnosis import SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.broker.entropy import EntropyTrend, entropy_trend
@@ -38,6 +39,7 @@ class StepRow(msgspec.Struct, frozen=True):
     rollouts: int
     """Number of training rollouts that the learner had finished with by then."""
     stats: StepStats
+    census: Census | None = None
 
 
 class SetRow(msgspec.Struct, frozen=True):
@@ -123,11 +125,13 @@ class Record(msgspec.Struct):
         reason = max(self.without_verdict, key=self.without_verdict.__getitem__)
         return f"{missing} of the first {judged} responses got no verdict, most of them because of: {reason}"
 
-    def step_done(self, done: StepDone, *, seconds: float, generated: int, rollouts: int) -> EntropyTrend | None:
+    def step_done(
+        self, done: StepDone, *, seconds: float, generated: int, rollouts: int, census: Census | None = None
+    ) -> EntropyTrend | None:
         """Add a batch to the history. Return the trend of the entropy if it collapses with this batch for the first
         time, and None otherwise."""
         self.steps.append(
-            StepRow(done.step, done.version, done.trained, round(seconds, 3), generated, rollouts, done.stats)
+            StepRow(done.step, done.version, done.trained, round(seconds, 3), generated, rollouts, done.stats, census)
         )
         if self.collapsed:
             return None

@@ -42,6 +42,7 @@ from gvm_stream.broker.journal import (
     decode_entry,
 )
 from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.broker.rejected import RejectedAnswers
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import visit_frequencies
@@ -93,7 +94,8 @@ class RunState:
         counts = Counter(map(set_of, train))  # in the order of the prompts, those of one set together
         for name, frequency in visit_frequencies(config.data, counts).items():
             end = first + counts[name]
-            self.allocator.add(train[first:end], costs and costs[first:end], frequency=frequency)
+            stratum = name if any(own.share for own in config.data.train_sets.values()) else ""
+            self.allocator.add(train[first:end], costs and costs[first:end], frequency=frequency, stratum=stratum)
             first = end
         self.evaluation = Evaluation(
             heldout, self.allocator.account, config.allocation.max_attempts, config.sampling.max_tokens
@@ -101,6 +103,7 @@ class RunState:
         self.flaky = FlakyPrompts(config.verifier.flaky_share)
         self.record = Record()
         self.starts = Starts()
+        self.rejected = RejectedAnswers()
         self.owners: dict[int, str] = {}
         """Maps the id of each work item in hand to the identity of its producer."""
         self.heard: dict[str, int] = {}
@@ -204,7 +207,11 @@ class RunState:
         self._steps = {version: step for version, step in self._steps.items() if step >= oldest}
         self.seconds = entry.seconds
         collapse = self.record.step_done(
-            done, seconds=entry.seconds, generated=allocator.account.generated, rollouts=self.rollouts_trained
+            done,
+            seconds=entry.seconds,
+            generated=allocator.account.generated,
+            rollouts=self.rollouts_trained,
+            census=allocator.census(),
         )
         if collapse is not None and not again:
             fall = f"from {collapse.first:.2g} to {collapse.last:.2g} nats per token"
@@ -270,6 +277,7 @@ class RunState:
             "steps": self._steps,
             "lost_batches": self.lost_batches,
             "starts": self.starts.state_dict(),
+            "rejected": msgspec.to_builtins(self.rejected),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -290,6 +298,7 @@ class RunState:
         self._steps = dict(state["steps"])
         self.lost_batches = state.get("lost_batches", 0)
         self.starts.load_state_dict(state.get("starts", {}))
+        self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
 
     def continue_from(self, before: RunState) -> None:
         """Take over the state of a run that had another configuration until now. Batches that are planned keep their
@@ -317,6 +326,8 @@ class RunState:
             reception, kept = told.reception, told.kept
             if kept and item is not None and isinstance(outcome, Scored):
                 self.starts.observe(item.step, item.group, outcome.reward >= SUCCESS_REWARD)
+                if result.rejected:
+                    self.rejected.observe(item.prompt, result.rejected)
             for group in told.closed:
                 self.starts.end(group.step, group.group, group.prompt)
             if told.closed:

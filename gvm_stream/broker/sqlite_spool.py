@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import shutil
 import sqlite3
+import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -43,6 +44,7 @@ _RECENT_BYTES = 256 * 2**20
 """Amount of payloads that are also kept in memory, because most are needed only once, soon after they have arrived."""
 
 _SEAL_BYTES = 8
+_COPY_ATTEMPTS = 10
 
 _encode = msgspec.msgpack.Encoder().encode
 _entries = msgspec.msgpack.Decoder(list[bytes])
@@ -84,11 +86,7 @@ class SqliteSpool:
 
     def load(self) -> Saved:
         with _failing(self._path, "read"):
-            snapshot = self._content("SELECT content FROM snapshot")
-            rows = self._db.execute(
-                "SELECT entries FROM journal WHERE id >= ifnull((SELECT next FROM snapshot), 0) ORDER BY id"
-            ).fetchall()
-            journal = [entry for (row,) in rows for entry in _entries.decode(self._unsealed(row))]
+            snapshot, journal = _history(self._db, self._path)
         noted = self._note.read_text() if self._note.exists() else ""
         lost = int(noted) - self._settled if noted.isdecimal() else 0
         return Saved(snapshot=snapshot, journal=journal, lost_batches=max(0, lost))
@@ -155,7 +153,7 @@ class SqliteSpool:
         found: dict[int, PayloadBytes] = {}
         with _failing(self._path, "read"):
             for extent in self._files.of(step):
-                content, end = memoryview(self._checked(self._files.read(extent), extent.seal)), 0
+                content, end = memoryview(_checked(self._files.read(extent), extent.seal, self._path)), 0
                 for work, length in extent.lengths.items():
                     found[work] = content[end : end + length]
                     end += length
@@ -205,7 +203,7 @@ class SqliteSpool:
     def _open_payloads(self) -> None:
         self._covered, self._settled = _number(self._db, _COVERED), _number(self._db, _SETTLED)
         rows = self._db.execute("SELECT extents FROM journal WHERE newest >= ?", [self._covered]).fetchall()
-        written = (extent for (row,) in rows for extent in _extents.decode(self._unsealed(row)))
+        written = (extent for (row,) in rows for extent in _extents.decode(_unsealed(row, self._path)))
         extents = [extent for extent in written if extent.step >= self._covered]
         self._files: PayloadFiles = PayloadFiles(self._path.with_name(f"{self._path.name}-payloads"), extents)
         ends: dict[int, int] = {}
@@ -220,15 +218,41 @@ class SqliteSpool:
 
     def _content(self, query: str, *parameters: int) -> bytes | None:
         row: tuple[bytes] | None = self._db.execute(query, parameters).fetchone()
-        return self._unsealed(row[0]) if row else None
+        return _unsealed(row[0], self._path) if row else None
 
-    def _unsealed(self, sealed: bytes) -> bytes:
-        return self._checked(sealed[_SEAL_BYTES:], sealed[:_SEAL_BYTES])
 
-    def _checked(self, content: bytes, seal: bytes) -> bytes:
-        if xxhash.xxh3_64_digest(content) != seal:
-            raise StreamError(f"spool {self._path} cannot be read: it is damaged (a checksum is wrong)")
-        return content
+def read_copy(path: Path) -> Saved:
+    """Return snapshot and journal from a copy of the spool, which a run may have open. Raise `StreamError` if they
+    cannot be read."""
+    for _ in range(_COPY_ATTEMPTS):
+        with _failing(path, "read"), tempfile.TemporaryDirectory(prefix="gvm-stream-") as folder:
+            changed = path.stat().st_mtime_ns
+            shutil.copyfile(path, copy := Path(folder, path.name))
+            with suppress(FileNotFoundError):
+                shutil.copyfile(f"{path}-wal", f"{copy}-wal")
+            if path.stat().st_mtime_ns == changed:  # otherwise the log has been moved into the database meanwhile
+                with closing(sqlite3.connect(copy)) as db:
+                    db.text_factory = bytes
+                    snapshot, journal = (None, []) if _is_new(db, path) else _history(db, path)
+                return Saved(snapshot=snapshot, journal=journal)
+    raise StreamError(f"spool {path} cannot be read: the run changes it faster than it can be copied")
+
+
+def _history(db: sqlite3.Connection, path: Path) -> tuple[bytes | None, list[bytes]]:
+    snapshot = db.execute("SELECT content FROM snapshot").fetchone()
+    rows = db.execute("SELECT entries FROM journal WHERE id >= ifnull((SELECT next FROM snapshot), 0) ORDER BY id")
+    journal = [entry for (row,) in rows.fetchall() for entry in _entries.decode(_unsealed(row, path))]
+    return _unsealed(snapshot[0], path) if snapshot else None, journal
+
+
+def _unsealed(sealed: bytes, path: Path) -> bytes:
+    return _checked(sealed[_SEAL_BYTES:], sealed[:_SEAL_BYTES], path)
+
+
+def _checked(content: bytes, seal: bytes, path: Path) -> bytes:
+    if xxhash.xxh3_64_digest(content) != seal:
+        raise StreamError(f"spool {path} cannot be read: it is damaged (a checksum is wrong)")
+    return content
 
 
 def batches_in(path: Path) -> tuple[int, int] | None:

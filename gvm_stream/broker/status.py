@@ -10,6 +10,7 @@ import numpy as np
 
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
 from gvm_stream.allocator.online import OnlineAllocator
+from gvm_stream.allocator.selection.census import Census, counted
 from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.types import Fate
 from gvm_stream.broker.record import build_report, environment
@@ -134,14 +135,15 @@ def status(broker: Broker, now: float) -> Status:
         lost_batches=broker.lost_batches,
         biased=allocator.planner.design == "reference",
         diagnosis=record.diagnosis,
+        census=record.steps[-1].census if record.steps else None,
     )
 
 
 def comparable_gain(allocator: OnlineAllocator) -> Gain:
     """Return the gain over uniform sampling. It has no value if the policy's estimate of the gradient is biased,
-    because its noise is then not comparable with that of uniform sampling."""
+    because its noise is then not comparable with that of uniform sampling, or if shadow visits are like all others."""
     gain = allocator.gain
-    if allocator.planner.design == "reference":
+    if allocator.planner.design == "reference" or allocator.planner.gain_measure is None:
         return Gain(None, None, None, gain.uniform_visits, gain.allocated_visits)
     return gain
 
@@ -195,6 +197,8 @@ def allocation(allocator: OnlineAllocator) -> dict[str, Any]:
         "policy": allocator.settings.policy,
         "design": allocator.planner.design,
         "gain_over_uniform": msgspec.to_builtins(allocator.gain),
+        "gain_measure": allocator.planner.gain_measure,
+        "calibration": allocator.calibration.table(),
         "price": _finite(allocator.price),
         "prior": [prior.a, prior.b],
         "change_points": allocator.estimates.change_points,
@@ -239,14 +243,26 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     for limit, value in per_prompt(allocator.settings.budget).items():
         metrics.set("gvm_budget_per_prompt", value, label=limit)
     _export_difficulty(allocator, broker.version, metrics)
+    _export_census(allocator.census(), metrics)
+
+
+def _export_census(census: Census, metrics: Metrics) -> None:
+    for state, prompts in census.prompts.items():
+        metrics.set("gvm_prompts_by_state", prompts, label=state)
+        metrics.total("gvm_tokens_skipped", census.skipped_tokens[state], label=state)
+    if census.calibration_error is not None:
+        metrics.set("gvm_calibration_error", census.calibration_error)
+    if census.variance_target is not None:
+        metrics.set("gvm_gradient_variance_target", census.variance_target)
 
 
 def _export_difficulty(allocator: OnlineAllocator, version: int, metrics: Metrics) -> None:
     """Update the metrics that show how hard the prompts are, and how many visits and rollouts they got by
     difficulty."""
-    means = allocator.estimates.posterior(allocator.prompts.usable(), version).mean()
+    usable = allocator.prompts.usable()
+    means = allocator.estimates.posterior(usable[counted(len(usable))], version).mean()
     for label, number in by_acceptance(means).items():
-        metrics.set("gvm_prompts", number, label=label)
+        metrics.set("gvm_prompts", round(number * len(usable) / max(len(means), 1)), label=label)
     bins = allocator.by_acceptance.bins
     rates = (np.arange(len(bins)) + 0.5) / len(bins)
     for label, visits in by_acceptance(rates, [found.visits for found in bins]).items():

@@ -7,6 +7,8 @@ import ctypes
 import gc
 import sys
 
+from threadpoolctl import threadpool_limits
+
 SWITCH_S = 5e-4
 """Switch interval of the interpreter in seconds. While the event loop is busy, the writing thread waits this long each
 time it needs the interpreter's lock, which is about ten times per commit. Python's default of 5 ms suits programs with
@@ -26,6 +28,7 @@ _TRIM_THRESHOLD, _TOP_PAD = -1, -2
 
 def tune() -> None:
     """Apply these settings to the running process."""
+    threadpool_limits(1)  # its matrices are small, and idle threads of BLAS spin on the cores of the learner
     gc.freeze()
     gc.set_threshold(*COLLECT)
     sys.setswitchinterval(SWITCH_S)

@@ -12,9 +12,9 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     policy: Annotated[
         str,
         Meta(
-            description="Policy that decides how many rollouts each prompt gets: uniform, neyman, cochran, gvm, "
-            "raft_risk, rollout_gdro, knapsack, dapo, vade, cures, mmr1, vi_curl, gvm_two_stage, reinforce_ada_pos, "
-            "reinforce_ada_balance, reinforce_ada_est (docs/allocator.md)."
+            description="Policy that decides how many rollouts each prompt gets: elimination, uniform, neyman, "
+            "cochran, gvm, raft_risk, rollout_gdro, prompt_gdro, knapsack, dapo, vade, cures, mmr1, vi_curl, "
+            "gvm_two_stage, reinforce_ada_pos, reinforce_ada_balance, reinforce_ada_est (docs/allocator.md)."
         ),
     ] = "neyman"
     options: Annotated[
@@ -102,6 +102,13 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
             description="Share of visits that are allocated uniformly, to measure the policy's gain against them.",
         ),
     ] = 0.05
+    estimates: Annotated[
+        Literal["auto", "counts", "learned"],
+        Meta(
+            description="`learned`: each prompt has a prior from prompts like it, and forgetting is learned. `counts`: "
+            "one prior for all, with memory_versions, learn_prior and change_point. `auto`: `learned` for elimination."
+        ),
+    ] = "auto"
     memory_versions: Annotated[
         tuple[float, float],
         Meta(

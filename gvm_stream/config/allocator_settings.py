@@ -22,6 +22,7 @@ def allocator_settings(section: AllocationSection, *, max_tokens: int | None, st
         max_rollouts=section.max_rollouts,
         keep=section.keep or None,
         shadow_uniform=section.shadow_uniform,
+        estimates=section.estimates,
         memory_versions=section.memory_versions,
         prior=section.prior,
         learn_prior=section.learn_prior,

@@ -59,7 +59,7 @@ class TrainSet(HeldoutSet, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             ge=0,
             description="How many of the prompts that are visited come from this set, in proportion to the shares of "
-            "the others. 0 in all sets: all prompts are visited equally often.",
+            "the others. 0 in all sets: the sets are one pool.",
         ),
     ] = 0.0
 
@@ -153,6 +153,17 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             description="Column that names the verifier of each row. If this key or the row's value is empty, "
             "`verifier.kind` is used."
         ),
+    ] = ""
+    label_columns: Annotated[
+        tuple[Annotated[str, Meta(min_length=1)], ...],
+        Meta(max_length=16, description="Columns with categories, such as task and level, for the prior of a prompt."),
+    ] = ()
+    vector_column: Annotated[
+        str, Meta(description="Column with a number or a list of numbers, such as an embedding, for the prior.")
+    ] = ""
+    pass_rate_column: Annotated[str, Meta(description="Column with an earlier pass rate, 0 to 1, for the prior.")] = ""
+    estimates: Annotated[
+        str, Meta(description="File from `gvm-stream prompts RUN --json`, whose pass rates this run starts from.")
     ] = ""
     format: Annotated[
         Literal["chat", "raw"],

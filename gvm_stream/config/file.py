@@ -313,6 +313,7 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         config.data,
         train=resolve(config.data.train),
         heldout=resolve(config.data.heldout),
+        estimates=resolve(config.data.estimates),
         chat_template=read_template(resolve(config.data.chat_template)),  # the run keeps it, whatever the file becomes
         train_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.train_sets.items()},
         heldout_sets={name: replace(one, path=resolve(one.path)) for name, one in config.data.heldout_sets.items()},

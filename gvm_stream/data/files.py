@@ -9,9 +9,12 @@ one lone surrogate.
 from __future__ import annotations
 
 import csv
+import gzip
+import io
 import json
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from itertools import chain, zip_longest
 from pathlib import Path
@@ -44,7 +47,7 @@ def encoding_of(path: Path) -> str:
     return "utf-8-sig"  # with or without a byte order mark
 
 
-def json_rows(lines: Iterator[str], where: str) -> Rows:
+def json_rows(lines: Iterator[str], where: str, parse_float: Callable[[str], float] = WrittenNumber) -> Rows:
     """Yield the rows of a JSON file that holds either one object per line or one array of objects.
 
     Raise DataError if the file holds anything else.
@@ -56,7 +59,7 @@ def json_rows(lines: Iterator[str], where: str) -> Rows:
         array = not begun and line.lstrip().startswith("[")
         text = "".join([line, *lines]) if array else line
         try:
-            value = json.loads(text, parse_float=WrittenNumber)
+            value = json.loads(text, parse_float=parse_float)
         except (ValueError, RecursionError) as error:
             expected = "one object per line or one array of objects was expected"
             raise DataError(f"{where}, line {number}: not a JSON object ({error}); {expected}") from error
@@ -65,6 +68,19 @@ def json_rows(lines: Iterator[str], where: str) -> Rows:
             return
         begun = True
         yield number, _object(value, f"{where}, line {number}")
+
+
+def read_json_rows(path: str | Path, where: str) -> Rows:
+    """Yield the rows of a JSON file, which may be compressed by gzip. Raise DataError if it cannot be read."""
+    try:
+        with Path(path).open("rb") as file:
+            content = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+            with io.TextIOWrapper(content, json.detect_encoding(content.peek(4)[:4])) as lines:
+                yield from json_rows(lines, where, float)
+    except UnicodeError as error:
+        raise DataError(f"{where} is not text in UTF-8; expected JSON Lines") from error
+    except (OSError, EOFError, zlib.error) as error:
+        raise DataError(f"{where} cannot be read: {getattr(error, 'strerror', None) or error}") from error
 
 
 def _object(row: object, where: str) -> Row:

@@ -23,6 +23,7 @@ from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.check import Problem, before_answer, read_gold, read_messages, shown_text
 from gvm_stream.data.checkpoint import end_token_ids, require_embeddings, require_room
 from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.features import require_features, with_estimates, with_features
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
 from gvm_stream.data.sources import RawRow, Split, cell, source_rows
 from gvm_stream.data.store import ROWS_SHOWN, describe_bad_rows, save_prompt_set
@@ -87,6 +88,9 @@ def prepare_prompts(
             f"data.solution_column = {data.solution_column!r} names no column with a text in any of the {len(train)} "
             "training prompts"
         )
+    require_features(train, data)
+    if data.estimates:
+        train = with_estimates(train, data.estimates)
     return PromptSet(train=tuple(train), heldout=tuple(heldout), bad_rows=tuple(bad_rows), end_tokens=tuple(end_tokens))
 
 
@@ -118,7 +122,7 @@ def _usable(
                 contradictions.append(f"{first_row} and {row}")
                 continue
             if first_row == row or data.duplicates == "keep":
-                yield row, prompt
+                yield row, with_features(prompt, raw.columns, data) if split == "train" else prompt
                 continue
             duplicates.append(f"{first_row} and {row}")
             prompt = Problem("duplicate", f"the same prompt and answer as row {first_row}")

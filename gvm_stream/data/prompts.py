@@ -28,6 +28,11 @@ class Prompt(msgspec.Struct, frozen=True, kw_only=True):
     takes neither columns nor the prompt."""
     solution: bytes = b""
     """Token ids of a worked solution, with the end token, int32 [S]; empty if the row has none."""
+    labels: tuple[str | None, ...] = ()
+    """Values of `data.label_columns`."""
+    vector: bytes = b""
+    """Value of `data.vector_column`, float32 [D]; empty if the row has none."""
+    pass_rate: float | None = None
 
 
 class BadRow(msgspec.Struct, frozen=True, kw_only=True):

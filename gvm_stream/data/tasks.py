@@ -11,6 +11,7 @@ import numpy as np
 from gvm_stream.config import Config
 from gvm_stream.data.check import Problem, shown_text
 from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.features import with_estimates
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet
 from gvm_stream.data.sources import Split
 from gvm_stream.data.store import describe_bad_rows
@@ -41,6 +42,8 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
         if not prompts:
             reasons = "; ".join(describe_bad_rows(bad_rows)) or "it has too few tasks"
             raise DataError(f"environment.id = {config.environment.id!r} has no usable {split} task: {reasons}")
+    if config.data.estimates:
+        train = with_estimates(train, config.data.estimates)
     return PromptSet(train=tuple(train), heldout=tuple(heldout), bad_rows=tuple(bad_rows), end_tokens=end_tokens)
 
 

@@ -7,7 +7,7 @@ weight. `AsyncGRPOTrainer` is in trl_async.py.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from msgspec import msgpack, structs
 
 from gvm_stream.allocator import FixedGroups, Rollouts, Settings
 from gvm_stream.files import write_atomically
+from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.versions import check
 
 check("trl", "1.20", "1.20")
@@ -59,9 +60,11 @@ class GRPOTrainer(trl.GRPOTrainer):
         train_dataset: Dataset,
         *more: Any,
         allocation: Settings | None = None,
+        label_columns: Sequence[str] = (),
         **options: Any,
     ) -> None:
-        """`allocation.budget` is the mean number of rollouts of a prompt; without `allocation`, it is two groups. Raise
+        """`allocation.budget` is the mean number of rollouts of a prompt; without `allocation`, it is two groups.
+        Learned estimates use the text of the prompts and the categories in `label_columns`. Raise
         ValueError for a generation batch that does not divide into prompts."""
         n = args.num_generations
         settings = allocation or Settings(budget=Rollouts(rollouts=2 * n), min_rollouts=n, max_rollouts=8 * n)
@@ -78,6 +81,10 @@ class GRPOTrainer(trl.GRPOTrainer):
         settings = structs.replace(settings, prompts_per_step=int(prompts), max_lag=1)  # data is read a batch ahead
         self._dataset, self._planned = train_dataset, deque[list[str]]()
         self._groups = FixedGroups(settings, n, [str(i) for i in range(len(train_dataset))], seed=args.seed)
+        if settings.learns or label_columns:
+            labels = {name: train_dataset[name][:] for name in label_columns}
+            allocator = self._groups.allocator
+            allocator.describe(allocator.prompts.ids, prompt_features(train_dataset["prompt"][:], labels))
         rows = IterableDataset.from_generator(Stream(self._coming))
         super().__init__(model, reward_funcs, args, rows, *more, **options)
 

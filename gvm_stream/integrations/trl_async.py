@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from itertools import count
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from msgspec import structs
 
 from gvm_stream.allocator import BatchAllocator, Rollouts, Settings
+from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.versions import check
 
 check("trl", "1.20", "1.20")
@@ -24,9 +26,18 @@ class Loop(AsyncRolloutLoop):
         super().__init__(*args, **options)
         self._allocator = BatchAllocator(self.config.allocation, seed=self.config.seed)
         self._group_ids, self._left = count(), dict[int, int]()
+        self._last_row = self._sampled_epoch = -1
 
     def filter_prompt(self, row_index: int, row: dict[str, Any], epoch: int) -> bool:
-        self._left[next(self._group_ids)] = int(self._allocator.sizes([str(row_index)])[0])
+        group, prompt, allocator = next(self._group_ids), [str(row_index)], self._allocator
+        if allocator.settings.learns:
+            labels = {name: [row[name]] for name in getattr(self.config, "label_columns", ())}
+            allocator.describe(prompt, prompt_features([row["prompt"]], labels))
+        self._last_row = max(self._last_row, row_index)
+        needed = row_index == self._last_row and epoch != self._sampled_epoch  # TRL gives up after an empty epoch
+        if not len(allocator.select(prompt, 1 if needed else None)):
+            return False
+        self._sampled_epoch, self._left[group] = epoch, int(allocator.sizes(prompt)[0])
         return True
 
     async def generate_one(self, prompt: Any, tools: Any, group_id: int = 0) -> Rollout:
@@ -58,12 +69,18 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         args: trl.AsyncGRPOConfig | None = None,
         *more: Any,
         allocation: Settings | None = None,
+        label_columns: Sequence[str] = (),
         **options: Any,
     ) -> None:
         """`allocation.budget` is the mean number of rollouts of a prompt; without `allocation`, it is half of
-        `args.num_generations`, which is the greatest number."""
+        `args.num_generations`, which is the greatest number. `label_columns` are as in `GRPOTrainer`."""
         args = args or trl.AsyncGRPOConfig()
         most = args.num_generations
         settings = allocation or Settings(budget=Rollouts(rollouts=max(most / 2, 2)), max_rollouts=most)
+        if label_columns and not settings.learns:
+            raise ValueError(
+                f'label_columns = {label_columns} has no effect on plain counts: set estimates = "learned"'
+            )
+        args.label_columns = tuple(label_columns)
         args.allocation = structs.replace(settings, max_rollouts=most)  # travels to the process of the loop
         super().__init__(model, reward_funcs, args, *more, **options)

@@ -6,7 +6,8 @@
     algorithm.adv_estimator=gvm_stream
 
 `actor_rollout_ref.rollout.n` is the mean number of rollouts of a prompt. `trainer.v1.sampler.sampler_kwargs` takes
-other fields of `gvm_stream.allocator.Settings`, such as `max_rollouts`.
+other fields of `gvm_stream.allocator.Settings`, such as `max_rollouts`. With `policy=elimination`, the trainer reads
+more prompts than it needs, and the allocator selects among them.
 
 verl makes all three in one process, which has one allocator: the manager asks it how many rollouts the next prompts
 should get, the sampler tells it the rewards of each batch, and the estimator makes the advantages.
@@ -15,6 +16,9 @@ should get, the sampler tells it the rewards of each batch, and the estimator ma
 from __future__ import annotations
 
 import json
+import math
+from collections.abc import Callable
+from functools import partial
 from hashlib import blake2b
 from typing import Any, ClassVar
 
@@ -23,6 +27,7 @@ import numpy as np
 
 from gvm_stream.allocator import BatchAllocator, Settings
 from gvm_stream.allocator.coefficients import FIXED
+from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.versions import check
 
 check("verl", "0.9", "0.9")
@@ -35,6 +40,7 @@ from transfer_queue import KVBatchMeta  # noqa: E402
 from verl.trainer.ppo.core_algos import register_adv_est  # noqa: E402
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopManagerTQ  # noqa: E402
 from verl.trainer.ppo.v1.replay_buffer import ReplayBuffer, ReplayBufferAsync  # noqa: E402
+from verl.utils.tensordict_utils import index_select_tensor_dict  # noqa: E402
 
 
 class Run:
@@ -45,6 +51,29 @@ class Run:
     """Maps the uid that verl gives to a group to a name of its prompt that is the same in every epoch."""
     weight_of: ClassVar[dict[str, float]] = {}
     """Weight of the rollouts of each group in the newest batch."""
+
+
+def introduce(prompts: TensorDict) -> list[str]:
+    """Return the names of these prompts, and give the allocator their features."""
+    chats = [list(messages) for messages in prompts["raw_prompt"]]
+    texts = [json.dumps(chat, sort_keys=True, default=str) for chat in chats]
+    names = [blake2b(text.encode(), digest_size=12).hexdigest() for text in texts]
+    if Run.allocator.settings.learns:
+        labels = {name: list(prompts[name]) for name in ("data_source", "ability") if name in prompts}
+        Run.allocator.describe(names, prompt_features(chats, labels))
+    return names
+
+
+def selected(fetch: Callable[[int], TensorDict], data: Any, num_prompts: int | None = None) -> TensorDict:
+    """Return the trainer's next prompts, selected from as many as the allocator wants to see."""
+    count = data.train_batch_size if num_prompts is None else num_prompts
+    wanted, chunk = Run.allocator.candidates_for(count), data.get("gen_batch_size") or data.train_batch_size
+    candidates = fetch(chunk * math.ceil(wanted / chunk))
+    names = introduce(candidates)
+    rows = list({name: i for i, name in enumerate(names)}.values())  # candidates may span several epochs
+    rows = rows if len(rows) >= count else list(range(len(names)))
+    chosen = Run.allocator.select([names[i] for i in rows], count)
+    return index_select_tensor_dict(candidates, [rows[i] for i in chosen])
 
 
 class Manager(AgentLoopManagerTQ):
@@ -67,8 +96,7 @@ class Manager(AgentLoopManagerTQ):
 
     def generate_sequences(self, prompts: TensorDict) -> None:
         if "validate" not in prompts:
-            texts = [json.dumps(list(messages), sort_keys=True, default=str) for messages in prompts["raw_prompt"]]
-            names = [blake2b(text.encode(), digest_size=12).hexdigest() for text in texts]
+            names = introduce(prompts)
             Run.prompt_of.update(zip(prompts["uid"], names, strict=True))
             # verl pads a batch of another size than usual, so a whole batch gets exactly the usual number.
             total = self._mean * len(names) if len(names) > 1 else None
@@ -78,6 +106,12 @@ class Manager(AgentLoopManagerTQ):
 
 class Learning(ReplayBuffer):
     """Tells the allocator the results of each training batch."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        if (options.get("sampler_kwargs") or {}).get("policy") == "elimination":
+            trainer = self.refill_fn.__self__  # verl has no hook between its data loader and its queue
+            trainer._next_train_batch = partial(selected, trainer._next_train_batch, trainer.config.data)
 
     def sample(self, global_steps: int, partition_id: str, batch_size: int) -> tuple[KVBatchMeta, dict[str, Any]]:
         batch, metrics = super().sample(global_steps, partition_id, batch_size)

@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.policies.elimination import STATES
 from gvm_stream.allocator.types import Exit, Fate
 from gvm_stream.metrics.labels import Reason, SkipCause
 from gvm_stream.verify.verdict import Cause
@@ -181,7 +182,8 @@ TABLE: tuple[Spec, ...] = (
         "gauge",
         "gvm_allocator_gain",
         "Gradient error times tokens of the shadow-uniform visits, divided by the same product for the other visits, "
-        "with its 95 % interval. Above 1, the policy saves tokens.",
+        "with its 95 % interval. Above 1, the policy saves tokens. For `elimination` without weights, the reward "
+        "variance per token of its prompts over that of uniformly drawn ones.",
         "bound",
         ("estimate", "low", "high"),
         start=UNKNOWN,
@@ -247,6 +249,37 @@ TABLE: tuple[Spec, ...] = (
         "gauge",
         "gvm_prompts_retired",
         "Prompts that were shown to be dead or solved and are not visited for some time.",
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_prompts_by_state",
+        "Training prompts, by what their expected acceptance rate says of them.",
+        "state",
+        STATES,
+    ),
+    Spec(
+        "allocator",
+        "counter",
+        "gvm_tokens_skipped",
+        "Expected tokens of the visits that `elimination` has passed over, by the state of their prompt.",
+        "state",
+        STATES,
+        unit="tokens",
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_calibration_error",
+        "Mean distance between expected and observed acceptance rates in the run, over ten ranges of the expected one.",
+        start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_gradient_variance_target",
+        "What `elimination` has planned `gvm_gradient_variance_predicted` to be.",
+        start=UNKNOWN,
     ),
     Spec("allocator", "gauge", "gvm_prompts_quarantined", "Prompts that failed too often and are not visited again."),
     Spec(

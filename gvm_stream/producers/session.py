@@ -315,6 +315,7 @@ class Session:
             ),
             payload=payload,
             extra_tokens=extra,
+            rejected="" if verdict.reward >= SUCCESS_REWARD else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
         )
 
     def _ended(self, order: Order, completion: Completion) -> m.Rollout:

@@ -12,9 +12,11 @@ from typing import Literal
 
 import msgspec
 
+from gvm_stream.allocator.selection.census import Census
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
 
 PROTOCOL = 4
+MAX_ANSWER_CHARACTERS = 80
 
 Role = Literal["producer", "learner", "observer"]
 
@@ -97,6 +99,8 @@ class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
     view, so that the allocator can pass it on without copying it."""
     extra_tokens: int = 0
     """Number of tokens of extra answers that were generated for this rollout, beside those of its outcome."""
+    rejected: str = ""
+    """If the response was rejected, the beginning of what the verifier took for its answer."""
 
 
 class Rollouts(Message, tag="rollouts", frozen=True, kw_only=True):
@@ -479,6 +483,8 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     be compared with that of uniform sampling, so `gain` is None."""
     diagnosis: str = ""
     """What is likely wrong with the last batches, and which key to change; empty if nothing is."""
+    census: Census | None = None
+    """After the newest settled batch."""
 
 
 ToAllocator = (

@@ -39,6 +39,8 @@ class Row(NamedTuple):
     teacher: str = "none"
     optimizer: str = "adamw"
     average: str = "none"
+    policy: str = "uniform"
+    """Not one of the pairs: the allocator sees nothing of models and optimisers. `SELECTING` has its rows."""
 
     def __str__(self) -> str:
         return "-".join(map(str, self))
@@ -54,7 +56,15 @@ class Row(NamedTuple):
 
     @property
     def pairs(self) -> set[tuple]:
-        return set(combinations(enumerate(self), 2))
+        return set(combinations(enumerate(self[: len(FACTORS)]), 2))
+
+
+SELECTING = [
+    Row("Gemma-2", "bfloat16", "vllm", "lora", policy="elimination"),
+    Row("Qwen3", "bfloat16", "vllm-server", ranks=2, policy="unbiased"),
+    Row("gpt-oss", source="environment", policy="elimination"),
+    Row("Qwen3", "bfloat16", policy="prompt_gdro"),
+]
 
 
 def covering(candidates: list[Row], covered: set[tuple]) -> list[Row]:
@@ -77,7 +87,7 @@ def table() -> tuple[list[Row], list[Row]]:
     living = covering([row for row in every if not row.refusal], set())
     refused = covering([row for row in every if row.refusal], set().union(*(row.pairs for row in living)))
     triples = [Row(family, "float32", engine) for family in FAMILIES for engine in FACTORS["engine"]]
-    return living, refused + [row for row in triples if row.refusal]
+    return living + SELECTING, refused + [row for row in triples if row.refusal]
 
 
 def parity(response: str) -> float:
@@ -95,7 +105,7 @@ def write_config(row: Row, folder: Path) -> Path:
         "model": {"path": str(model), "dtype": row.dtype},
         "data": {"max_prompt_tokens": 32},
         "sampling": {"max_tokens": 40, "temperature": 0.8},
-        "allocation": {"policy": "uniform", "prompts_per_step": 4, "rollouts_per_prompt": 4, "max_lag": 0},
+        "allocation": {"policy": row.policy, "prompts_per_step": 4, "rollouts_per_prompt": 4, "max_lag": 0},
         "stream": {"address": free_address(), "heartbeat_s": 0.3, "silence_s": 60},
         "producer": {"engine": row.engine, "slots": 12},
         "learner": {
@@ -113,6 +123,8 @@ def write_config(row: Row, folder: Path) -> Path:
         "eval": {"prompts": 4, "samples": 1, "every_steps": 0},
         "metrics": {"port": 0},
     }
+    if row.policy == "unbiased":
+        config["allocation"] |= {"policy": "elimination", "options": {"unbiased": True}}
     if row.source == "data":
         config["data"]["train"] = str(ROOT / "examples" / "arithmetic" / "heldout.jsonl")
         (folder / "parity.py").write_text(inspect.getsource(parity))

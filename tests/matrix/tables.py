@@ -26,7 +26,7 @@ def with_tables(page: str, lived: dict[Row, bool]) -> str:
     ]
     tables = {
         "families": [["family", "tested with", *columns, "CUDA, NCCL"], *families],
-        "rows": [[*FACTORS, "lives"], *([*row, "yes" if good else "**no**"] for row, good in lived.items())],
+        "rows": [[*Row._fields, "lives"], *([*row, "yes" if good else "**no**"] for row, good in lived.items())],
     }
     for name, (head, *rows) in tables.items():
         text = "".join(f"| {' | '.join(map(str, row))} |\n" for row in (head, ["---"] * len(head), *rows))

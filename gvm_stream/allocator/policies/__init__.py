@@ -2,6 +2,7 @@
 
 import gvm_stream.allocator.policies.adaptive
 import gvm_stream.allocator.policies.cochran
+import gvm_stream.allocator.policies.elimination
 import gvm_stream.allocator.policies.planned
 import gvm_stream.allocator.policies.risk
 import gvm_stream.allocator.policies.selection  # noqa: F401

@@ -155,6 +155,14 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         the epoch."""
         return None
 
+    def weights(self, posterior: Posterior) -> Floats | float:
+        """Return factors [B] on the weights that the prompts have in the objective."""
+        return 1.0
+
+    def unwrapped(self) -> Policy:
+        """Return the policy that chooses and weights the prompts: another one if this one only adjusts its plans."""
+        return self
+
     def refill(self, outcomes: Outcomes, tried: int) -> bool:
         """Return True if this visit should be left out and another prompt visited in its place. `tried` is the number
         of visits that were left out for this place so far."""

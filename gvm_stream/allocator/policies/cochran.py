@@ -105,13 +105,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
             budget = Price(rollouts=budget.rollouts, price=best.left / best.tokens)
         if view.coefficient != "reinforce":
             return super().plan_rounds(view, budget)
-        energy = view.weight**2 * view.energy_success
-        threshold = np.full(len(energy), math.inf)
-        np.divide(budget.price * view.cost, energy, out=threshold, where=energy > 0)
-        a, b = view.posterior.matched()
-        rows = zip(a.tolist(), b.tolist(), threshold.tolist(), strict=True)
-        rules = tuple(AcceptedRule.near(1, view.most, *row) for row in rows)
-        return Plan(np.full(len(rules), 1, np.int64), budget.price, rules)
+        return accepted_rounds(view, budget.price * view.cost, 1)._replace(price=budget.price)
 
     def _best(self, view: View) -> _Best:
         variance = self.values(view)
@@ -128,3 +122,14 @@ class Cochran(Neyman, frozen=True, kw_only=True):
     def _left(self, view: View, rollouts: Floats) -> Floats:
         """Return the variance [K] that a visit leaves, times the number of prompts, for K plans [K, B]."""
         return np.asarray((self.between_prompts(view) + view.variance(self.alpha) / (rollouts - view.offset)).mean(1))
+
+
+def accepted_rounds(view: View, least_gain: Floats, round_size: int) -> Plan:
+    """Return rules for `reinforce` that stop once a rollout would lower the variance by less than `least_gain` [B]."""
+    energy = view.weight**2 * view.energy_success
+    threshold = np.full(len(energy), math.inf)
+    np.divide(least_gain, energy, out=threshold, where=energy > 0)
+    a, b = view.posterior.matched()
+    rows = zip(a.tolist(), b.tolist(), threshold.tolist(), strict=True)
+    rules = tuple(AcceptedRule.near(round_size, view.most // round_size, *row) for row in rows)
+    return Plan(np.full(len(rules), round_size, np.int64), math.nan, rules)

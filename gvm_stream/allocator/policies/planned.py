@@ -33,6 +33,11 @@ def _check_damping(alpha: float, beta: float) -> None:
         raise ValueError(f"alpha = {alpha} must be finite and above 0, beta = {beta} finite and above 1")
 
 
+def check_edges(edges: tuple[float, ...]) -> None:
+    if not all(low < high for low, high in zip((0.0, *edges), (*edges, 1.0), strict=True)):
+        raise ValueError(f"edges = {edges} must rise between 0 and 1")
+
+
 @register("uniform")
 class Uniform(Policy, frozen=True, kw_only=True):
     """The same number of rollouts for every prompt: the largest that the budget allows or, if a variance is to be
@@ -154,8 +159,7 @@ class RolloutGdro(Policy, frozen=True, kw_only=True):
     most_times: float = 3.0
 
     def __post_init__(self) -> None:
-        if not all(low < high for low, high in zip((0.0, *self.edges), (*self.edges, 1.0), strict=True)):
-            raise ValueError(f"edges = {self.edges} must rise between 0 and 1")
+        check_edges(self.edges)
         if not self.most_times >= 1:
             raise ValueError(f"most_times = {self.most_times} must be at least 1")
 

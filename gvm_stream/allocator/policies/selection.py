@@ -1,4 +1,4 @@
-"""Policies that choose which prompts to train on. Each prompt gets the same number of rollouts, except with `Cures`."""
+"""Policies that choose or weight the prompts. Each prompt gets the same number of rollouts, except with `Cures`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import Outcomes, View, register
-from gvm_stream.allocator.policies.planned import Neyman, Uniform
+from gvm_stream.allocator.policies.planned import Neyman, Uniform, check_edges
+from gvm_stream.allocator.statistics.posterior import Posterior
 
 
 @register("dapo")
@@ -42,6 +43,31 @@ class Vade(Uniform, frozen=True, kw_only=True):
     def select(self, view: View, count: int) -> Ints:
         p = view.posterior.sample(view.rng)
         return view.prompts[np.argsort(-p * (1 - p) ** 2, kind="stable")[:count]]
+
+
+@register("prompt_gdro")
+class PromptGdro(Uniform, frozen=True, kw_only=True):
+    """Prompt-GDRO (arXiv 2601.19280): prompts are put into bins by their pass rate, and the advantages of a bin are
+    multiplied by min(exp(eta S), `max_weight`), where S is its running mean loss. All prompts are sampled alike.
+
+    The loss here is the expected share of failures, from the allocator's discounted counts; the release averages the
+    learner's loss. The defaults are those of the released scripts.
+    """
+
+    edges: tuple[float, ...] = (0.1, 0.2, 0.4, 0.6, 0.8, 0.9)
+    eta: float = 0.65
+    max_weight: float = 15.0
+
+    def __post_init__(self) -> None:
+        check_edges(self.edges)
+        if not (0 <= self.eta <= 100 and self.max_weight >= 1):
+            raise ValueError(f"eta = {self.eta} must be from 0 to 100, max_weight = {self.max_weight} at least 1")
+
+    def weights(self, posterior: Posterior) -> Floats:
+        p = posterior.mean()
+        bins = np.digitize(p, self.edges)
+        loss: Floats = np.bincount(bins, 1 - p)[bins] / np.bincount(bins)[bins]
+        return np.minimum(np.exp(self.eta * loss), self.max_weight)
 
 
 @register("cures")

@@ -165,15 +165,15 @@ class Estimates:
             fast_weight=1 / (1 + np.exp(-keep_slow * log_odds)),
         )
 
-    def energies(self, prompts: Ints) -> tuple[Floats, Floats]:
+    def energies(self, prompts: Ints, cost: Floats | None = None) -> tuple[Floats, Floats]:
         """Return the mean squared gradient norm of an accepted and of a rejected rollout, [len(prompts)] each,
         positive.
 
         The mean of a class is shrunk to that of the prompt, which covers both classes relative to what their lengths
         predict. That of the prompt is shrunk to the prediction. Before any energy has been observed, both are the
-        expected tokens.
+        expected tokens, which the caller may give as `cost`.
         """
-        cost = self.costs(prompts)
+        cost = self.costs(prompts) if cost is None else cost
         own: Floats = np.full(len(prompts), self._energy.shrinkage)
         seen = own.copy()
         predicted, sums = [], []

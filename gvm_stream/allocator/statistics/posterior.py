@@ -34,6 +34,11 @@ class Posterior:
         """Return the posterior with a single Beta distribution per prompt."""
         return cls(a, b, a, b, np.ones(len(a)))
 
+    @classmethod
+    def exactly(cls, rates: Floats) -> Posterior:
+        """Return the posterior of rates that are as good as known."""
+        return cls.of(1 + 1e9 * rates, 1 + 1e9 * (1 - rates))
+
     def take(self, indices: Ints) -> Posterior:
         """Return the posterior of the prompts at `indices`."""
         return Posterior(*(getattr(self, field.name)[indices] for field in fields(self)))
@@ -76,6 +81,8 @@ class Posterior:
         return rng.beta(np.where(fast, self.fast_a, self.slow_a), np.where(fast, self.fast_b, self.slow_b))
 
     def _mix(self, of_beta: Callable[[Floats, Floats], Floats]) -> Floats:
+        if self.fast_a is self.slow_a and self.fast_b is self.slow_b:
+            return of_beta(self.fast_a, self.fast_b)
         fast = self.fast_weight * of_beta(self.fast_a, self.fast_b)
         return fast + (1 - self.fast_weight) * of_beta(self.slow_a, self.slow_b)
 

@@ -6,15 +6,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.objectives import weights
+from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import make_policy
 from gvm_stream.allocator.policies.adaptive import ReinforceAda
 from gvm_stream.allocator.policies.planned import GvmTwoStage, ReinforceAdaEst
+from gvm_stream.allocator.settings import Settings
+from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.stopping import Counts, Rule, StoppingRule, Weights, implied_objective, pool_baseline
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
@@ -53,7 +57,24 @@ def implied(config: Config, design: str) -> Implied:
     if allocation.objective != "own":
         curve = curve * weights(settings.objective, POINTS, allocation.coefficient)
         text += f" The objective {allocation.objective} weights them by their expected acceptance rate on top."
+    emphasis = _emphasis(settings)
+    if np.ptp(emphasis):
+        curve = curve * emphasis / emphasis.mean()
+        text = (
+            f"{allocation.policy} prefers some prompts, so training follows a curriculum and not the mean reward. This "
+            "is for prompts that differ in their acceptance rate alone."
+        )
     return Implied(curve.tolist(), text)
+
+
+def _emphasis(settings: Settings) -> Floats:
+    """Return how much the policy makes prompts with the known rates `POINTS` count, by visits or by weights."""
+    planner = Planner(settings, settings.make_estimates(), seed=0)
+    planner.estimates.grow(len(POINTS))
+    known = Posterior.exactly(POINTS)
+    if planner.selector is not None and planner.measures_signal:
+        return planner.selector.policy.chances(replace(planner.view(np.arange(len(POINTS)), 0), posterior=known))
+    return np.ones(len(POINTS)) * planner.policy.weights(known)
 
 
 def _of_allocator(config: Config, design: str, n: int) -> tuple[Floats, str]:

@@ -14,6 +14,7 @@ from markupsafe import Markup
 from gvm_stream.allocator.types import Fate
 from gvm_stream.broker.samples import FOLDER, read_samples
 from gvm_stream.commands.report import charts
+from gvm_stream.commands.report.census import census_charts
 from gvm_stream.commands.report.charts import Bin, Chart, Series
 from gvm_stream.commands.report.objective import POINTS, implied
 from gvm_stream.commands.report.verdicts import Z95, verdicts
@@ -48,6 +49,7 @@ def render(report: dict[str, Any], name: str, run: Path | None = None) -> str:
             verdicts=verdicts(report),
             curves=_curves(report),
             tokens=_tokens(report),
+            census=census_charts(report),
             difficulty=_difficulty(report),
             objective=_objective(report, config),
             **_samples(run or Path(config.run.dir), config),

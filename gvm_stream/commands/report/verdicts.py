@@ -78,14 +78,22 @@ def allocation_helps(report: dict[str, Any]) -> Verdict:
             "estimate is more or less noisy does not say whether it helps.",
             "Compare held-out accuracies after equally many generated tokens, over several seeds.",
         )  # fmt: skip
+    measure = allocation.get("gain_measure", "variance")
+    if measure is None or (measure == "variance" and _all_alike(report)):
+        return Verdict(
+            question, "Nothing to compare", "unclear",
+            f"With {allocation['policy']}, every visit got as many rollouts as uniform sampling gives it.",
+            'allocation.policy = "elimination" also chooses the prompts, and measures what that gains.',
+        )  # fmt: skip
     if gain["gain"] is None:
         return Verdict(
             question, "Not measured", "unclear", f"{visits[0].upper()}{visits[1:]} are too few to compare.",
             "allocation.shadow_uniform sets the share of visits that measure it.",
         )  # fmt: skip
     low, high = gain["low"], gain["high"]
+    same = "as much reward variance to learn from" if measure == "signal" else "a gradient as exact"
     text = (
-        f"Uniform needs {gain['gain']:.2f} times the tokens of {allocation['policy']} for a gradient as exact "
+        f"Uniform needs {gain['gain']:.2f} times the tokens of {allocation['policy']} for {same} "
         f"(95 % interval {low:.2f} to {high:.2f}, from {visits})."
     )
     if low > 1:
@@ -96,6 +104,13 @@ def allocation_helps(report: dict[str, Any]) -> Verdict:
         question, "Cannot be told", "unclear", f"{text} It includes 1, no gain.",
         "The interval narrows with the number of visits, and with a larger allocation.shadow_uniform.",
     )  # fmt: skip
+
+
+def _all_alike(report: dict[str, Any]) -> bool:
+    """Return whether all prompts had their turn with a single rollout, which shadow visits have, too."""
+    allocation, settings = report["allocation"], report["config"]["allocation"]
+    visits, rollouts = (sum(row[key] for row in allocation.get("by_acceptance", [])) for key in ("visits", "rollouts"))
+    return allocation["policy"] != "elimination" and settings["rollouts_per_prompt"] == 1 and 0 < rollouts <= visits
 
 
 def bottleneck(report: dict[str, Any]) -> Verdict:

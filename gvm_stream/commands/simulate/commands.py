@@ -6,6 +6,7 @@ import argparse
 import math
 import sys
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,8 @@ values, V = G^2 / (p + damping/p) (raft) or p (1-p) G^2 (rloo), n = 0 taken as 1
 made with the coefficients that the library gave out. Both are multiplied with tokens over uniform's, except for the
 squared bias, which averaging more steps does not reduce. With --batch, steps have only some of the prompts: the error
 then is that of the batch's gradient, the choice of prompts included, and NAME@N is a policy that gives N rollouts to
-each of as many prompts as the same number of rollouts is enough for."""
+each of as many prompts as the same number of rollouts is enough for. With --records, the prompts are real ones, and the
+figure is the reward variance that a token buys (docs/selection.md)."""
 
 
 def _names(text: str) -> list[str]:
@@ -58,17 +60,39 @@ WORLD = (
 """Command-line options for the fields of `WorldSettings`: name, type, default, form of the value, and help text."""
 
 
+FOR_RECORDS = ("records", "model", "policies", "per_prompt", "batch", "seeds", "prompts")
+
+
+class _Given(argparse.Action):
+    """Stores an option, and notes that it was given."""
+
+    def __call__(self, parser: object, namespace: argparse.Namespace, values: object, option: object = None) -> None:
+        setattr(namespace, self.dest, values)
+        namespace.given = (*namespace.given, self.dest)
+
+
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream simulate`."""
     parser.description = DESCRIPTION
+    parser.register("action", None, _Given)
+    parser.add_argument(
+        "--records", type=Path, metavar="FILE", help="recorded outcomes (JSON Lines), or the directory of a run"
+    )
+    parser.add_argument(
+        "--model", metavar="NAME", help="whose records, if there are several models (default: the first)"
+    )
     parser.epilog = "any setting of the allocator: --allocation.key=value, for example --allocation.shadow_uniform=0"
     parser.add_argument(
         "--policies", type=_names, default="neyman", metavar="NAMES",
         help="names of policies, separated by commas; NAME/DESIGN selects another design; uniform is always run "
-        "(default: neyman)",
+        "(default: neyman; on records neyman,vade,elimination)",
     )  # fmt: skip
     parser.add_argument(
-        "--per-prompt", type=float, default=16.0, metavar="N", help="mean number of rollouts per prompt (default: 16)"
+        "--per-prompt",
+        type=float,
+        default=16.0,
+        metavar="N",
+        help="mean number of rollouts per prompt (default: 16; on records 2, 8 and 32 in all)",
     )
     parser.add_argument(
         "--batch", type=int, default=0, metavar="N", help="number of prompts in a step; 0: all (default: 0)"
@@ -95,7 +119,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
     world = parser.add_argument_group("the world")
     for name, kind, default, value, text in WORLD:
         world.add_argument(f"--{name}", type=kind, default=default, metavar=value, help=f"{text} (default: {default})")
-    parser.set_defaults(command=_simulate)
+    parser.set_defaults(command=_simulate, given=())
 
 
 def _simulate(options: argparse.Namespace, overrides: list[str]) -> int:
@@ -115,6 +139,10 @@ def _simulate(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"--plot: there is no folder {options.plot.parent}")
     if options.batch < 0:
         raise ConfigError(f"--batch = {options.batch} must be at least 0")
+    if options.records is not None:
+        return _on_records(options, overrides)
+    if options.model is not None:
+        raise ConfigError(f"--model {options.model} has no effect without --records")
     world = _world(options)
     policies = {name: _settings(name, world, options, overrides) for name in ["uniform", *options.policies]}
     results: dict[str, list[Result]] = {name: [] for name in policies}
@@ -132,6 +160,21 @@ def _simulate(options: argparse.Namespace, overrides: list[str]) -> int:
         show(reports)
     if options.plot is not None:
         plot_errors({name: [result.measured for result in of] for name, of in results.items()}, options.plot)
+    return 0
+
+
+def _on_records(options: argparse.Namespace, overrides: list[str]) -> int:
+    from gvm_stream.commands.simulate.on_records import simulate_records
+
+    if unused := [name for name in options.given if name not in FOR_RECORDS]:
+        raise ConfigError(f"--{unused[0].replace('_', '-')} is for the made-up world, and has no effect with --records")
+    if options.prompts < 1:
+        raise ConfigError(f"--prompts = {options.prompts} must be at least 1")
+    if options.per_prompt > 1000:
+        raise ConfigError(f"--per-prompt = {options.per_prompt:g} must be at most 1000 with --records")
+    for name in {"policies", "per_prompt", "prompts"} - set(options.given):
+        setattr(options, name, None)
+    simulate_records(options, partial(_configured, overrides))
     return 0
 
 
@@ -172,11 +215,6 @@ def _budget(world: WorldSettings, per_prompt: float) -> dict[str, Any]:
 
 def _settings(name: str, world: WorldSettings, options: argparse.Namespace, overrides: list[str]) -> Settings:
     """Return the settings of the allocator for one policy. Their bounds are wide enough for policies to differ."""
-    import msgspec
-
-    from gvm_stream.allocator.settings import Settings
-    from gvm_stream.config.file import apply_override
-
     named, prompts, per_prompt = _shares(name, world, options)
     policy, _, design = named.partition("/")
     fixed = {
@@ -187,13 +225,21 @@ def _settings(name: str, world: WorldSettings, options: argparse.Namespace, over
         "prompts_per_step": prompts,
         "steps": options.steps,
     }
-    raw: dict[str, Any] = {
-        "allocation": {
-            "budget": _budget(world, per_prompt),
-            "min_rollouts": 2 if world.coefficient == "rloo" else 1,
-            "max_rollouts": round(8 * max(per_prompt, options.per_prompt)),
-        }
+    defaults = {
+        "budget": _budget(world, per_prompt),
+        "min_rollouts": 2 if world.coefficient == "rloo" else 1,
+        "max_rollouts": round(8 * max(per_prompt, options.per_prompt)),
     }
+    return _configured(overrides, name, defaults, fixed)
+
+
+def _configured(overrides: list[str], name: str, defaults: dict[str, Any], fixed: dict[str, Any]) -> Settings:
+    import msgspec
+
+    from gvm_stream.allocator.settings import Settings
+    from gvm_stream.config.file import apply_override
+
+    raw: dict[str, Any] = {"allocation": defaults}
     for override in overrides:
         apply_override(raw, override)
     allocation = raw.pop("allocation")
@@ -201,7 +247,7 @@ def _settings(name: str, world: WorldSettings, options: argparse.Namespace, over
     wrong = [*raw, *(f"allocation.{key}" for key in allocation if key not in known)]
     if wrong:
         raise ConfigError(f"{wrong[0]!r} cannot be set here; settings of allocation are {', '.join(known)}")
-    if policy == "uniform":
+    if fixed["policy"] == "uniform":
         allocation.pop("options", None)  # options are for the other policies
     try:
         return msgspec.convert(allocation | fixed, Settings)

@@ -11,6 +11,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from gvm_stream.allocator.selection.census import Census
 from gvm_stream.commands import terminal
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError, plain
@@ -93,6 +94,10 @@ def _figures(status: Status) -> Table:
     lag = f"mean {last.mean_lag:.2f}, most {last.max_lag} in the last batch; " if last else ""
     table.add_row("lag", f"{lag}bound: {status.max_lag} batches")
     table.add_row("gain", terminal.gain(status))
+    if census := status.census:
+        table.add_row("prompts", ", ".join(f"{number:,} {state}" for state, number in census.prompts.items()))
+        table.add_row("not spent", not_spent(census))
+        table.add_row("estimates", f"{calibration(census)}; variance {against_target(census)}")
     if status.price is not None:
         table.add_row("price", f"{terminal.number(status.price)} of variance per token")
     table.add_row("spool", spool(status))
@@ -103,3 +108,17 @@ def _figures(status: Status) -> Table:
 def spool(status: Status) -> str:
     waiting = f"{status.spool_waiting:,} turns not on disk yet" if status.spool_waiting else "all on disk"
     return f"{terminal.size(status.spool_bytes)}, {waiting}"
+
+
+def not_spent(census: Census) -> str:
+    return f"{terminal.count(sum(census.skipped_tokens.values()))} tokens"
+
+
+def calibration(census: Census) -> str:
+    return f"off by {terminal.share(census.calibration_error)}"
+
+
+def against_target(census: Census) -> str:
+    if census.variance is None or not census.variance_target:
+        return "without a target"
+    return f"{census.variance / census.variance_target:.2f} of its target"

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gvm_stream.commands import terminal
-from gvm_stream.commands.watch.status import spool
+from gvm_stream.commands.watch.status import against_target, calibration, not_spent, spool
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import NoiseStats, Status
 
@@ -21,6 +21,8 @@ LATE_S = 3.0
 WIDE = 120
 """Number of columns from which on the tokens are shown beside the figures."""
 FIGURE_ROWS, FIGURE_COLUMNS = 8, 78
+TREND = 8
+"""Width of the curve of the prompts in each state."""
 
 HELP = """\
 q            quit (so does Ctrl-C)
@@ -34,7 +36,8 @@ mismatch     mean |log-prob of the learner - log-prob at sampling|
 variance     of the gradient of a batch; noise/signal is it over the squared norm of the expected gradient
 unsolved     groups without any accepted response
 price        decrease of variance per token of the last rollout granted
-gain         error times tokens of uniform visits over that of allocated ones; above 1 allocation saves
+gain         tokens that uniform sampling needs for as much, as a factor; above 1 allocation saves
+not spent    on prompts that were passed over; off by: expected against observed acceptance
 in hand      rollouts that a producer has; credits: how many more it could take
 oldest       since the rollout that has been slowest made its last token; silent: since the last message\
 """
@@ -52,6 +55,8 @@ class View:
         self.rates = terminal.Rates()
         self.noise: NoiseStats | None = None
         self.variances: list[float] = []
+        self.prompts: dict[int, dict[str, int]] = {}
+        """Prompts by state after each batch that was seen."""
         self.order = 0
         self.held = self.help = self.quit = False
 
@@ -62,6 +67,8 @@ class View:
         if noise is not None and noise != self.noise:
             self.noise = noise
             self.variances.append(noise.variance)
+        if status.census is not None:
+            self.prompts[status.step] = status.census.prompts
         if not self.held:
             self.status = status
 
@@ -101,6 +108,8 @@ def picture(view: View, now: float, width: int, height: int) -> RenderableType:
     wide = width >= WIDE
     fates = terminal.fates(status, bar=min(20, width - FIGURE_COLUMNS - 32) if wide else 20)
     rows = max(FIGURE_ROWS, fates.row_count) if wide else FIGURE_ROWS + fates.row_count
+    census = _census(view, status)
+    rows += len(census)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
     waits = min(len(status.waits), max(1, left - len(status.peers), left // 2))
     room = max(1, left - waits)
@@ -119,6 +128,7 @@ def picture(view: View, now: float, width: int, height: int) -> RenderableType:
     return Group(
         *title(status, width),
         complaint,
+        *census,
         *tokens,
         *[""] * min(spare, 1),
         terminal.processes(shown),
@@ -181,6 +191,22 @@ def figures(view: View, status: Status) -> Table:
     account = Text(terminal.account(status), "" if status.conserved else "bold red")
     table.add_row("spool", spool(status), "account", account)
     return table
+
+
+def _census(view: View, status: Status) -> list[Text]:
+    census, seen = status.census, list(view.prompts.values())
+    if census is None:
+        return []
+    seen = seen[:: -(1 + len(seen) // TREND)][::-1]
+    states = (
+        f"{terminal.count(number)} {state} {terminal.sparkline([then[state] for then in seen], TREND)}"
+        for state, number in census.prompts.items()
+    )
+    saved = f"{not_spent(census)}; estimates {calibration(census)}; variance {against_target(census)}"
+    return [
+        Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis")
+        for label, text in (("prompts", "  ".join(states)), ("not spent", saved))
+    ]
 
 
 def _keys(view: View) -> Text:

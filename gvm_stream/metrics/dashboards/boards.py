@@ -18,6 +18,7 @@ from gvm_stream.metrics.dashboards.shared import (
     SHARE,
     SPEED,
     TOKENS_BY_FATE,
+    TOKENS_PER_S,
     VARIANCE,
     VERDICTS,
     ZERO_SIGNAL,
@@ -77,6 +78,7 @@ ALLOCATION = dashboard(
                 "Of the newest settled batch, from the energies and coefficients of its rollouts, in their unit.",
                 "sci",
                 Series("gvm_gradient_variance_predicted", "predicted"),
+                Series("gvm_gradient_variance_target", "target"),
             ),
             graph(
                 "Noise scale",
@@ -91,6 +93,28 @@ ALLOCATION = dashboard(
                 Series("gvm_price", "price"),
             ),
             ZERO_SIGNAL,
+        ],
+        "What it leaves out": [
+            graph(
+                "Active, solved and hopeless prompts",
+                "By their expected acceptance rate. `gvm-stream prompts` lists them.",
+                "none",
+                Series("gvm_prompts_by_state", "{{state}}"),
+                stacked=True,
+            ),
+            graph(
+                "Tokens not spent",
+                "What the visits that were passed over would have taken.",
+                TOKENS_PER_S,
+                Series(f"rate(gvm_tokens_skipped_total[{PER_S}])", "{{state}}"),
+                stacked=True,
+            ),
+            graph(
+                "Calibration error",
+                "Mean distance between expected and observed acceptance rates.",
+                SHARE,
+                Series("gvm_calibration_error", "error"),
+            ),
         ],
         "What it spends": [
             graph(

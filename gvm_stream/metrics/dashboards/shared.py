@@ -32,7 +32,7 @@ SPEED = graph(
 )
 GAIN = graph(
     "Gain of the allocation",
-    "Error x tokens of shadow-uniform visits over that of the others, with its 95 % interval. Around 1: none is shown.",
+    "Tokens that uniform sampling needs for as much, as a factor, with its 95 % interval. Around 1: none is shown.",
     "none",
     Series("gvm_allocator_gain", "{{bound}}"),
 )

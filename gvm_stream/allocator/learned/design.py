@@ -1,0 +1,192 @@
+"""The design matrix of the regressions over prompts, kept as one compact block for each feature."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from gvm_stream.allocator.arrays import Floats, Ints, pack, unpack, with_room
+from gvm_stream.allocator.learned.features import CHUNK, Encoded
+
+MAX_FEATURES = 24
+MAX_LABELS = 4096
+"""Number of values of a category that are told apart. Later ones count as none."""
+MAX_LABEL_COLUMNS = 256
+MIN_LABEL_PROMPTS = 4
+"""A value gets a column once this many prompts have it, the most frequent first."""
+SCALE_PROMPTS = 1024
+"""Means and scales of a feature stay as they are once this many prompts have it."""
+PASS_RATE = "pass_rate"
+
+
+class LabelBlock:
+    """A category, one-hot."""
+
+    def __init__(self) -> None:
+        self.rows = np.zeros(0, np.int16)
+        """Code of each prompt's value, from 1; 0 for none."""
+        self._codes: dict[str, int] = {}
+        self._counts = np.zeros(MAX_LABELS + 1, np.int64)
+        self._columns = np.zeros(MAX_LABELS + 1, np.int16)
+        """Column of each code; 0, that of the intercept, for none."""
+
+    def set(self, prompts: Ints, values: list[str | None], width: int) -> int:
+        """Store the values. Return the number of columns that this adds to a matrix of `width` columns."""
+        codes = self._codes
+        for value in dict.fromkeys(values):
+            if value is not None and len(codes) < MAX_LABELS:
+                codes.setdefault(value, len(codes) + 1)
+        before = self.rows[prompts]
+        self.rows[prompts] = [0 if value is None else codes.get(value, 0) for value in values]
+        np.add.at(self._counts, self.rows[prompts], self.rows[prompts] != before)
+        due = 1 + np.flatnonzero(((self._counts >= MIN_LABEL_PROMPTS) & (self._columns == 0))[1:])
+        due = due[np.argsort(-self._counts[due], kind="stable")][: MAX_LABEL_COLUMNS - np.count_nonzero(self._columns)]
+        self._columns[due] = width + np.arange(len(due))
+        return len(due)
+
+    def fill(self, matrix: Floats, prompts: Ints) -> None:
+        matrix[np.arange(len(prompts)), self._columns[self.rows[prompts]]] = 1
+
+    def times(self, prompts: Ints, weights: Floats) -> Floats:
+        columns = self._columns[self.rows[prompts]]
+        return np.where(columns[:, None] > 0, weights[columns], 0.0)
+
+    def state_dict(self, size: int) -> dict[str, Any]:
+        used = len(self._codes) + 1
+        arrays = self.rows[:size], self._counts[:used], self._columns[:used]
+        return {"labels": list(self._codes), "arrays": [pack(array) for array in arrays]}
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> LabelBlock:
+        block, used = cls(), len(state["labels"]) + 1
+        block._codes = {label: code for code, label in enumerate(state["labels"], 1)}
+        block.rows, block._counts[:used], block._columns[:used] = map(unpack, state["arrays"])
+        return block
+
+
+class DenseBlock:
+    """Numbers, centred and scaled so that their variances add up to 1. A prompt without them is at the centre."""
+
+    def __init__(self, first: int, width: int, dtype: npt.DTypeLike) -> None:
+        self.rows = np.zeros((0, 1 + width), dtype)
+        """1 and the numbers of each prompt, or all 0."""
+        self._columns = slice(first, first + width)
+        self._mean, self._scale, self._scaled_by = np.zeros(width), np.zeros(width), 0
+
+    def set(self, prompts: Ints, values: npt.NDArray[Any]) -> None:
+        self.rows[prompts, 0], self.rows[prompts, 1:] = 1, values
+        if self._scaled_by < SCALE_PROMPTS and len(prompts):
+            known = np.flatnonzero(self.rows[:, 0])
+            some = self.rows[known[:: 1 + len(known) // (8 * SCALE_PROMPTS)], 1:].astype(np.float64)
+            variance = some.var(axis=0)
+            if self.rows.dtype.kind == "i":  # hashed counts have one unit; rare ones are not blown up
+                variance[:] = variance.mean()
+            self._mean, self._scaled_by = some.mean(axis=0), len(known) if variance.any() else 0
+            self._scale = np.where(variance > 0, len(variance) * variance, np.inf) ** -0.5
+
+    def fill(self, matrix: Floats, prompts: Ints) -> None:
+        rows = self.rows[prompts]
+        matrix[:, self._columns] = (rows[:, 1:] - self._mean) * self._scale
+        matrix[rows[:, 0] == 0, self._columns] = 0
+
+    def times(self, prompts: Ints, weights: Floats) -> Floats:
+        scaled = weights[self._columns] * self._scale[:, None]
+        product: Floats = self.rows[prompts].astype(np.float64) @ np.vstack([-self._mean @ scaled, scaled])
+        return product
+
+    def state_dict(self, size: int) -> dict[str, Any]:
+        arrays = [pack(array) for array in (self.rows[:size], self._mean, self._scale)]
+        return {"first": self._columns.start, "scaled_by": self._scaled_by, "arrays": arrays}
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> DenseBlock:
+        rows, mean, scale = map(unpack, state["arrays"])
+        block = cls(state["first"], len(mean), rows.dtype)
+        block.rows, block._mean, block._scale, block._scaled_by = rows, mean, scale, state["scaled_by"]
+        return block
+
+
+class DesignMatrix:
+    """A row for each prompt. Column 0 is the intercept; further columns are added as features come."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[str, LabelBlock | DenseBlock] = {}
+        self._sizes: dict[str, int] = {}
+        self._size = 0
+        self.names = [""]
+        """Name of the feature of each column."""
+
+    def grow(self, count: int) -> None:
+        self._size += count
+        for block in self._blocks.values():
+            block.rows = with_room(block.rows, self._size)
+
+    def reset(self, prompt: int) -> None:
+        for block in self._blocks.values():
+            block.rows[prompt] = 0
+
+    def check(self, encoded: Encoded) -> None:
+        """Raise ValueError for features that do not fit those that were set before."""
+        for name, size in encoded.sizes.items():
+            if self._sizes.get(name, size) != size:
+                raise ValueError(f"feature {name} has {size} numbers a prompt, expected {self._sizes[name]} as before")
+        names = list({**self._blocks, **encoded.labels, **encoded.dense})
+        if len(names) > MAX_FEATURES:
+            raise ValueError(f"feature {names[-1]} is one of {len(names)}, expected at most {MAX_FEATURES}")
+
+    def set(self, prompts: Ints, encoded: Encoded) -> None:
+        self._sizes |= encoded.sizes
+        for name, labels in encoded.labels.items():
+            block = self._blocks.setdefault(name, LabelBlock())
+            assert isinstance(block, LabelBlock)
+            self.grow(0)
+            self.names += [name] * block.set(prompts, labels, len(self.names))
+        for name, values in encoded.dense.items():
+            self._set_dense(name, prompts, values)
+        if encoded.logits is not None and (known := ~np.isnan(encoded.logits)).any():
+            self._set_dense(PASS_RATE, prompts[known], encoded.logits[known, None].astype(np.float32))
+
+    def matrix(self, prompts: Ints) -> Floats:
+        """Return the rows of some prompts, [N, D]."""
+        matrix = np.zeros((len(prompts), len(self.names)))
+        matrix[:, 0] = 1
+        for block in self._blocks.values():
+            block.fill(matrix, prompts)
+        return matrix
+
+    def times(self, prompts: Ints, weights: Floats) -> Floats:
+        """Return `matrix(prompts) @ weights`, [N, K], without building the matrix."""
+        product = np.tile(weights[0], (len(prompts), 1))
+        for first in range(0, len(prompts), CHUNK):
+            for block in self._blocks.values():
+                product[first : first + CHUNK] += block.times(prompts[first : first + CHUNK], weights)
+        return product
+
+    def logits(self, prompts: Ints, default: float) -> Floats:
+        """Return the logits of the pass rates [N], and `default` for a prompt without one."""
+        if PASS_RATE not in self._blocks:
+            return np.full(len(prompts), default)
+        known, logits = self._blocks[PASS_RATE].rows[prompts].astype(np.float64).T
+        return np.where(known > 0, logits, default)
+
+    def state_dict(self) -> dict[str, Any]:
+        blocks = {name: block.state_dict(self._size) for name, block in self._blocks.items()}
+        return {"names": list(self.names), "sizes": dict(self._sizes), "blocks": blocks}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.names, self._sizes = list(state["names"]), dict(state["sizes"])
+        self._blocks = {
+            name: LabelBlock.from_state(block) if "labels" in block else DenseBlock.from_state(block)
+            for name, block in state["blocks"].items()
+        }
+
+    def _set_dense(self, name: str, prompts: Ints, values: npt.NDArray[Any]) -> None:
+        if name not in self._blocks:
+            self._blocks[name] = DenseBlock(len(self.names), values.shape[1], values.dtype)
+            self.names += [name] * values.shape[1]
+            self.grow(0)
+        block = self._blocks[name]
+        assert isinstance(block, DenseBlock)
+        block.set(prompts, values)

@@ -1,0 +1,181 @@
+"""What is known of prompts before their first rollout, as callers give it, and its checks."""
+
+from __future__ import annotations
+
+import math
+import re
+import zlib
+from collections.abc import Mapping, Sequence, Sized
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from gvm_stream.allocator.arrays import Floats
+
+TOKEN_COLUMNS = 256
+VECTOR_COLUMNS = 64
+"""A longer vector is projected on this many random directions."""
+MAX_VECTOR_SIZE = 16_384
+MAX_MAGNITUDE = 1e30
+LENGTH_BINS_PER_OCTAVE = 8
+PASS_RATE_MARGIN = 0.02
+"""A pass rate counts as at least this far from 0 and 1, because it comes from a few samples."""
+CHUNK = 2048
+"""Number of prompts that are converted at a time."""
+WORD = re.compile(r"[^\W\d]+|\S")
+
+Label = str | int | float | None
+Tokens = str | Sequence[int] | npt.NDArray[np.integer[Any]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Features:
+    """Features of N prompts, with one entry for each in every field that is given. How much each of them says about
+    acceptance rate and cost is learned."""
+
+    labels: Mapping[str, Sequence[Label]] = field(default_factory=dict)
+    """Categories by name, such as task or level; None where a prompt has none."""
+    vectors: Mapping[str, npt.ArrayLike] = field(default_factory=dict)
+    """Numbers [N] or vectors [N, D] by name, such as an embedding, in any unit."""
+    tokens: Sequence[Tokens] | None = None
+    """Token ids of each prompt, or its text. They give the length, too."""
+    length: npt.ArrayLike | None = None
+    pass_rate: Sequence[float | None] | Floats | None = None
+    """Earlier acceptance rates from 0 to 1; None where a prompt has none. They are believed until outcomes disagree."""
+
+
+class Encoded(NamedTuple):
+    labels: dict[str, list[str | None]]
+    dense: dict[str, npt.NDArray[Any]]
+    """[N, columns] by name."""
+    sizes: dict[str, int]
+    """Size of each vector as it was given."""
+    logits: Floats | None
+    """Logits of the pass rates [N]; NaN where there is none."""
+
+
+def encode(features: Features, count: int) -> Encoded:
+    """Return the features of `count` prompts as columns. Raise ValueError, which names the feature, for one that is not
+    finite or has another shape."""
+    labels = {f"labels[{name!r}]": values for name, values in features.labels.items()}
+    texts = {name: _labels(name, values, count) for name, values in labels.items()}
+    dense, sizes = {}, {}
+    for key, values in features.vectors.items():
+        name = f"vectors[{key!r}]"
+        vectors = _numbers(name, values, count, max_size=MAX_VECTOR_SIZE)
+        dense[name], sizes[name] = _project(vectors), vectors.shape[1]
+    length = features.length
+    if features.tokens is not None:
+        dense["tokens"], counted = _hash_tokens(features.tokens, count)
+        length = counted if length is None else length
+    if length is not None:
+        octaves = np.log2(1.0 + _numbers("length", length, count, low=0))
+        dense["length"] = octaves.astype(np.float32)
+        texts["length bin"] = [str(round(LENGTH_BINS_PER_OCTAVE * x)) for x in octaves[:, 0].tolist()]
+    return Encoded(texts, dense, sizes, None if features.pass_rate is None else _logits(features.pass_rate, count))
+
+
+def _require_count(name: str, values: object, count: int) -> None:
+    if isinstance(values, str | bytes | Mapping) or not isinstance(values, Sized) or getattr(values, "ndim", 1) == 0:
+        raise ValueError(f"feature {name} is a {type(values).__name__}, expected a list with an entry for each prompt")
+    if len(values) != count:
+        raise ValueError(f"feature {name} has {len(values)} entries, expected {count}: one for each prompt")
+
+
+def _labels(name: str, values: Sequence[object], count: int) -> list[str | None]:
+    _require_count(name, values, count)
+    texts: list[str | None] = []
+    for i, value in enumerate(values):
+        if value is None or isinstance(value, str | int | np.integer | np.bool_):
+            texts.append(None if value is None else str(value))
+        elif isinstance(value, float | np.floating) and math.isfinite(value):
+            texts.append(str(value).removesuffix(".0"))
+        else:
+            raise ValueError(f"feature {name} is {value!r:.40} at index {i}, expected a text, a finite number or None")
+    return texts
+
+
+def _numbers(
+    name: str,
+    values: npt.ArrayLike,
+    count: int,
+    *,
+    low: float = -MAX_MAGNITUDE,
+    high: float = MAX_MAGNITUDE,
+    max_size: int = 1,
+) -> Floats:
+    """Return the values as [count, D]."""
+    _require_count(name, values, count)
+    try:
+        array = np.asarray(values)
+    except ValueError:
+        raise ValueError(f"feature {name} has entries of different sizes") from None
+    if array.dtype.kind not in "biuf":
+        raise ValueError(f"feature {name} has entries that are not numbers")
+    shape, array = array.shape, array[:, None] if array.ndim == 1 else array
+    if array.ndim != 2 or not 1 <= array.shape[1] <= max_size:
+        each = "one number" if max_size == 1 else f"1 to {max_size} numbers"
+        raise ValueError(f"feature {name} has the shape {shape}, expected {each} for each prompt")
+    good = (array >= np.float64(low)) & (array <= np.float64(high))
+    if not good.all():
+        i, j = np.unravel_index(good.argmin(), good.shape)
+        raise ValueError(f"feature {name} is {array[i, j]} at index {i}, expected a number from {low:g} to {high:g}")
+    return array
+
+
+def _logits(rates: Sequence[float | None] | Floats, count: int) -> Floats:
+    _require_count("pass_rate", rates, count)
+    known = _numbers("pass_rate", [0.5 if rate is None else rate for rate in rates], count, low=0, high=1)[:, 0]
+    p = known.astype(np.float64).clip(PASS_RATE_MARGIN, 1 - PASS_RATE_MARGIN)
+    return np.where([rate is None for rate in rates], np.nan, np.log(p / (1 - p)))
+
+
+def _project(vectors: Floats) -> npt.NDArray[Any]:
+    size = vectors.shape[1]
+    if size <= VECTOR_COLUMNS:
+        return vectors.astype(np.float32)
+    signs = np.where(_mix(np.arange(size * VECTOR_COLUMNS, dtype=np.uint64)) % 2, 1.0, -1.0).reshape(size, -1)
+    projected = np.empty((len(vectors), VECTOR_COLUMNS), np.float32)
+    for first in range(0, len(vectors), CHUNK):
+        projected[first : first + CHUNK] = vectors[first : first + CHUNK] @ signs
+    return projected
+
+
+def _hash_tokens(prompts: Sequence[Tokens], count: int) -> tuple[npt.NDArray[np.int8], list[int]]:
+    """Return the signed counts of tokens and pairs of tokens in hashed columns (Weinberger et al., ICML 2009), scaled
+    to a norm of 127, and the numbers of tokens."""
+    _require_count("tokens", prompts, count)
+    hashed, lengths = np.empty((count, TOKEN_COLUMNS), np.int8), list[int]()
+    for first in range(0, count, CHUNK):
+        chunk = [_token_ids(tokens, i) for i, tokens in enumerate(prompts[first : first + CHUNK], first)]
+        lengths += map(len, chunk)
+        rows = np.repeat(np.arange(len(chunk)), lengths[first:])
+        singles, within = _mix(np.concatenate(chunk)), rows[1:] == rows[:-1]
+        hashes = np.concatenate([singles, _mix(3 * singles[:-1] + singles[1:])[within]])
+        cells = np.concatenate([rows, rows[1:][within]]) * TOKEN_COLUMNS + (hashes % TOKEN_COLUMNS).astype(np.int64)
+        signs = np.where(hashes >> 63, 1.0, -1.0)
+        sums = np.bincount(cells, signs, len(chunk) * TOKEN_COLUMNS).reshape(len(chunk), -1)
+        hashed[first : first + CHUNK] = np.rint(127 * sums / np.maximum(np.linalg.norm(sums, axis=1), 1)[:, None])
+    return hashed, lengths
+
+
+def _token_ids(tokens: Tokens, index: int) -> npt.NDArray[np.uint64]:
+    if isinstance(tokens, str):
+        return np.array([zlib.crc32(word.encode(errors="replace")) for word in WORD.findall(tokens)], np.uint64)
+    try:
+        ids = np.asarray(tokens)
+    except ValueError:
+        ids = np.zeros(())
+    if ids.ndim != 1 or (len(ids) and ids.dtype.kind not in "iu"):
+        raise ValueError(f"feature tokens is {tokens!r:.40} at index {index}, expected a text or a list of token ids")
+    return ids.astype(np.uint64)
+
+
+def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """Return the SplitMix64 hash (Steele, Lea and Flood 2014). Saved states rely on its staying the same."""
+    x = x + np.uint64(0x9E3779B97F4A7C15)
+    x = (x ^ (x >> 30)) * np.uint64(0xBF58476D1CE4E5B9)
+    x = (x ^ (x >> 27)) * np.uint64(0x94D049BB133111EB)
+    return np.asarray(x ^ (x >> 31), np.uint64)

@@ -1,0 +1,150 @@
+"""What all prompts tell about each one: its prior, the strength of that, its cost, and how fast rates drift.
+
+The acceptance rate of a prompt has the prior Beta(k m, k (1 - m)), where logit m and log k are linear in its features.
+Both, and the speeds of drift, follow the likelihood of each visit given what was known of its prompt before, so the
+choice of the prompts to visit does not bias them (see `OnlinePrior`). A small k says that prompts which look alike are
+either solved or hopeless.
+"""
+
+from __future__ import annotations
+
+from math import exp, log
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.learned.design import DesignMatrix
+from gvm_stream.allocator.learned.features import Encoded, Features, encode
+from gvm_stream.allocator.learned.regression import Regression
+
+MEMORY = 4096
+"""Number of visits after which the weight of one has decayed to 1/e."""
+MAX_LOGIT = 7.0
+LOG_STRENGTH_RANGE = (log(0.05), log(50.0))
+MAX_LOG_COST = 16.0
+MIN_DRIFT = 1e-4
+"""Drift per policy version until visits show more: after 400 versions, 8 rollouts count for 6."""
+DRIFT_UNIT = 0.01
+"""Prior standard deviation of the drift."""
+LOG_COST_VARIANCE = 0.25
+"""Variance of the logarithm of a response's length around its prediction, as in published records."""
+
+
+class Observed(NamedTuple):
+    """N visits, [N] each."""
+
+    successes: Floats
+    failures: Floats
+    known_successes: Floats
+    known_failures: Floats
+    """Discounted counts before the visit."""
+    success_slope: Floats
+    failure_slope: Floats
+    """Derivatives of the two by their drift."""
+    cost: Floats
+    """Mean tokens of a rollout; 0 if none was completed."""
+
+
+class Population:
+    def __init__(self, prior: tuple[float, float]) -> None:
+        self.design = DesignMatrix()
+        self._start_logit, self._start_strength = log(prior[0] / prior[1]), log(sum(prior))
+        self._mean, self._cost = Regression(4.0), Regression(100.0)
+        self._trust = Regression(1.0)
+        """The two drifts and log k. They are fitted together, because all say how far to trust a prompt's counts."""
+        self._newest: tuple[Ints, tuple[Floats, Floats, Floats]] | None = None
+        """The last prediction: rates and costs are asked for one after the other."""
+        self._refresh()
+
+    def encode(self, features: Features, count: int) -> Encoded:
+        """Return features for `describe`. Raise ValueError if they are bad, or do not fit earlier ones."""
+        encoded = encode(features, count)
+        self.design.check(encoded)
+        return encoded
+
+    def describe(self, prompts: Ints, encoded: Encoded) -> None:
+        self.design.set(prompts, encoded)
+        self._refresh()
+
+    def predict(self, prompts: Ints) -> tuple[Floats, Floats, Floats]:
+        """Return the parameters a and b of the priors, and the typical tokens of a rollout; [N] each."""
+        if self._newest is None or not np.array_equal(prompts, self._newest[0]):
+            self._newest = prompts.copy(), self._predict(prompts)
+        return self._newest[1]
+
+    def reset(self, prompt: int) -> None:
+        self.design.reset(prompt)
+        self._newest = None
+
+    def _predict(self, prompts: Ints) -> tuple[Floats, Floats, Floats]:
+        logit, strength, cost = self.design.times(prompts, self._weights).T
+        mean = 1 / (1 + np.exp(-(logit + self.design.logits(prompts, self._start_logit)).clip(-MAX_LOGIT, MAX_LOGIT)))
+        strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
+        return strength * mean, strength * (1 - mean), np.exp(cost.clip(0, MAX_LOG_COST))
+
+    def fit(self, prompts: Ints, visits: Observed) -> None:
+        """Learn from visits to these prompts."""
+        matrix, (prior_a, prior_b, _) = self.design.matrix(prompts), self.predict(prompts)
+        a, b, n = prior_a + visits.known_successes, prior_b + visits.known_failures, visits.successes + visits.failures
+        total = a + b
+        of_all = _digamma_rise(total, n)
+        by_a, by_b = _digamma_rise(a, visits.successes) - of_all, _digamma_rise(b, visits.failures) - of_all
+        # Scores and information in the logit of the posterior's mean and the logarithm of its strength, which are
+        # nearly orthogonal.
+        logit_score, strength_score = a * b / total * (by_a - by_b), a * by_a + b * by_b
+        logit_information = a * b / total**2 * n * (total + 1) / (total + n)
+
+        slope = prior_a * prior_b / (prior_a + prior_b) * (1 / a + 1 / b)
+        at = np.log(prior_a / prior_b) - self.design.logits(prompts, self._start_logit)
+        self._mean.observe(matrix, at, slope * logit_score, slope**2 * logit_information)
+
+        drifts = (np.array(self.drift) - MIN_DRIFT) / DRIFT_UNIT
+        strength = np.log(prior_a + prior_b) - self._start_strength
+        for per_a, per_b, score, information in (
+            (1 / a, -1 / b, logit_score, logit_information),
+            (1 / total, 1 / total, strength_score, strength_score**2),
+        ):
+            by_drift = DRIFT_UNIT * np.column_stack([per_a * visits.success_slope, per_b * visits.failure_slope])
+            slope = per_a * prior_a + per_b * prior_b
+            rows = np.hstack([by_drift, slope[:, None] * matrix[:, self._coarse]])
+            self._trust.observe(rows, by_drift @ drifts + slope * strength, score, information)
+
+        log_cost = np.log(np.maximum(visits.cost, 1))
+        self._cost.observe(matrix, log_cost, np.zeros(len(prompts)), (visits.cost > 0) / LOG_COST_VARIANCE)
+
+        names, decay = self.design.names, exp(-len(prompts) / MEMORY)
+        self._mean.fit(names, decay)
+        self._cost.fit(names, decay)
+        self._trust.fit(["", "", *(names[i] for i in self._coarse)], decay)
+        self._refresh()
+
+    def state_dict(self) -> dict[str, Any]:
+        regressions = [regression.state_dict() for regression in (self._mean, self._trust, self._cost)]
+        return {"design": self.design.state_dict(), "regressions": regressions}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.design.load_state_dict(state["design"])
+        for regression, saved in zip((self._mean, self._trust, self._cost), state["regressions"], strict=True):
+            regression.load_state_dict(saved)
+        self._refresh()
+
+    def _refresh(self) -> None:
+        names, self._newest = self.design.names, None
+        self._coarse = [i for i, name in enumerate(names) if name != "tokens"]
+        """Columns that the strength depends on. Only repeated rollouts tell it, which are too few for the tokens."""
+        self._mean.widen(len(names))
+        self._cost.widen(len(names))
+        self._trust.widen(2 + len(self._coarse))
+        self._weights = np.column_stack([self._mean.weights, np.zeros(len(names)), self._cost.weights])
+        self._weights[self._coarse, 1] = self._trust.weights[2:]
+        self.drift: list[float] = (MIN_DRIFT + DRIFT_UNIT * self._trust.weights[:2].clip(0)).tolist()
+        """Drift of successes and of failures per policy version."""
+
+
+def _digamma_rise(x: Floats, n: Floats) -> Floats:
+    """Return digamma(x + n) - digamma(x), the sum of 1 / (x + j) for j below n. Beyond four terms it is an integral,
+    which is exact to 0.003."""
+    first = sum((n > j) / (x + j) for j in range(4))
+    rise: Floats = first + np.log1p(np.maximum(n - 4, 0) / (x + 3.5))
+    return rise

@@ -1,0 +1,89 @@
+"""One policy for the whole range: many rollouts, one, or a chance of one."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.budget import AnyBudget, Price
+from gvm_stream.allocator.planning import Plan, allocate
+from gvm_stream.allocator.policies.base import View, register
+from gvm_stream.allocator.policies.cochran import accepted_rounds
+from gvm_stream.allocator.policies.planned import Neyman
+from gvm_stream.allocator.statistics.posterior import Posterior
+
+STATES = ("active", "solved", "hopeless")
+ACTIVE, SOLVED, HOPELESS = range(3)
+MAX_WEIGHT_RATIO = 10.0
+"""Unbiased form: greatest ratio of two chances, and so of two weights 1/q."""
+
+
+@register("elimination")
+class Elimination(Neyman, frozen=True, kw_only=True):
+    """Successive elimination of prompts. Each prompt has a chance q of a visit when its turn comes. The prompts that
+    are drawn share the budget as with `neyman`, in either of its designs.
+
+    Without weights, q grows with E[p(1-p)] g / c^1.5, where g is the squared gradient norm per token: the signal of a
+    rollout over its tokens c, and over its noise, which grows like their root. Training then follows the gradient of
+    the sum of q p with q held fixed, a curriculum. Solved and hopeless prompts only keep the chance `probe`.
+
+    In the `unbiased` form, a visit has the weight 1/q and the objective stays what it is. The variance for given tokens
+    is then least if q is proportional to sqrt(V / c), Neyman's rule continued below one visit.
+    """
+
+    unbiased: bool = False
+    focus: float = 2.0
+    """Power of that value in q."""
+    cost_power: float = 1.5
+    """Power of c. With 0, prompts with short responses are not preferred."""
+    quantile: float = 0.95
+    """Prompts above this quantile of the active ones have q = 1, so that training does not narrow down on a few."""
+    margin: float = 0.1
+    """A prompt is hopeless if its expected acceptance rate is within this of 0, and solved if it is within this of
+    1."""
+    probe: float = 0.005
+    """Least q."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        ranges = {"focus": (0, 16), "cost_power": (0, 4), "quantile": (0, 1), "margin": (0, 0.5), "probe": (0.001, 1)}
+        for name, (low, high) in ranges.items():
+            if not low <= (value := getattr(self, name)) <= high:
+                raise ValueError(f"{name} = {value} must be from {low} to {high}")
+        for name in ("focus", "cost_power", "probe") if self.unbiased else ():
+            if (value := getattr(self, name)) != getattr(Elimination(), name):
+                raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
+
+    def states(self, posterior: Posterior) -> Ints:
+        """Return the index into `STATES` for each prompt."""
+        p = posterior.mean()
+        return np.where(p < self.margin, HOPELESS, np.where(p > 1 - self.margin, SOLVED, ACTIVE))
+
+    def chances(self, view: View) -> Floats:
+        """Return q for each of these prompts, above 0 and at most 1."""
+        active = self.states(view.posterior) == ACTIVE
+        if self.unbiased or not active.any():
+            active[:] = True
+        if self.unbiased:
+            value, power, least = view.variance(self.alpha) / view.cost, 0.5, 1 / MAX_WEIGHT_RATIO
+        else:
+            # Hopeless prompts have the largest gradients, so a norm counts only as far as it is below the median.
+            energy = view.energy_success / view.cost
+            energy = np.minimum(energy, np.median(energy[active]))
+            value = view.weight * view.posterior.reward_variance() * energy / view.cost**self.cost_power
+            power, least = self.focus, self.probe
+        relative = np.minimum(value / np.quantile(value[active], self.quantile), 1)
+        return np.where(active, np.maximum(relative**power, least), least)
+
+    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+        """Return rounds of the least rollouts with `reinforce`, otherwise those of `neyman`, and raise ValueError like
+        it."""
+        if view.coefficient != "reinforce":
+            return super().plan_rounds(view, budget)
+        cost = view.charged(budget)
+        price = allocate(view.variance(), cost, budget, least=view.least, most=view.most, offset=0).price
+        price = budget.price if isinstance(budget, Price) else price
+        threshold = math.inf if math.isnan(price) else price * view.price_factor
+        return accepted_rounds(view, threshold * cost, view.least)._replace(price=price)

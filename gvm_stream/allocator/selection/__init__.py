@@ -1,0 +1,1 @@
+"""Less than one visit a prompt: which candidates are sampled, and what that saves."""

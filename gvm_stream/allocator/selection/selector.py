@@ -1,0 +1,107 @@
+"""Draws the prompts of a step from more candidates than it has room for."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.policies import View
+from gvm_stream.allocator.policies.elimination import STATES, Elimination
+from gvm_stream.allocator.selection.inclusion import capped_shares, systematic_sample
+
+MIN_CANDIDATES = 8
+"""Least number of candidates of a step, because their chances follow from comparing them."""
+MAX_CANDIDATES = 32
+"""Greatest number of candidates for each prompt of a step."""
+MIN_QUOTA = 0.1
+"""Part of its share that a stratum keeps in a step while others catch up."""
+
+
+class Selection(NamedTuple):
+    """The candidates to visit, [B] each."""
+
+    indices: Ints
+    chances: Floats
+    """Probability of being drawn, over that of a uniform draw from the same stratum."""
+    weights: Floats
+    """1 / `chances` in the unbiased form, otherwise 1."""
+    shadows: int
+    """The first so many are taken whatever their chance, and have the weight 1."""
+
+
+class Selector:
+    def __init__(self, policy: Elimination, rollouts: float) -> None:
+        """`rollouts` is the mean number of a visit."""
+        self.policy, self._rollouts = policy, rollouts
+        self._mean_chance = 1.0
+        """Of recent candidates, in the stratum where it is lowest."""
+        self._owed: Floats = np.zeros(0)
+        """Visits by which each stratum is behind its share, because it had too few candidates."""
+        self.skipped_tokens = dict.fromkeys(STATES, 0.0)
+        """Expected tokens of visits to the candidates that were passed over, by their state."""
+
+    def candidates_for(self, count: int) -> int:
+        """Return the number of candidates at which the best ones are about certain to be among `count` prompts."""
+        return max(math.ceil(round(count * min(1 / self._mean_chance, MAX_CANDIDATES), 6)), MIN_CANDIDATES)
+
+    def select(
+        self, view: View, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
+    ) -> Selection:
+        """Draw `count` of the candidates in `view`, or all if they are fewer. `strata` [M] has the stratum of each, and
+        `shares` [S] the part of all visits that each stratum is to get, by default its part of the candidates. Shadows
+        need candidates in random order."""
+        count = min(count, len(strata))
+        shadows = min(int(view.rng.binomial(count, shadow_share)), count - 1)
+        if shares is None:
+            quotas = (count - shadows) * np.bincount(strata[shadows:]) / (len(strata) - shadows)
+        else:
+            quotas = self._quotas(count - shadows, strata[:shadows], strata[shadows:], shares)
+        wanted, inclusion, chances = np.ones(len(strata)), np.zeros(len(strata)), np.ones(len(strata))
+        means = []
+        for stratum in np.flatnonzero(quotas):
+            members = np.flatnonzero(strata == stratum)
+            wanted[members] = self.policy.chances(view.take(members))
+            if len(members) >= MIN_CANDIDATES:
+                means.append(float(wanted[members].mean()))
+            free = members[members >= shadows]
+            inclusion[free] = capped_shares(wanted[free], quotas[stratum])
+            scale = (inclusion[free] / wanted[free]).max()
+            chances[members] = np.minimum(scale * wanted[members], 1) / inclusion[free].mean()
+        self._mean_chance += (min(means or [float(wanted.mean())]) - self._mean_chance) / 2
+
+        # In this order, each stratum and each range of chances gets its expected number, give or take one.
+        order = shadows + np.lexsort((wanted[shadows:], strata[shadows:]))
+        drawn = order[systematic_sample(inclusion[order], view.rng.random())]
+        indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
+        states, costs = np.delete(self.policy.states(view.posterior), indices), np.delete(view.cost, indices)
+        for state, tokens in zip(STATES, np.bincount(states, costs, len(STATES)).tolist(), strict=True):
+            self.skipped_tokens[state] += self._rollouts * tokens
+        weights = np.where(self.policy.unbiased & (indices >= shadows), 1 / chances[indices], 1.0)
+        return Selection(indices, chances[indices], weights, shadows)
+
+    def thin(self, view: View, offered: int) -> Selection:
+        """Draw each of the first `offered` prompts in `view` by its own chance. The others are there for comparison."""
+        wanted = self.policy.chances(view)
+        indices = np.flatnonzero(view.rng.random(offered) < wanted[:offered])
+        chances = wanted[indices] / wanted.mean()
+        return Selection(indices, chances, np.where(self.policy.unbiased, 1 / chances, 1.0), shadows=0)
+
+    def _quotas(self, count: int, taken: Ints, free: Ints, shares: Floats) -> Floats:
+        """Return the expected number of prompts [S] to draw from each stratum."""
+        step, room = count + len(taken), np.bincount(free, minlength=len(shares)).astype(np.float64)
+        owed = np.pad(self._owed, (0, len(shares) - len(self._owed)))
+        owed += step * shares - np.bincount(taken, minlength=len(shares))
+        quotas, present = np.zeros(len(shares)), room > 0
+        quotas[present] = capped_shares(np.maximum(owed, MIN_QUOTA * step * shares)[present], count, room[present])
+        self._owed = (owed - quotas).clip(-step, step)
+        return quotas
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"mean_chance": self._mean_chance, "owed": self._owed.tolist(), "skipped": dict(self.skipped_tokens)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._mean_chance, self._owed = state["mean_chance"], np.array(state["owed"])
+        self.skipped_tokens = dict(state["skipped"])

@@ -1,0 +1,43 @@
+"""Which prompts a step gets: the next of the epoch, as many as the policy wants, those it picks, or a draw by
+chance."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from gvm_stream.allocator.budget import divided
+from gvm_stream.allocator.planner import PlannedVisit, Planner
+from gvm_stream.allocator.prompts import Prompts
+
+SAMPLE = 512
+"""Number of prompts that are looked at to decide how many share a step. With a million prompts, a look at all of them
+would take longer than planning."""
+
+
+def plan_step(
+    planner: Planner, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]
+) -> list[PlannedVisit]:
+    """Return the visits of a step; none if no prompt can be visited. `busy` tells whether a prompt is being visited."""
+    settings = planner.settings
+    count, chosen, budget, selection = settings.prompts_per_step, None, None, None
+
+    def next_prompts(count: int) -> list[int]:
+        return prompts.next(count, version, settings.readmit_versions, busy, frozenset())
+
+    if planner.selector is not None:
+        candidates = np.array(next_prompts(planner.selector.candidates_for(count)), np.int64)
+        if not len(candidates):
+            return []
+        selection = planner.draw(candidates, count, *prompts.strata.of(candidates), step, version)
+        chosen = candidates[selection.indices].tolist()
+    elif planner.selects:
+        chosen = planner.select(prompts.candidates(count, version, settings.readmit_versions, busy), step, version)
+    if chosen is None:
+        if planner.spreads:
+            count, budget = planner.share(prompts.coming(SAMPLE), step, version)
+        chosen = next_prompts(count)
+        if budget is not None and 0 < len(chosen) < count:
+            budget = divided(budget, count / len(chosen), settings.max_rollouts)
+    return planner.plan(chosen, step, version, budget, selection) if chosen else []

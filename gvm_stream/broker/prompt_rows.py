@@ -1,0 +1,77 @@
+"""What a run knows of each of its training prompts, read from its directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from gvm_stream.allocator.policies.elimination import STATES
+from gvm_stream.allocator.selection.census import states_of
+from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.resuming import SPOOL, read_config
+from gvm_stream.broker.run_state import recover
+from gvm_stream.broker.sqlite_spool import read_copy
+from gvm_stream.data.store import load_prompt_set
+from gvm_stream.errors import DataError
+
+
+class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
+    id: str
+    state: str
+    """One of `STATES`, or `quarantined`."""
+    pass_rate: float
+    """Posterior mean of the acceptance rate."""
+    strength: float
+    """Number of rollouts that the estimate is worth."""
+    visits: int
+    successes: int
+    failures: int
+    tokens: float
+    """Expected tokens of a rollout."""
+    energy: float
+    """Expected squared gradient norm of an accepted rollout."""
+    rejected_answer: str | None
+    """The most frequent one, as the verifier has read it."""
+    rejected_count: int
+    answer: str
+    prompt: str
+
+
+def read_prompt_rows(run: Path) -> list[PromptRow]:
+    """Return a row for each training prompt of a run, which may still go on. Raise DataError if the directory has no
+    state of a run, and StreamError if that is damaged."""
+    config = read_config(run / "config.json")
+    if config is None:
+        raise DataError(f"{run} is not the directory of a run: it has no config.json that can be read")
+    if not (run / SPOOL).exists():
+        raise DataError(f"{run} has no {SPOOL}: the run has not begun, or keeps no state (stream.spool = false)")
+    prompts, saved = load_prompt_set(run / "prompts.msgpack"), read_copy(run / SPOOL)
+    state = initial_state(config, prompts)
+    recover(state, saved.snapshot, saved.journal)
+    allocator, positions, version = state.allocator, np.arange(len(prompts.train)), max(state.newest_version, 0)
+    view, states = allocator.planner.view(positions, version), states_of(allocator.planner, positions, version)
+    a, b = view.posterior.matched()
+    rows = []
+    for i, prompt in enumerate(prompts.train):
+        successes, failures = allocator.evidence(prompt.id)
+        rejected, count = state.rejected.most_frequent(prompt.id)
+        rows.append(
+            PromptRow(
+                id=prompt.id,
+                state="quarantined" if i in allocator.prompts.quarantined else STATES[states[i]],
+                pass_rate=round(float(a[i] / (a[i] + b[i])), 4),
+                strength=round(float(a[i] + b[i]), 2),
+                visits=int(view.visits[i]),
+                successes=successes,
+                failures=failures,
+                tokens=round(float(view.cost[i]), 1),
+                energy=float(f"{view.energy_success[i]:.4g}"),
+                rejected_answer=rejected,
+                rejected_count=count,
+                answer=prompt.answer,
+                prompt=prompt.text,
+            )
+        )
+    return rows

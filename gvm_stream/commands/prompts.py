@@ -1,0 +1,75 @@
+"""`gvm-stream prompts RUN`: list the training prompts of a run with their estimates. Heavy imports happen inside the
+command."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from gvm_stream.errors import ConfigError, plain
+
+if TYPE_CHECKING:
+    from gvm_stream.broker.prompt_rows import PromptRow
+
+SHOWN = 20
+STATES = ("active", "solved", "hopeless", "quarantined")
+HEADER = ("id", "state", "pass rate", "accepted", "tokens", "gold", "most rejected", "prompt")
+
+
+def add_command(parser: argparse.ArgumentParser) -> None:
+    """Set up `parser` as the parser of `gvm-stream prompts`."""
+    parser.description = (
+        "Prompts that were never accepted come first, by how often one and the same answer was rejected: their gold "
+        "answer may be wrong. The next run can start from the output of --json, as data.estimates."
+    )
+    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still go on")
+    parser.add_argument("--state", choices=STATES, help="only the prompts in this state")
+    parser.add_argument("--number", type=int, metavar="N", help=f"how many (default: {SHOWN}; all with --json)")
+    parser.add_argument("--json", action="store_true", help="print one JSON object a line")
+    parser.set_defaults(command=_prompts)
+
+
+def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
+    if overrides:
+        raise ConfigError(f"{overrides[0]} has no effect: `prompts` shows a run as it was")
+    if options.number is not None and options.number < 1:
+        raise ConfigError(f"--number {options.number}: expected a number above 0")
+    import msgspec
+
+    from gvm_stream.broker.prompt_rows import read_prompt_rows
+
+    everything = read_prompt_rows(options.run)
+    rows = [row for row in everything if options.state in (None, row.state)]
+    rows.sort(key=lambda row: (0 if row.successes else -row.rejected_count, row.pass_rate))
+    if options.json:
+        sys.stdout.writelines(json.dumps(msgspec.to_builtins(row)) + "\n" for row in rows[: options.number])
+        return 0
+    states, shown = Counter(row.state for row in everything), rows[: options.number or SHOWN]
+    counts = ", ".join(f"{states[state]:,} {state}" for state in STATES if states[state])
+    sys.stdout.writelines([f"{len(everything):,} training prompts: {counts}\n\n", *_table(shown)])
+    if len(shown) < len(rows):
+        sys.stdout.write(f"... and {len(rows) - len(shown):,} more (--number, --json)\n")
+    return 0
+
+
+def _table(rows: Sequence[PromptRow]) -> Iterator[str]:
+    lines = [HEADER, *map(_cells, rows)]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    for cells in lines:
+        yield "  ".join(map(str.ljust, cells, widths)).rstrip() + "\n"
+
+
+def _cells(row: PromptRow) -> tuple[str, ...]:
+    rejected = "-" if row.rejected_answer is None else f"{_short(row.rejected_answer, 16)} ({row.rejected_count}x)"
+    numbers = f"{row.pass_rate:.3f}", f"{row.successes} of {row.successes + row.failures}", f"{row.tokens:,.0f}"
+    return row.id, row.state, *numbers, _short(row.answer, 16), rejected, _short(row.prompt, 40)
+
+
+def _short(text: str, width: int) -> str:
+    text = plain(text[: width + 1])
+    return text if len(text) <= width else text[: width - 3] + "..."

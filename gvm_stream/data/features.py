@@ -1,0 +1,114 @@
+"""Features of training prompts for the allocator: from the columns of their rows, and from an earlier run."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gvm_stream.allocator.learned.features import MAX_MAGNITUDE, MAX_VECTOR_SIZE, Features
+from gvm_stream.config import DataSection
+from gvm_stream.data.files import Row, read_json_rows
+from gvm_stream.data.prompts import Prompt, set_of
+from gvm_stream.data.sources import cell
+from gvm_stream.errors import DataError
+
+MAX_LABEL_CHARACTERS = 100
+
+
+def with_features(prompt: Prompt, row: Row, data: DataSection) -> Prompt:
+    """Return the prompt with the features in its row. Raise DataError for a cell that is none."""
+
+    def refuse(key: str, column: str, expected: str) -> DataError:
+        return DataError(f"data.{key} names {column!r}, which is {cell(row, column)!r:.60} in {prompt.id}; {expected}")
+
+    labels = [_filled(cell(row, column)) for column in data.label_columns]
+    for column, label in zip(data.label_columns, labels, strict=True):
+        if isinstance(label, list | dict) or (isinstance(label, float) and not np.isfinite(label)):
+            raise refuse("label_columns", column, "expected a text or a finite number")
+    given = [_filled(cell(row, column)) if column else None for column in (data.vector_column, data.pass_rate_column)]
+    vector, rate = _numbers(given[0]), _rate(given[1])
+    if vector is None and given[0] is not None:
+        raise refuse("vector_column", data.vector_column, f"expected 1 to {MAX_VECTOR_SIZE} finite numbers")
+    if rate is None and given[1] is not None:
+        raise refuse("pass_rate_column", data.pass_rate_column, "expected a number from 0 to 1")
+    return msgspec.structs.replace(
+        prompt,
+        labels=tuple(None if label is None else _label(label) for label in labels),
+        vector=np.array(vector or [], "<f4").tobytes(),
+        pass_rate=rate,
+    )
+
+
+def require_features(train: Sequence[Prompt], data: DataSection) -> None:
+    """Raise DataError for a column that no prompt has, and for vectors of different sizes."""
+    sizes = {len(prompt.vector) // 4: prompt.id for prompt in train if prompt.vector}
+    for key, column, found in (
+        *(("label_columns", name, any(p.labels[i] for p in train)) for i, name in enumerate(data.label_columns)),
+        ("vector_column", data.vector_column, bool(sizes)),
+        ("pass_rate_column", data.pass_rate_column, any(prompt.pass_rate is not None for prompt in train)),
+    ):
+        if column and not found:
+            raise DataError(f"data.{key} names {column!r}, a column that none of the {len(train)} training rows has")
+    if len(sizes) > 1:
+        both = " and ".join(f"{size} numbers in {prompt}" for size, prompt in list(sizes.items())[:2])
+        raise DataError(f"data.vector_column = {data.vector_column!r} has {both}; expected as many in all rows")
+
+
+def with_estimates(train: Sequence[Prompt], path: str) -> list[Prompt]:
+    """Return the prompts with the pass rates that `gvm-stream prompts --json` has written for the same text and gold
+    answer. Raise DataError for another file, or one that has none of the prompts."""
+    where, rates = f"data.estimates = {path!r}", {}
+    for number, row in read_json_rows(path, where):
+        prompt, answer, rate = row.get("prompt"), row.get("answer"), _rate(row.get("pass_rate"))
+        if not (isinstance(prompt, str) and isinstance(answer, str)) or rate is None:
+            raise DataError(
+                f"{where}, line {number}: expected the texts `prompt` and `answer` and a `pass_rate` from 0 to 1, as "
+                f"`gvm-stream prompts RUN --json` writes them; pass_rate is {row.get('pass_rate')!r:.40}"
+            )
+        rates[prompt, answer] = rate
+    if not any((prompt.text, prompt.answer) in rates for prompt in train):
+        raise DataError(f"{where} has {len(rates)} prompts, and none of the {len(train)} training prompts of this run")
+    return [msgspec.structs.replace(p, pass_rate=rates.get((p.text, p.answer), p.pass_rate)) for p in train]
+
+
+def features_of(train: Sequence[Prompt], data: DataSection) -> Iterator[tuple[list[str], Features]]:
+    """Yield ids of prompts with their features."""
+    labels = {f"column {name}": [prompt.labels[i] for prompt in train] for i, name in enumerate(data.label_columns)}
+    if len(data.train_sets) > 1:
+        labels["set"] = [set_of(prompt.id) for prompt in train]
+    tokens, rates = [np.frombuffer(prompt.tokens, "<i4") for prompt in train], [prompt.pass_rate for prompt in train]
+    yield [prompt.id for prompt in train], Features(labels=labels, tokens=tokens, pass_rate=rates)
+    if some := [prompt for prompt in train if prompt.vector]:
+        vectors = np.frombuffer(b"".join(prompt.vector for prompt in some), "<f4").reshape(len(some), -1)
+        yield [prompt.id for prompt in some], Features(vectors={data.vector_column: vectors})
+
+
+def _filled(value: object) -> object:
+    return (value.strip() or None) if isinstance(value, str) else value
+
+
+def _label(value: object) -> str:
+    text = str(value).removesuffix(".0") if isinstance(value, float) else str(value)
+    return text[:MAX_LABEL_CHARACTERS].encode(errors="replace").decode()
+
+
+def _numbers(value: object) -> list[float] | None:
+    """Return a number or a list of numbers, also as a table writes them, or None if the value is neither."""
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            value = json.loads(value) if value.startswith("[") else float(value.replace(",", "."))
+    values: list[Any] = value if isinstance(value, list) else [value]
+    finite = all(isinstance(x, int | float) and abs(x) < MAX_MAGNITUDE for x in values)
+    return values if finite and 0 < len(values) <= MAX_VECTOR_SIZE else None
+
+
+def _rate(value: object) -> float | None:
+    percent = isinstance(value, str) and value.endswith("%")
+    numbers = _numbers(str(value)[:-1] if percent else value) or []
+    rate = numbers[0] / (100 if percent else 1) if len(numbers) == 1 else -1
+    return rate if 0 <= rate <= 1 else None
