@@ -23,7 +23,14 @@ WAYS = {
     f"max_lag {lag}, weights every {every}": {"allocation.max_lag": lag, "learner.publish_every": every}
     for lag, every in ((1, 1), (2, 1), (4, 1), (2, 2), (4, 4))
 }
-SMALL = {"eval.prompts": 10, "eval.samples": 1, "eval.every_steps": 0, "metrics.port": 0, "learner.measure_every": 0}
+SMALL = {
+    "eval.prompts": 10,
+    "eval.samples": 1,
+    "eval.every_steps": 0,
+    "metrics.port": 0,
+    "learner.measure_every": 0,
+    "allocation.policy": "cochran",
+}
 
 
 def run(settings: dict[str, Any], folder: Path) -> dict[str, float]:

@@ -82,6 +82,13 @@ def test_a_hopeless_prompt_comes_back_when_the_model_has_learned_it() -> None:
     assert share_at(0, train(allocator, 150, np.minimum(RATES + 0.5, 1))[-300:]) > 0.7
 
 
+def test_known_pass_rates_decide_the_first_batch() -> None:
+    allocator = allocator_with(shadow_uniform=0)
+    allocator.describe(IDS, Features(pass_rate=RATES))
+    assert share_at(0.5, train(allocator, 1)) > 0.6  # a third without them
+    assert allocator.variance_target is None
+
+
 def test_one_prompt_a_step_is_selected_too() -> None:
     allocator = allocator_with(prompts_per_step=1, shadow_uniform=0)
     allocator.describe(IDS, Features(pass_rate=RATES))
@@ -158,10 +165,10 @@ def test_the_measured_gain_is_the_true_one() -> None:
     assert 1.8 < allocator.gain.low < true < allocator.gain.high < 3
 
 
-def test_equal_chances_have_a_gain_of_exactly_one() -> None:
-    allocator = allocator_with(options={"probe": 1}, shadow_uniform=0.3)
+def test_a_batch_of_all_prompts_shows_the_gain_of_its_group_sizes() -> None:
+    allocator = allocator_with(prompts_per_step=300, shadow_uniform=0.3)
     train(allocator, 20)
-    assert (allocator.gain.low, allocator.gain.high) == pytest.approx((1, 1))
+    assert allocator.gain.low > 1.5
 
 
 @pytest.mark.parametrize("unbiased", [True, False])

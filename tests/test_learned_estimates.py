@@ -131,7 +131,8 @@ def test_what_would_have_no_effect_is_refused() -> None:
     with pytest.raises(ValueError, match='set estimates = "learned"'):
         BatchAllocator(Settings(), seed=0).describe(["a"], Features(length=[1]))
     with pytest.raises(ValueError, match=r"memory_versions = \(1, 2\) has no effect"):
-        Settings(policy="elimination", memory_versions=(1, 2))
+        Settings(estimates="learned", memory_versions=(1, 2))
+    assert not Settings(policy="elimination", memory_versions=(1, 2)).learns
 
 
 @pytest.mark.parametrize(("before", "after"), [(Settings(), LEARNED), (LEARNED, Settings())])

@@ -411,7 +411,7 @@ def test_a_policy_of_ones_own_takes_a_few_lines() -> None:
 @pytest.mark.parametrize(
     ("policy", "options", "message"),
     [
-        ("best", {}, "policy 'best' is unknown; there are .*dapo, gvm, gvm_two_stage.* uniform"),
+        ("best", {}, "policy 'best' is unknown; there are .*dapo, elimination, gvm, gvm_two_stage.* uniform"),
         ("uniform", {"size": 8}, "options of policy 'uniform': .*unknown field `size`"),
         ("gvm", {"alpha": "much"}, "options of policy 'gvm': Expected `float`, got `str`"),
         ("gvm", {"alpha": 0}, "alpha = 0.0 must be finite and above 0"),

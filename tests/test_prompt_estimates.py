@@ -15,14 +15,15 @@ from examples.arithmetic.model import build_tokenizer
 from gvm_stream import cli
 from gvm_stream.allocator.selection.census import Census
 from gvm_stream.broker.dispatcher import initial_state
-from gvm_stream.broker.rejected import RejectedAnswers
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.broker.sqlite_spool import SqliteSpool
+from gvm_stream.commands.doctor import content
 from gvm_stream.commands.report.verdicts import allocation_helps
 from gvm_stream.commands.watch import top_view
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.errors import GvmStreamError
+from gvm_stream.verify.rejected import RejectedAnswers
 from tests import wire_samples
 from tests.stream_processes import ROOT, free_address
 
@@ -130,8 +131,13 @@ def test_features_are_read_as_a_spreadsheet_writes_them(tmp_path) -> None:
         ({}, "--allocation.policy=uniform", 'data.label_columns = ["task"] has no effect on plain counts'),
     ],
 )
-def test_bad_features_are_refused_by_key_and_row(cells, override, message, tmp_path) -> None:
+def test_bad_features_are_refused_by_key_and_row(cells, override, message, tmp_path, capsys) -> None:
     good = {"prompt": "a", "answer": "1", "task": "x", "v": [1, 2], "rate": 0.5}
     (file := tmp_path / "t.jsonl").write_text(f"{json.dumps(good)}\n{json.dumps(good | {'prompt': 'b'} | cells)}")
+    overrides = [f"--data.train={file}", *COLUMNS, *filter(None, [override])]
     with pytest.raises(GvmStreamError, match=re.escape(message)):
-        begin(f"--data.train={file}", *COLUMNS, *filter(None, [override]))
+        begin(*overrides)
+    assert cli.main(["verify", "check", str(MAIN_JOB), *overrides]) == 2
+    assert message in capsys.readouterr().err
+    if "policy" not in override:
+        assert message in content.data(load_config(MAIN_JOB, overrides)).found

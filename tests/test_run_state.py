@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator.types import Fate
+from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.journal import Published, Trained, decode_entry
 from gvm_stream.broker.run_state import RunState, recover
 from gvm_stream.config import Config
@@ -26,9 +27,7 @@ CHANCES: dict[str, Any] = {
 
 
 def fresh(config: Config) -> RunState:
-    prompts = prompt_set()
-    lengths = [len(p.tokens) // 4 for p in prompts.train]
-    return RunState(config, [p.id for p in prompts.train], [p.id for p in prompts.heldout[:4]], lengths)
+    return initial_state(config, prompt_set())
 
 
 def encoded(state: RunState) -> bytes:
@@ -51,7 +50,8 @@ def torment(stage: Stage, chance: random.Random) -> None:
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
 def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> None:
     chance = random.Random(7)
-    made = config(steps=4, every=2, **plan, **CHANCES, rollouts_per_prompt=4, max_rollouts=6, max_lag=2, rounds_ahead=1)
+    chances = CHANCES | ({"change_point": 3.0, "estimates": "learned"} if plan["policy"] == "elimination" else {})
+    made = config(steps=4, every=2, **plan, **chances, rollouts_per_prompt=4, max_rollouts=6, max_lag=2, rounds_ahead=1)
     stage = Stage(made)
     Learner(stage)
     for name in ("p", "q"):

@@ -83,9 +83,8 @@ class BatchAllocator:
         """Give features of prompts, so that each gets its prior from prompts like it. Raise ValueError for bad features
         or unless the estimates are learned. Nothing has changed then."""
         with self._lock:
-            population = population_of(self._estimates)
-            encoded = population.encode(features, len(prompts))
-            population.describe(np.array(self._positions(prompts), np.int64), encoded)
+            encoded = population_of(self._estimates).encode(features, len(prompts))
+            self._planner.describe(np.array(self._positions(prompts), np.int64), encoded)
 
     def candidates_for(self, count: int) -> int:
         """Return how many candidates to offer to `select` for `count` prompts. From more, it takes the best ones less
@@ -118,7 +117,7 @@ class BatchAllocator:
                 self._offered = (asked.tolist() + self._offered)[: max(RECENT, offered)]
                 drawn = selector.thin(self._planner.view(np.array(self._offered), self.version, rng), offered)
             else:
-                of = np.zeros(offered, np.int64) if strata is None else np.unique(strata, return_inverse=True)[1]
+                of = np.unique([""] * offered if strata is None else list(map(str, strata)), return_inverse=True)[1]
                 drawn = selector.select(self._planner.view(asked, self.version, rng), count, of)
             if selector.policy.unbiased:
                 self._weights.update(zip(asked[drawn.indices].tolist(), drawn.weights.tolist(), strict=True))

@@ -20,6 +20,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
+from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.planning import Plan, round_to_sum
 from gvm_stream.allocator.policies import Policy, View
@@ -80,6 +81,10 @@ class FixedGroups:
         self.groups_per_step = round(settings.prompts_per_step * settings.budget.rollouts) // n
         self._sampling: deque[tuple[int, list[WorkItem]]] = deque()
         """(policy version, work items) of the steps that are not finished, group by group."""
+
+    def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
+        """Do the same as `OnlineAllocator.describe`."""
+        self.allocator.describe(prompts, features)
 
     def step(self) -> list[PromptId]:
         """Return the prompts of the next step's groups, with the groups of a prompt next to each other. The list is

@@ -124,12 +124,14 @@ class OnlineAllocator:
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
         """Give features of prompts that were added, so that each gets its prior from prompts like it.
 
-        Raise KeyError for an unknown prompt, and ValueError for bad features or unless the estimates are learned.
+        Raise ValueError for an unknown prompt, for bad features, or unless the estimates are learned.
         Nothing has changed then.
         """
         population = population_of(self.estimates)
+        if unknown := [prompt for prompt in prompts if prompt not in self.prompts.position]:
+            raise ValueError(f"prompt {unknown[0]!r} has features, but was not added")
         positions = np.array([self.prompts.position[prompt] for prompt in prompts], np.int64)
-        population.describe(positions, population.encode(features, len(positions)))
+        self.planner.describe(positions, population.encode(features, len(positions)))
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
         """Take prompts from `source`, which may be endless, as steps need them. The newest `window` prompts are held,
@@ -341,7 +343,7 @@ class OnlineAllocator:
     @property
     def gain(self) -> Gain:
         """What the policy has saved over uniform allocation so far, measured by the shadow-uniform visits."""
-        return (self._visits.signal if self.planner.measures_signal else self._visits.gain).estimate()
+        return (self._visits.signal if self.planner.gain_measure == "signal" else self._visits.gain).estimate()
 
     @property
     def by_acceptance(self) -> ByAcceptance:

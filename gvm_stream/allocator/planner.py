@@ -10,6 +10,8 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.learned.estimates import population_of
+from gvm_stream.allocator.learned.features import Encoded
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.planning import SLACK
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, View
@@ -73,11 +75,16 @@ class Planner:
     def gain_measure(self) -> Literal["signal", "variance"] | None:
         """What the gain over uniform allocation compares; None if shadow visits are made just like the others."""
         if self.selector is not None:
-            return "signal" if self.measures_signal else "variance"
+            return "signal" if self.measures_signal and self.selector.has_skipped else "variance"
         settings, budget = self.settings, self.settings.budget
         bound = isinstance(budget, Rollouts) and budget.rollouts in (settings.min_rollouts, settings.max_rollouts)
         alike = isinstance(self.policy.unwrapped(), Uniform) or (bound and not self.spreads)
         return None if alike and self.design == "planned" and not self.refills else "variance"
+
+    def describe(self, prompts: Ints, features: Encoded) -> None:
+        population_of(self.estimates).describe(prompts, features)
+        if self.selector is not None and features.logits is not None:
+            self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
     def select(self, usable: Ints, step: int, version: int) -> list[int] | None:
         """Return the prompts of a step if the policy chooses them, otherwise None."""
@@ -139,7 +146,7 @@ class Planner:
             if plan.rules is not None:
                 for i, rule in zip(rest.tolist(), plan.rules, strict=True):
                     rules[i] = rule
-        if selection is not None:
+        if selection is not None and self.estimates.knows_costs:  # before, the unit of the energies is not known
             self.variance_target = self._target(view, rollouts)
         columns = (rollouts.tolist(), view.weight.tolist(), _priors(view), shadow.tolist(), rules)
         spread = self.policy.between_prompts(view).tolist()

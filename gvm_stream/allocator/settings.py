@@ -46,7 +46,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     policy."""
     estimates: Literal["auto", "counts", "learned"] = "auto"
     """`counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior for each
-    prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for `elimination`."""
+    prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for `elimination`,
+    unless one of `OF_COUNTS` is set."""
     memory_versions: tuple[float, float] = (16.0, 128.0)
     """Numbers of policy versions after which the fast and the slow counts of earlier visits have decayed to 1/e."""
     prior: tuple[float, float] = (0.5, 0.5)
@@ -121,15 +122,21 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"reward_range = {self.reward_range} must rise")
         if self.estimates not in ("auto", "counts", "learned"):
             raise ValueError(f"estimates = {self.estimates!r} must be auto, counts or learned")
-        for field in msgspec.structs.fields(self) if self.learns else ():
-            if field.name in OF_COUNTS and (given := getattr(self, field.name)) != field.default:
-                raise ValueError(f'{field.name} = {given} has no effect on learned estimates: set estimates = "counts"')
+        if self.estimates == "learned" and (name := self._setting_of_counts()):
+            raise ValueError(f'{name} = {getattr(self, name)} has no effect with estimates = "learned"')
         self._try(policy, design)
 
     @property
     def learns(self) -> bool:
         """True if the estimates are the learned ones."""
-        return isinstance(self.make_policy(), Elimination) if self.estimates == "auto" else self.estimates == "learned"
+        if self.estimates != "auto":
+            return self.estimates == "learned"
+        return isinstance(self.make_policy(), Elimination) and not self._setting_of_counts()
+
+    def _setting_of_counts(self) -> str:
+        """Return the name of a setting that was changed and that only plain counts have, or an empty string."""
+        defaults = dict(zip(self.__struct_fields__, self.__struct_defaults__, strict=True))
+        return next((name for name in OF_COUNTS if not np.array_equal(getattr(self, name), defaults[name])), "")
 
     def _try(self, policy: Policy, design: Design) -> None:
         """Plan for a prompt of which nothing is known, so that the policy raises its errors about the settings at

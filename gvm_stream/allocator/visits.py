@@ -368,8 +368,7 @@ class Visits:
                 variance += error
                 if self._planner.measures_signal:
                     self.signal.observe(self._closed[number], visit.chance)
-                else:
-                    self.gain.observe(visit.shadow, error + visit.spread, visit.tokens + self._visit_cost(visit))
+                self.gain.observe(visit.shadow, error + visit.spread, visit.tokens + self._visit_cost(visit))
                 self.by_acceptance.observe(self._closed[number], visit.tokens)
                 if not visit.assisted:
                     self.calibration.observe(self._closed[number], visit.first)

@@ -42,7 +42,6 @@ from gvm_stream.broker.journal import (
     decode_entry,
 )
 from gvm_stream.broker.record import EvalRow, Record
-from gvm_stream.broker.rejected import RejectedAnswers
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import visit_frequencies
@@ -51,6 +50,7 @@ from gvm_stream.data.starts import Starts
 from gvm_stream.errors import StreamError
 from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.verify.flaky import FlakyPrompts
+from gvm_stream.verify.rejected import RejectedAnswers
 
 log = logging.getLogger(__name__)
 

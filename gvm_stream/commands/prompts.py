@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from gvm_stream.errors import ConfigError, plain
 
 if TYPE_CHECKING:
-    from gvm_stream.broker.prompt_rows import PromptRow
+    from gvm_stream.commands.prompt_rows import PromptRow
 
 SHOWN = 20
 STATES = ("active", "solved", "hopeless", "quarantined")
@@ -41,7 +41,7 @@ def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"--number {options.number}: expected a number above 0")
     import msgspec
 
-    from gvm_stream.broker.prompt_rows import read_prompt_rows
+    from gvm_stream.commands.prompt_rows import read_prompt_rows
 
     everything = read_prompt_rows(options.run)
     rows = [row for row in everything if options.state in (None, row.state)]

@@ -442,13 +442,12 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
             raise ValueError(
                 f'allocation.policy = "{a.policy}" chooses the prompts itself, so data.train_sets can have no share'
             )
-        for key in ("label_columns", "vector_column", "pass_rate_column", "estimates"):
-            if value := getattr(self.data, key):
-                given = f"data.{key} = {msgspec.json.encode(value).decode()} has no effect"
-                if not settings.learns:
-                    raise ValueError(f'{given} on plain counts: set allocation.estimates = "learned"')
-                if self.environment.id and key != "estimates":
-                    raise ValueError(f"{given} with environment.id, whose tasks have no columns")
+        for key in self.data.feature_keys:
+            given = f"data.{key} = {msgspec.json.encode(getattr(self.data, key)).decode()} has no effect"
+            if not settings.learns:
+                raise ValueError(f'{given} on plain counts: set allocation.estimates = "learned"')
+            if self.environment.id and key != "estimates":
+                raise ValueError(f"{given} with environment.id, whose tasks have no columns")
         design = settings.design or policy.designs[0]
         if (design != "planned" or a.keep) and advantage != "allocated":
             raise ValueError(

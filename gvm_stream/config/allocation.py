@@ -106,7 +106,8 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Literal["auto", "counts", "learned"],
         Meta(
             description="`learned`: each prompt has a prior from prompts like it, and forgetting is learned. `counts`: "
-            "one prior for all, with memory_versions, learn_prior and change_point. `auto`: `learned` for elimination."
+            "one prior for all, with memory_versions, learn_prior and change_point. `auto`: `learned` for elimination "
+            "unless one of these is set."
         ),
     ] = "auto"
     memory_versions: Annotated[

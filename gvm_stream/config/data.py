@@ -195,6 +195,13 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     ] = "drop"
     reasoning_gym: ReasoningGymSection = ReasoningGymSection()
 
+    @property
+    def feature_keys(self) -> list[str]:
+        """Those keys for the priors of prompts that are set."""
+        return [
+            key for key in ("label_columns", "vector_column", "pass_rate_column", "estimates") if getattr(self, key)
+        ]
+
 
 class PromptSource(NamedTuple):
     """A set of prompts, with the keys that hold for it."""

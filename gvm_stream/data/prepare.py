@@ -122,7 +122,7 @@ def _usable(
                 contradictions.append(f"{first_row} and {row}")
                 continue
             if first_row == row or data.duplicates == "keep":
-                yield row, with_features(prompt, raw.columns, data) if split == "train" else prompt
+                yield row, prompt
                 continue
             duplicates.append(f"{first_row} and {row}")
             prompt = Problem("duplicate", f"the same prompt and answer as row {first_row}")
@@ -151,7 +151,7 @@ def read_prompt(
     name: str = "",
 ) -> Prompt | Problem:
     """Return the prompt of a row, or the problem that makes the row unusable. Without an encoder, it has no tokens.
-    `name` is that of the set of prompts if there are several."""
+    `name` is that of the set of prompts if there are several. Raise DataError for a bad feature."""
     found = read_messages(row.prompt, chat=data.format == "chat")
     if isinstance(found, Problem):
         return found
@@ -173,7 +173,7 @@ def read_prompt(
         return Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {data.max_prompt_tokens}")
     solution = cell(row.columns, data.solution_column) if split == "train" else None
     by_function = "python" in ((gold.verifier,) if gold.verifier else used_kinds(verifier))
-    return Prompt(
+    prompt = Prompt(
         id=f"{label(split, name)}-{row.number}",
         text=shown_text(messages),
         tokens=_int32(ids),
@@ -183,6 +183,7 @@ def read_prompt(
         columns=needed_columns(verifier.function, row.columns) if by_function else "",
         solution=_int32(encoder.encode_response(solution)) if encoder and isinstance(solution, str) else b"",
     )
+    return with_features(prompt, row.columns, data) if split == "train" and data.feature_keys else prompt
 
 
 def _int32(ids: Sequence[int]) -> bytes:

@@ -80,11 +80,11 @@ class GRPOTrainer(trl.GRPOTrainer):
         args.ignore_data_skip = True  # resumed runs take new prompts, not those of the first steps
         settings = structs.replace(settings, prompts_per_step=int(prompts), max_lag=1)  # data is read a batch ahead
         self._dataset, self._planned = train_dataset, deque[list[str]]()
-        self._groups = FixedGroups(settings, n, [str(i) for i in range(len(train_dataset))], seed=args.seed)
+        ids = [str(i) for i in range(len(train_dataset))]
+        self._groups = FixedGroups(settings, n, ids, seed=args.seed)
         if settings.learns or label_columns:
             labels = {name: train_dataset[name][:] for name in label_columns}
-            allocator = self._groups.allocator
-            allocator.describe(allocator.prompts.ids, prompt_features(train_dataset["prompt"][:], labels))
+            self._groups.describe(ids, prompt_features(train_dataset["prompt"][:], labels))
         rows = IterableDataset.from_generator(Stream(self._coming))
         super().__init__(model, reward_funcs, args, rows, *more, **options)
 

@@ -59,6 +59,9 @@ class Encoded(NamedTuple):
 def encode(features: Features, count: int) -> Encoded:
     """Return the features of `count` prompts as columns. Raise ValueError, which names the feature, for one that is not
     finite or has another shape."""
+    for kind in ("labels", "vectors"):
+        if not hasattr(given := getattr(features, kind), "items"):
+            raise ValueError(f"feature {kind} is a {type(given).__name__}, expected a dict of them by name")
     labels = {f"labels[{name!r}]": values for name, values in features.labels.items()}
     texts = {name: _labels(name, values, count) for name, values in labels.items()}
     dense, sizes = {}, {}
@@ -111,7 +114,7 @@ def _numbers(
     try:
         array = np.asarray(values)
     except ValueError:
-        raise ValueError(f"feature {name} has entries of different sizes") from None
+        raise ValueError(f"feature {name} has entries of different sizes, or None") from None
     if array.dtype.kind not in "biuf":
         raise ValueError(f"feature {name} has entries that are not numbers")
     shape, array = array.shape, array[:, None] if array.ndim == 1 else array

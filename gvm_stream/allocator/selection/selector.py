@@ -47,6 +47,15 @@ class Selector:
         """Return the number of candidates at which the best ones are about certain to be among `count` prompts."""
         return max(math.ceil(round(count * min(1 / self._mean_chance, MAX_CANDIDATES), 6)), MIN_CANDIDATES)
 
+    @property
+    def has_skipped(self) -> bool:
+        return any(self.skipped_tokens.values())
+
+    def expect(self, view: View) -> None:
+        """Set the number of the first candidates by some prompts like them."""
+        if not self.has_skipped and len(view.prompts):
+            self._mean_chance = float(self.policy.chances(view).mean())
+
     def select(
         self, view: View, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
     ) -> Selection:

@@ -10,6 +10,7 @@ from typing import Literal
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.memory_needs import DTYPE_BYTES, shape_of
 from gvm_stream.commands.preflight import preflight
+from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config import Config
 from gvm_stream.config.data import PromptSource, Split, prompt_sources
 from gvm_stream.config.verifier import used_kinds
@@ -162,6 +163,8 @@ def data(config: Config) -> Finding:
             bad = "".join(f", {number} {problem}" for problem, number in sorted(problems.items()))
             part = "the first" if rows == ROWS else "all"
             found.append(f"{label(split, source.name)}: {usable[-1]:,} of {part} {rows:,} rows usable{bad}")
+        if config.data.feature_keys:  # any row may be the only one with a column
+            check_rows(config)
     except GvmStreamError as error:
         return Finding("fail", str(error), "correct the [data] section")
     text, advice = "; ".join(found), "gvm-stream verify check --config FILE names the rows"

@@ -65,11 +65,12 @@ def simulate_records(options: argparse.Namespace, configure: Configure) -> None:
 
 
 def _settings(name: str, configure: Configure) -> Settings:
-    policy, _, wanted = name.partition("@")
+    named, _, wanted = name.partition("@")
+    policy, _, design = named.partition("/")
 
     def of(rollouts: int) -> Settings:
         fixed = {"policy": policy, "budget": {"type": "rollouts", "rollouts": rollouts}, "shadow_uniform": 0}
-        fixed |= {"prompts_per_step": 1, "steps": None, "retire_alpha": 0}
+        fixed |= {"design": design or None, "prompts_per_step": 1, "steps": None, "retire_alpha": 0}
         single = {"coefficient": "reinforce", "min_rollouts": 1} if rollouts == 1 else {}
         return configure(name, {"max_rollouts": max(8 * rollouts, 32), **single}, fixed)
 

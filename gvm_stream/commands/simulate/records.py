@@ -90,7 +90,7 @@ def read_records(path: Path, model: str | None = None) -> Records:
     """Return the records of `model`, or of the first one. Raise DataError for what is not a file of records."""
     where = f"--records {path}"
     if path.is_dir():
-        from gvm_stream.broker.prompt_rows import read_prompt_rows
+        from gvm_stream.commands.prompt_rows import read_prompt_rows
 
         rows: Rows = enumerate(msgspec.to_builtins(read_prompt_rows(path)), 1)
     else:
@@ -101,7 +101,7 @@ def read_records(path: Path, model: str | None = None) -> Records:
         return _of_model(_convert(chain([first], rows), _Record, where), model, where)
     if model is not None:
         raise ConfigError(f"--model {model} has no effect: {where} is of one run")
-    estimates = _convert(chain([first], rows), _Estimate, where)
+    estimates = sorted(_convert(chain([first], rows), _Estimate, where), key=lambda row: row.id)
     rates, strengths, costs = np.array([(row.pass_rate, row.strength, max(row.tokens, 1)) for row in estimates]).T
     texts, sets = [row.prompt for row in estimates], [set_of(row.id) or None for row in estimates]
     return Records(rates=rates, costs=costs, labels={"set": sets}, texts=texts, strengths=strengths)

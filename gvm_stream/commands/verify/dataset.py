@@ -9,6 +9,7 @@ from gvm_stream.config.data import Split, prompt_sources
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.check import Problem
 from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.features import require_features, with_estimates
 from gvm_stream.data.prepare import read_prompt
 from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.sources import source_rows
@@ -29,7 +30,8 @@ class Checked(msgspec.Struct):
 
 
 def check_rows(config: Config, encoder: PromptEncoder | None = None) -> Checked:
-    """Check all rows, with an encoder also whether they can be encoded. Raise DataError if the source cannot be read.
+    """Check all rows, with an encoder also whether they can be encoded. Raise DataError if the source cannot be read,
+    and for bad features.
 
     Held-out rows are read first, because a training row with the same prompt as a held-out row is refused.
     """
@@ -40,6 +42,7 @@ def check_rows(config: Config, encoder: PromptEncoder | None = None) -> Checked:
     by_task = "reasoning_gym" in used_kinds(config.verifier)
     checked = Checked()
     seen: Seen = {}
+    train: list[Prompt] = []
     for split, source in sources:
         own = encoder and encoder.with_system(source.data.system)
         for row in source_rows(source, split, entries=by_task):
@@ -55,6 +58,12 @@ def check_rows(config: Config, encoder: PromptEncoder | None = None) -> Checked:
             checked.answered += prompt.answered
             if split == "train":
                 checked.first = checked.first or prompt
+                if data.feature_keys:
+                    train.append(prompt)
+    if train:
+        require_features(train, data)
+        if data.estimates:
+            with_estimates(train, data.estimates)
     return checked
 
 
