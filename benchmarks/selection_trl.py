@@ -1,6 +1,6 @@
 """TRL's GRPOTrainer on the mixed pool, alone and with policy `elimination`, after equally many generated tokens.
 
-python -m benchmarks.selection_trl --json [--seeds 0,1,2,3,4] [--tokens 300000] [--lr 3e-4]
+python -m benchmarks.selection_trl --json [--seeds 0,1,2,3,4] [--tokens 200000] [--lr 3e-4]
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WAYS = {"alone": "TRL alone, groups of 8", "elimination": "groups of 8 for the p
 def main() -> None:
     arguments = parser(__doc__)
     arguments.add_argument("--seeds", default="0,1,2,3,4")
-    arguments.add_argument("--tokens", type=int, default=300_000)
+    arguments.add_argument("--tokens", type=int, default=200_000)
     arguments.add_argument("--lr", type=float, default=3e-4)
     options = arguments.parse_args()
     seeds = [int(seed) for seed in options.seeds.split(",")]

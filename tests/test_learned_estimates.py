@@ -69,7 +69,7 @@ def test_useless_features_cost_next_to_nothing(labels: dict) -> None:
 
 def test_a_pass_rate_holds_before_the_first_rollout() -> None:
     estimates = estimates_with(Features(pass_rate=[0.0, 0.3, 1.0, None] * (SIZE // 4)))
-    assert estimates.posterior(ALL[:4], 0).mean() == pytest.approx([0.02, 0.3, 0.98, 0.5])
+    assert estimates.posterior(ALL[:4], 0).mean() == pytest.approx([0.01, 0.3, 0.99, 0.5])
 
 
 def test_the_cost_of_a_new_prompt_is_that_of_its_task() -> None:

@@ -20,7 +20,7 @@ VECTOR_COLUMNS = 64
 MAX_VECTOR_SIZE = 16_384
 MAX_MAGNITUDE = 1e30
 LENGTH_BINS_PER_OCTAVE = 8
-PASS_RATE_MARGIN = 0.02
+PASS_RATE_MARGIN = 0.01
 """A pass rate counts as at least this far from 0 and 1, because it comes from a few samples."""
 CHUNK = 2048
 """Number of prompts that are converted at a time."""

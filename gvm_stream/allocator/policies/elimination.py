@@ -16,6 +16,7 @@ from gvm_stream.allocator.statistics.posterior import Posterior
 
 STATES = ("active", "solved", "hopeless")
 ACTIVE, SOLVED, HOPELESS = range(3)
+EARLY_MARGIN = 0.2
 MAX_WEIGHT_RATIO = 10.0
 """Unbiased form: greatest ratio of two chances, and so of two weights 1/q."""
 
@@ -43,12 +44,22 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     margin: float = 0.1
     """A prompt is hopeless if its expected acceptance rate is within this of 0, and solved if it is within this of
     1."""
+    min_visits: int = 4
+    """Before so many visits, the margin is `EARLY_MARGIN` times as wide. Where many gold answers are wrong, a single
+    failure would otherwise eliminate the hard prompts, too."""
     probe: float = 0.005
     """Least q."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        ranges = {"focus": (0, 16), "cost_power": (0, 4), "quantile": (0, 1), "margin": (0, 0.5), "probe": (0.001, 1)}
+        ranges = {
+            "focus": (0, 16),
+            "cost_power": (0, 4),
+            "quantile": (0, 1),
+            "margin": (0, 0.5),
+            "min_visits": (0, 1000),
+            "probe": (0.001, 1),
+        }
         for name, (low, high) in ranges.items():
             if not low <= (value := getattr(self, name)) <= high:
                 raise ValueError(f"{name} = {value} must be from {low} to {high}")
@@ -56,14 +67,14 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             if (value := getattr(self, name)) != getattr(Elimination(), name):
                 raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
 
-    def states(self, posterior: Posterior) -> Ints:
+    def states(self, posterior: Posterior, visits: Ints) -> Ints:
         """Return the index into `STATES` for each prompt."""
-        p = posterior.mean()
-        return np.where(p < self.margin, HOPELESS, np.where(p > 1 - self.margin, SOLVED, ACTIVE))
+        p, margin = posterior.mean(), self.margin * np.where(visits < self.min_visits, EARLY_MARGIN, 1)
+        return np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
 
     def chances(self, view: View) -> Floats:
         """Return q for each of these prompts, above 0 and at most 1."""
-        active = self.states(view.posterior) == ACTIVE
+        active = self.states(view.posterior, view.visits) == ACTIVE
         if self.unbiased or not active.any():
             active[:] = True
         if self.unbiased:
