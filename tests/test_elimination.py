@@ -64,7 +64,7 @@ def share_at(rate: float, prompts) -> float:
 
 @pytest.mark.parametrize("form", FORMS)
 def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
-    allocator = allocator_with(**FORMS[form], shadow_uniform=0)
+    allocator = allocator_with(**FORMS[form], shadow_uniform=0, options={"min_visits": 1})
     train(allocator, 100)
     late = train(allocator, 30)
     assert share_at(0.5, late) > 0.8
@@ -76,10 +76,17 @@ def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
 
 
 def test_a_hopeless_prompt_comes_back_when_the_model_has_learned_it() -> None:
-    allocator = allocator_with(shadow_uniform=0)
+    allocator = allocator_with(shadow_uniform=0, options={"min_visits": 1})
     train(allocator, 40)
     assert allocator.census().prompts["hopeless"] > 90
     assert share_at(0, train(allocator, 150, np.minimum(RATES + 0.5, 1))[-300:]) > 0.7
+
+
+@pytest.mark.parametrize(("min_visits", "hopeless"), [(4, 100), (0, 200)])
+def test_before_its_own_visits_only_a_very_low_prior_eliminates_a_prompt(min_visits: int, hopeless: int) -> None:
+    allocator = allocator_with(options={"min_visits": min_visits})
+    allocator.describe(IDS, Features(pass_rate=[0.0, 0.05, 0.5] * 100))
+    assert allocator.census().prompts["hopeless"] == hopeless
 
 
 def test_known_pass_rates_decide_the_first_batch() -> None:

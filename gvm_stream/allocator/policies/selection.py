@@ -66,8 +66,8 @@ class PromptGdro(Uniform, frozen=True, kw_only=True):
     def weights(self, posterior: Posterior) -> Floats:
         p = posterior.mean()
         bins = np.digitize(p, self.edges)
-        loss: Floats = np.bincount(bins, 1 - p)[bins] / np.bincount(bins)[bins]
-        return np.minimum(np.exp(self.eta * loss), self.max_weight)
+        loss = np.bincount(bins, 1 - p)[bins] / np.bincount(bins)[bins]
+        return np.asarray(np.minimum(np.exp(self.eta * loss), self.max_weight))
 
 
 @register("cures")
