@@ -69,6 +69,7 @@ def test_what_did_not_happen_would_be_counted(name: str) -> None:
 def test_every_metric_is_set_in_a_run_but_for_what_did_not_happen(tmp_path: Path) -> None:
     settings = {
         "run__steps": "100000",
+        "allocation__policy": "elimination",
         "allocation__shadow_uniform": "0.3",
         "eval__prompts": "50",
         "learner__kl_coefficient": "0.001",
