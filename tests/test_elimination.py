@@ -15,6 +15,7 @@ from gvm_stream.allocator import (
     Features,
     FixedGroups,
     OnlineAllocator,
+    Policy,
     Rollouts,
     Scored,
     Settings,
@@ -231,3 +232,15 @@ def test_prompt_gdro_samples_alike_and_weights_hard_bins_more() -> None:
     assert len({group.prompt for group in groups}) == 300
     weights = [np.mean([g.weight for g in groups if RATES[int(g.prompt)] == rate]) for rate in (0, 0.5, 1)]
     assert weights == pytest.approx([5, np.e, 1], rel=0.06)
+
+
+def test_a_users_policy_may_have_an_option_called_weights() -> None:
+    class Mine(Policy, frozen=True, kw_only=True):
+        weights: tuple[float, float] = (1.0, 2.0)
+
+        def values(self, view):
+            return self.weights[0] * view.energy_success + self.weights[1] * view.energy_failure
+
+    allocator = OnlineAllocator(Settings(), seed=0, policy=Mine())
+    allocator.add(IDS)
+    assert {group.weight for group in train(allocator, 1)} == {1.0}

@@ -192,7 +192,8 @@ class Planner:
             energy_success=success,
             energy_failure=failure,
             cost=cost,
-            weight=weights(s.objective, posterior.mean(), s.coefficient) * self.policy.unwrapped().weights(posterior),
+            weight=weights(s.objective, posterior.mean(), s.coefficient)
+            * self.policy.unwrapped().objective_factors(posterior),
             visits=e.visits(prompts),
             version=version,
             coefficient=s.coefficient,

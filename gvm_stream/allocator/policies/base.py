@@ -155,7 +155,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         the epoch."""
         return None
 
-    def weights(self, posterior: Posterior) -> Floats | float:
+    def objective_factors(self, posterior: Posterior) -> Floats | float:
         """Return factors [B] on the weights that the prompts have in the objective."""
         return 1.0
 

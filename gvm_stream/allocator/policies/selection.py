@@ -63,7 +63,7 @@ class PromptGdro(Uniform, frozen=True, kw_only=True):
         if not (0 <= self.eta <= 100 and self.max_weight >= 1):
             raise ValueError(f"eta = {self.eta} must be from 0 to 100, max_weight = {self.max_weight} at least 1")
 
-    def weights(self, posterior: Posterior) -> Floats:
+    def objective_factors(self, posterior: Posterior) -> Floats:
         p = posterior.mean()
         bins = np.digitize(p, self.edges)
         loss = np.bincount(bins, 1 - p)[bins] / np.bincount(bins)[bins]

@@ -74,7 +74,7 @@ def _emphasis(settings: Settings) -> Floats:
     known = Posterior.exactly(POINTS)
     if planner.selector is not None and planner.measures_signal:
         return planner.selector.policy.chances(replace(planner.view(np.arange(len(POINTS)), 0), posterior=known))
-    return np.ones(len(POINTS)) * planner.policy.weights(known)
+    return np.ones(len(POINTS)) * planner.policy.objective_factors(known)
 
 
 def _of_allocator(config: Config, design: str, n: int) -> tuple[Floats, str]:
