@@ -65,11 +65,17 @@ def share_at(rate: float, prompts) -> float:
 
 @pytest.mark.parametrize("form", FORMS)
 def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
-    allocator = allocator_with(**FORMS[form], shadow_uniform=0, options={"min_visits": 1})
+    allocator = allocator_with(**FORMS[form], shadow_uniform=0)
     train(allocator, 100)
     late = train(allocator, 30)
     assert share_at(0.5, late) > 0.8
     assert min(share_at(0, late), share_at(1, late)) > 0
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_census_finds_the_thirds_if_one_visit_is_enough(form: str) -> None:
+    allocator = allocator_with(**FORMS[form], shadow_uniform=0, options={"min_visits": 1})
+    train(allocator, 130)
     census = allocator.census()
     assert census.prompts == pytest.approx({"active": 100, "solved": 100, "hopeless": 100}, abs=30)
     assert min(census.skipped_tokens.values()) > 0
@@ -77,8 +83,8 @@ def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
 
 
 def test_a_hopeless_prompt_comes_back_when_the_model_has_learned_it() -> None:
-    allocator = allocator_with(shadow_uniform=0, options={"min_visits": 1})
-    train(allocator, 40)
+    allocator = allocator_with(shadow_uniform=0)
+    train(allocator, 300)
     assert allocator.census().prompts["hopeless"] > 90
     assert share_at(0, train(allocator, 150, np.minimum(RATES + 0.5, 1))[-300:]) > 0.7
 
