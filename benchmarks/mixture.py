@@ -4,7 +4,8 @@ SmolLM2-135M-Instruct with LoRA learns a mixture of six short tasks, from trivia
 Every batch has 48 rollouts of 4 tokens. The allocator is not told the task of a prompt. Held-out prompts are of the
 same mixture; accuracy and pass@16 are exact, as in `benchmarks.pretrained`.
 
-    python -m benchmarks.mixture --json [--seeds 0,1,2] [--methods NAMES] [--rates RATES] [--steps 16] [--folder DIR]
+    python -m benchmarks.mixture --json [--seeds 0,1,2] [--methods NAMES] [--rates RATES] [--steps 16]
+        [--hopeless 200] [--every 4] [--folder DIR]
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ TASKS: dict[str, Callable[[Draw], tuple[str, int]]] = {
     "quotient": lambda draw: (f"{(a := draw(101, 999)) * (b := draw(13, 97))}/{b}=", a),
     "root": lambda draw: (f"sqrt({(a := draw(101, 999)) ** 2})=", a),
 }
+HOPELESS = ("quotient", "root")
 TRAIN, HELDOUT = 200, 16
 """Prompts of each task."""
 COMMON = {
@@ -41,7 +43,6 @@ COMMON = {
     "learner.lora_rank": 16,
     "learner.mini_batches": 4,
     "learner.lr": 2e-4,
-    "learner.checkpoint_every": 4,
     "learner.keep_checkpoints": 100,
 }
 ELIMINATION = {"allocation.policy": "elimination"}
@@ -51,21 +52,27 @@ GROUPS = {
     "allocation.rollouts_per_prompt": 4,
     "allocation.min_rollouts": 2,
 }
-METHODS: dict[str, dict[str, Any]] = {"one_each": {}, "elimination": ELIMINATION, "groups": ELIMINATION | GROUPS}
+METHODS: dict[str, dict[str, Any]] = {
+    "one_each": {},
+    "elimination": ELIMINATION,
+    "groups": ELIMINATION | GROUPS,
+    "less_focus": ELIMINATION | {"allocation.options": "{focus=0.5}"},
+}
 TARGETS = (0.4, 0.45, 0.5)
 
 
-def write_prompts(folder: Path) -> dict[str, Path]:
+def write_prompts(folder: Path, hopeless: int = TRAIN) -> dict[str, Path]:
     """Write both splits, and return the keys that name them."""
     rng = random.Random(0)
     splits: dict[str, list[str]] = {"train": [], "heldout": []}
-    for task in TASKS.values():
+    for name, task in TASKS.items():
+        count = hopeless if name in HOPELESS else TRAIN
         answers: dict[str, int] = {}
-        while len(answers) < TRAIN + HELDOUT:
+        while len(answers) < count + HELDOUT:
             answers.setdefault(*task(rng.randint))
         rows = [json.dumps({"prompt": prompt, "answer": str(answer)}) + "\n" for prompt, answer in answers.items()]
-        splits["train"] += rows[:TRAIN]
-        splits["heldout"] += rows[TRAIN:]
+        splits["train"] += rows[:count]
+        splits["heldout"] += rows[count:]
     for split, rows in splits.items():
         (folder / f"{split}.jsonl").write_text("".join(rows))
     return {f"data.{split}": folder / f"{split}.jsonl" for split in splits}
@@ -87,9 +94,13 @@ def curves(run: dict[str, Any]) -> dict[str, Any]:
 def main() -> None:
     arguments = parser(__doc__)
     arguments.add_argument("--seeds", default="0,1,2")
-    arguments.add_argument("--methods", default=",".join(METHODS))
+    arguments.add_argument("--methods", default="one_each,elimination", help=f"of {', '.join(METHODS)}")
     arguments.add_argument("--rates", default="", help="learning rates to try")
     arguments.add_argument("--steps", type=int, default=16)
+    arguments.add_argument("--every", type=int, default=4, help="batches between two evaluations")
+    arguments.add_argument(
+        "--hopeless", type=int, choices=range(801), default=TRAIN, metavar="N", help="prompts of each hopeless task"
+    )
     arguments.add_argument("--folder", type=Path, metavar="DIR", help="where results of finished runs are kept")
     options = arguments.parse_args()
     methods = {name: METHODS[name] for name in options.methods.split(",")}
@@ -100,13 +111,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="gvm-mixture-") as temporary:
         folder = (options.folder or Path(temporary)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        common = COMMON | write_prompts(Path(temporary)) | {"run.steps": options.steps}
+        common = COMMON | write_prompts(Path(temporary), options.hopeless)
+        common |= {"run.steps": options.steps, "learner.checkpoint_every": options.every}
         for seed in map(int, options.seeds.split(",")):
             for name, settings in methods.items():
                 runs[name][seed] = curves(train(name, common | settings, seed, folder))
                 say(f"--- {name}, seed {seed}: {runs[name][seed]}")
     fewest = min(run["tokens"][-1] for of in runs.values() for run in of.values())
-    result = {"equal_tokens": fewest, "methods": compare(runs, TARGETS, fewest, ["one_each"])}
+    result = {"equal_tokens": fewest, "methods": compare(runs, TARGETS, fewest, list(methods)[:1])}
     finish({"benchmark": "mixture", "machine": machine(), **result}, as_json=options.json)
 
 
