@@ -26,8 +26,8 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     heldout_args: Annotated[
         dict[str, Any],
         Meta(
-            description="Options that make the held-out tasks, beside `args`. Empty: a share of the tasks is held out "
-            "(`data.heldout_share`)."
+            description="Options that make the held-out tasks, beside `args`. Empty: the environment's own evaluation "
+            "set or, if it has none, a share of the tasks (`data.heldout_share`)."
         ),
     ] = {}
     options: Annotated[

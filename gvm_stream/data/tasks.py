@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -15,7 +16,7 @@ from gvm_stream.data.features import with_estimates
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet
 from gvm_stream.data.sources import Split
 from gvm_stream.data.store import describe_bad_rows
-from gvm_stream.environments.messages import Task
+from gvm_stream.environments.messages import Task, Tasks
 from gvm_stream.environments.start import read_tasks
 from gvm_stream.errors import DataError
 
@@ -34,10 +35,19 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     bad_rows: list[BadRow] = []
     train = list(_prompts(config, encoder, "train", tasks.train, bad_rows))
     heldout = list(_prompts(config, encoder, "heldout", tasks.heldout, bad_rows))
-    if not tasks.heldout:
-        every = max(1, min(round(1 / config.data.heldout_share), len(train)))  # at least one is held out
-        heldout = [msgspec.structs.replace(p, id=p.id.replace("train", "heldout")) for p in train[every - 1 :: every]]
-        del train[every - 1 :: every]
+    same = _identities(tasks)
+    taken = {same[prompt.id]: prompt.id for prompt in heldout}
+    leaves_nothing = all(same[prompt.id] in taken for prompt in train)
+    if train and (leaves_nothing or not tasks.heldout):
+        detail = "the evaluation set has every training task, so data.heldout_share of these is held out instead"
+        bad_rows += [_left_out(prompt, detail) for prompt in heldout]
+        share = _share(train, same, config.data.heldout_share)
+        heldout = [msgspec.structs.replace(p, id=p.id.replace("train", "heldout")) for p in train if p.id in share]
+        taken = {same[name]: name.replace("train", "heldout") for name in share}
+        train = [prompt for prompt in train if prompt.id not in share]
+    twins = [prompt for prompt in train if same[prompt.id] in taken]
+    bad_rows += [_left_out(p, f"the same task as {taken[same[p.id]]}") for p in twins]
+    train = [prompt for prompt in train if same[prompt.id] not in taken]
     for split, prompts in (("training", train), ("held-out", heldout)):
         if not prompts:
             reasons = "; ".join(describe_bad_rows(bad_rows)) or "it has too few tasks"
@@ -45,6 +55,36 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     if config.data.estimates:
         train = with_estimates(train, config.data.estimates)
     return PromptSet(train=tuple(train), heldout=tuple(heldout), bad_rows=tuple(bad_rows), end_tokens=end_tokens)
+
+
+def _identities(tasks: Tasks) -> dict[str, bytes]:
+    """Return a hash for the id of each prompt, which is equal for tasks that are the same.
+
+    As a rule these are tasks with the same opening and answer, whatever else they are labelled with. But games begin
+    alike and differ in what the model does not see, such as a seed or just their number.
+    """
+    splits = {"train": tasks.train, "heldout": tasks.heldout}
+    named = {f"{split}-{row}": task for split, some in splits.items() for row, task in enumerate(some, 1)}
+    openings = len({repr((task.messages, task.answer)) for task in tasks.train})
+    contents = len({task.key for task in tasks.train})
+    if contents == 1 < len(tasks.train):
+        texts = {name: name for name in named}
+    elif 2 * openings > contents or (openings > 1 and all(task.answer for task in tasks.train)):
+        texts = {name: repr((task.messages, task.answer)) for name, task in named.items()}
+    else:
+        texts = {name: task.key for name, task in named.items()}
+    return {name: blake2b(text.encode(), digest_size=12).digest() for name, text in texts.items()}
+
+
+def _share(prompts: Sequence[Prompt], same: dict[str, bytes], share: float) -> set[str]:
+    """Return the ids of a share of the different tasks, at least one. The order of the tasks has no influence."""
+    different = {same[prompt.id]: prompt.id for prompt in reversed(prompts)}
+    return {different[identity] for identity in sorted(different)[: max(1, int(share * len(different)))]}
+
+
+def _left_out(prompt: Prompt, detail: str) -> BadRow:
+    split, _, row = prompt.id.partition("-")
+    return BadRow(split=split, row=int(row), problem="heldout_in_train", detail=detail)
 
 
 def _prompts(
@@ -64,5 +104,5 @@ def _prompts(
             text=shown_text(messages),
             tokens=np.array(ids, "<i4").tobytes(),
             answer=task.answer,
-            columns=msgspec.json.encode({"split": split, "task": index}).decode(),
+            columns=msgspec.json.encode({"split": split, "task": index, "key": task.key, "data": task.data}).decode(),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -26,19 +27,20 @@ class ClassicEnvironment:
         self._setup = setup
         self._env = verifiers.load_environment(setup.id, **setup.args)
         self._env.set_max_seq_len(None)  # the producer keeps to the limit
-        self._rows: dict[m.Split, list[dict[str, Any]]] = {
-            "train": list(islice(self._env.get_dataset(), setup.size)),
-            "heldout": [],
-        }
-        if setup.heldout_args:
-            heldout = verifiers.load_environment(setup.id, **setup.args, **setup.heldout_args)
-            self._rows["heldout"] = list(islice(heldout.get_dataset(), setup.size))
-        elif self._env.eval_dataset is not None:
-            self._rows["heldout"] = list(islice(self._env.get_eval_dataset(), setup.size))
+        train = self._rows(self._env.get_dataset())
+        self.tasks: dict[m.Split, list[dict[str, Any]]] = {"train": train, "heldout": self._heldout(train)}
         self._client: RendererClient | None = None
 
-    def tasks(self) -> m.Tasks:
-        return m.Tasks(train=list(map(_shown, self._rows["train"])), heldout=list(map(_shown, self._rows["heldout"])))
+    def shown(self, task: Mapping[str, Any]) -> m.Task:
+        chat = task["prompt"] if isinstance(task["prompt"], list) else [{"role": "user", "content": task["prompt"]}]
+        shown = [{"role": str(each["role"]), "content": str(each.get("content") or "")} for each in chat]
+        return m.Task(messages=shown, answer=str(task.get("answer") or ""))
+
+    def content(self, task: dict[str, Any]) -> dict[str, Any]:
+        return task
+
+    def rebuild(self, split: m.Split, data: str) -> object:
+        return json.loads(data)
 
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
@@ -47,23 +49,29 @@ class ClassicEnvironment:
         yield
         await self._client.close()
 
-    async def play(self, split: m.Split, task: int, joins: Callable[[str], None]) -> m.Ended:
+    async def play(self, task: dict[str, Any], joins: Callable[[str], None]) -> m.Ended:
         speaker = uuid.uuid4().hex
         joins(speaker)
         sampling = {"extra_headers": {SPEAKER: speaker}}
-        done = await self._env.run_rollout(self._rows[split][task], self._client, self._setup.model, sampling)
+        done = await self._env.run_rollout(task, self._client, self._setup.model, sampling)
         error = done.get("error")
         if error and error.get("error") not in MODEL_ERRORS:
             return m.Ended(
                 rollout=0, problem=" ".join(f"{error.get('error')}: {error.get('error_chain_repr')}".split())
             )
         parts = {name: float(value) for name, value in (done.get("metrics") or {}).items()}
-        return m.Ended(rollout=0, reward=float(done["reward"]), parts=parts, speakers=(speaker,))
+        return m.Ended(rollout=0, reward=float(done["reward"]), parts=parts, scores=parts, speakers=(speaker,))
 
+    def _heldout(self, train: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the tasks that `heldout_args` make or, if they make no others, the evaluation set."""
+        setup, env = self._setup, self._env
+        if setup.heldout_args:
+            env = verifiers.load_environment(setup.id, **setup.args | setup.heldout_args)
+            rows = self._rows(env.build_dataset())
+            if rows and rows != train:
+                return rows
+            return self._rows(env.build_eval_dataset()) or rows
+        return self._rows(env.build_eval_dataset())
 
-def _shown(row: Mapping[str, Any]) -> m.Task:
-    chat: Iterable[Any] = (
-        row["prompt"] if isinstance(row["prompt"], list) else [{"role": "user", "content": row["prompt"]}]
-    )
-    shown = [{"role": str(each["role"]), "content": str(each.get("content") or "")} for each in chat]
-    return m.Task(messages=shown, answer=str(row.get("answer") or ""))
+    def _rows(self, dataset: Iterable[dict[str, Any]] | None) -> list[dict[str, Any]]:
+        return list(islice(dataset or (), self._setup.size))

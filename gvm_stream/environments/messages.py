@@ -53,6 +53,9 @@ class Begin(Message, tag="begin", frozen=True, kw_only=True):
     rollout: int
     split: Split
     task: int
+    key: str = ""
+    data: str = ""
+    """As in `Task`. The prompts of older runs have neither, and go by the number alone."""
 
 
 class Said(Message, tag="said", frozen=True, kw_only=True):
@@ -87,6 +90,10 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """The chat with which the task begins."""
     answer: str
     """What a person would call the right answer; empty if the task has none."""
+    key: str = ""
+    """Hash of its content."""
+    data: str = ""
+    """Its content as JSON; empty if it cannot be made again from that."""
 
 
 class Tasks(Message, tag="tasks", frozen=True, kw_only=True):
@@ -114,6 +121,8 @@ class Ended(Message, tag="ended", frozen=True, kw_only=True):
     reward: float = 0.0
     parts: dict[str, float] = {}
     """Parts of the reward by name, each with its weight applied."""
+    scores: dict[str, float] = {}
+    """The parts before their weights, and the metrics, by name."""
     speakers: tuple[str, ...] = ()
     """Conversations whose tokens may be trained on."""
     problem: str = ""

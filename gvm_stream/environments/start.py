@@ -47,7 +47,8 @@ def command_of(config: Config) -> tuple[list[str], dict[str, str]]:
     if not config.environment.python:
         searched += sys.path
     searched.append(os.getcwd())
-    variables = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, searched))}
+    # Tasks that come out of a set have the same order in every process.
+    variables = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": os.pathsep.join(filter(None, searched))}
     return [config.environment.python or sys.executable, "-m", "gvm_stream.environments.worker"], variables
 
 

@@ -6,12 +6,13 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import islice
-from typing import Any
+from typing import Any, get_args
 
 from verifiers.v1.clients import ModelContext
 from verifiers.v1.clients.train import ElasticRendererPool
 from verifiers.v1.configs.agent import agent_config_fields
 from verifiers.v1.configs.client import TrainClientConfig
+from verifiers.v1.configs.taskset import TasksetConfig
 from verifiers.v1.task import Task
 from verifiers.v1.types import Sampling, content_text
 from verifiers.v1.utils.loaders import (
@@ -27,26 +28,42 @@ from gvm_stream.environments.renderers import renderer_of, renderer_settings
 
 CHAT = "gvm_stream_chat"
 """Name under which `verifiers` finds the harness of `chat.py`. It looks for harnesses among top-level modules only."""
+HELDOUT_SPLITS = ("heldout", "validation", "val", "dev", "eval", "test")
+"""Names that tasksets give to their evaluation set, the preferred ones first."""
 
 
 class TasksetEnvironment:
     def __init__(self, setup: m.Setup) -> None:
         self._setup = setup
         self._env = load_environment(resolve_env_config(self._config(setup)))
-        self._tasks: dict[m.Split, list[Task[Any, Any, Any]]] = {
+        self.tasks: dict[m.Split, list[Task[Any, Any, Any]]] = {
             "train": list(islice(self._env.taskset, setup.size)),
             "heldout": [],
         }
-        if setup.heldout_args:
-            taskset = resolve_env_config({"taskset": {"id": setup.id, **setup.args, **setup.heldout_args}}).taskset
-            self._tasks["heldout"] = list(islice(load_taskset(taskset), setup.size))
+        if heldout_args := setup.heldout_args or _own_heldout(self._env.taskset.config):
+            taskset = resolve_env_config({"taskset": {"id": setup.id, **setup.args, **heldout_args}}).taskset
+            self.tasks["heldout"] = list(islice(load_taskset(taskset), setup.size))
         self._context: ModelContext | None = None
 
-    def tasks(self) -> m.Tasks:
-        return m.Tasks(
-            train=[_shown(task) for task in self._tasks["train"]],
-            heldout=[_shown(task) for task in self._tasks["heldout"]],
-        )
+    def shown(self, task: Task[Any, Any, Any]) -> m.Task:
+        data = task.data
+        chat = [{"role": "system", "content": data.system_prompt}] if data.system_prompt else []
+        if isinstance(data.prompt, str):
+            chat.append({"role": "user", "content": data.prompt})
+        else:
+            chat += [{"role": each.role, "content": content_text(each.content)} for each in data.prompt or []]
+        return m.Task(messages=chat, answer=str(getattr(data, "answer", "")))
+
+    def content(self, task: Task[Any, Any, Any]) -> dict[str, Any]:
+        attributes = {f".{name}": value for name, value in vars(task).items() if name not in ("data", "config")}
+        if task.config != self._env.taskset.config.task:
+            attributes[".config"] = task.config.model_dump()
+        hidden = {name: getattr(task.data, name) for name, of in type(task.data).model_fields.items() if of.exclude}
+        return {**task.data.model_dump(), **hidden, **attributes}
+
+    def rebuild(self, split: m.Split, data: str) -> object:
+        like = self.tasks[split][0]
+        return type(like)(type(like.data).model_validate_json(data), self._env.taskset.config.task)
 
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
@@ -64,11 +81,9 @@ class TasksetEnvironment:
         async with pool.acquire(), self._env.serving():  # loads the tokenizer before the first rollout waits for it
             yield
 
-    async def play(self, split: m.Split, task: int, joins: Callable[[str], None]) -> m.Ended:
+    async def play(self, task: Task[Any, Any, Any], joins: Callable[[str], None]) -> m.Ended:
         assert self._context is not None
-        episode = await self._env.run_episode(
-            self._tasks[split][task], self._context, on_trace=lambda trace: joins(trace.id)
-        )
+        episode = await self._env.run_episode(task, self._context, on_trace=lambda trace: joins(trace.id))
         trained = [trace for trace in episode.traces if trace.agent.trainable]
         errors = [error for trace in episode.traces if not trace.ok for error in trace.errors] + episode.errors
         if not episode.ok:
@@ -78,7 +93,9 @@ class TasksetEnvironment:
             return m.Ended(rollout=0, problem=f"{len(trained)} agents are to be trained at once, expected one")
         (trace,) = trained
         parts = {name: reward.value for name, reward in trace.rewards.items() if reward is not None}
-        return m.Ended(rollout=0, reward=trace.reward, parts=parts, speakers=(trace.id,))
+        scores = {name: float(value) for name, value in trace.metrics.items() if value is not None}
+        scores |= {name: reward.score for name, reward in trace.rewards.items() if reward is not None}
+        return m.Ended(rollout=0, reward=trace.reward, parts=parts, scores=scores, speakers=(trace.id,))
 
     def _config(self, setup: m.Setup) -> dict[str, Any]:
         """Return the configuration of the environment. Agents for which nothing else is said hold their conversation in
@@ -98,11 +115,11 @@ class TasksetEnvironment:
         return {**options, "taskset": {"id": setup.id, **setup.args}}
 
 
-def _shown(task: Task[Any, Any, Any]) -> m.Task:
-    data = task.data
-    chat = [{"role": "system", "content": data.system_prompt}] if data.system_prompt else []
-    if isinstance(data.prompt, str):
-        chat.append({"role": "user", "content": data.prompt})
-    else:
-        chat += [{"role": each.role, "content": content_text(each.content)} for each in data.prompt or []]
-    return m.Task(messages=chat, answer=str(getattr(data, "answer", "")))
+def _own_heldout(config: TasksetConfig) -> dict[str, str]:
+    """Return the option that selects the taskset's evaluation set, if it lists one and is not set to one already."""
+    for name in ("split", "dataset_split"):
+        if (field := type(config).model_fields.get(name)) and getattr(config, name) not in HELDOUT_SPLITS:
+            for split in HELDOUT_SPLITS:
+                if split in get_args(field.annotation):
+                    return {name: split}
+    return {}

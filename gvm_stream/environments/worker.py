@@ -13,10 +13,11 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from itertools import count
-from typing import BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol
 
 import msgspec
 
+from gvm_stream.environments.catalog import Catalog, Source, seeded
 from gvm_stream.environments.endpoint import Endpoint
 from gvm_stream.environments.messages import (
     Begin,
@@ -27,8 +28,6 @@ from gvm_stream.environments.messages import (
     Ready,
     Said,
     Setup,
-    Split,
-    Tasks,
     ToEnvironment,
     Turn,
 )
@@ -39,16 +38,14 @@ Speaker = Callable[[str], None]
 """Called with the identity of every conversation of a rollout before the model speaks in it."""
 
 
-class Environment(Protocol):
+class Environment(Source, Protocol):
     """An environment of one version of `verifiers`."""
-
-    def tasks(self) -> Tasks: ...
 
     def serving(self, url: str) -> AbstractAsyncContextManager[None]:
         """Keep what all rollouts share. `url` is the address of the model."""
         ...
 
-    async def play(self, split: Split, task: int, joins: Speaker) -> Ended:
+    async def play(self, task: Any, joins: Speaker) -> Ended:  # noqa: ANN401
         """Run a rollout to its end and judge it. The number of the rollout is filled in later."""
         ...
 
@@ -87,7 +84,9 @@ class Worker:
         assert isinstance(setup, Setup)
         async with AsyncExitStack() as stack:
             try:
-                environment = load(setup)
+                with seeded():
+                    environment = load(setup)
+                catalog = Catalog(environment)
                 endpoint = Endpoint(setup.model, setup.longest, self._speak)
                 await endpoint.start()
                 await stack.enter_async_context(environment.serving(endpoint.url))
@@ -98,9 +97,9 @@ class Worker:
             async for message in messages:
                 match message:
                     case List():
-                        self.send(environment.tasks())
+                        self.send(catalog.listed())
                     case Begin():
-                        task = asyncio.create_task(self._play(environment, message))
+                        task = asyncio.create_task(self._play(environment, catalog, message))
                         self._rollouts[message.rollout] = task
                     case Said():
                         if (waiting := self._said.pop(message.turn, None)) and not waiting.done():
@@ -112,7 +111,7 @@ class Worker:
                 task.cancel()
             await asyncio.gather(*self._rollouts.values(), return_exceptions=True)
 
-    async def _play(self, environment: Environment, begin: Begin) -> None:
+    async def _play(self, environment: Environment, catalog: Catalog, begin: Begin) -> None:
         mine: list[str] = []
 
         def joins(speaker: str) -> None:
@@ -120,7 +119,7 @@ class Worker:
             self._speakers[speaker] = begin.rollout
 
         try:
-            ended = await environment.play(begin.split, begin.task, joins)
+            ended = await environment.play(catalog.find(begin), joins)
         except asyncio.CancelledError:
             ended = Ended(rollout=begin.rollout, problem="ended")
         except Exception as error:  # the code of an environment may raise anything
