@@ -32,6 +32,7 @@ def trainer(folder, steps, reward=right, **options):
         output_dir=folder, num_generations=4, per_device_train_batch_size=16, steps_per_generation=2,
         gradient_accumulation_steps=1, max_completion_length=40, max_steps=steps, use_cpu=True, bf16=False,
         gradient_checkpointing=False, save_steps=4, report_to=[], logging_strategy="no", disable_tqdm=True,
+        scale_rewards="none",
     )
     made = GRPOTrainer(
         str(TASK / "model"), reward, arguments, Dataset.from_list(questions("train.jsonl")[:40]),
@@ -40,6 +41,11 @@ def trainer(folder, steps, reward=right, **options):
     made.remove_callback(PrinterCallback)
     return made
 """
+
+
+@pytest.fixture(autouse=True)
+def _no_telemetry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
 def python(code: str) -> str:
@@ -57,8 +63,8 @@ def reward(completions, prompts, answer, **_):
     return [float(i % 4 == 0) for i in range(len(answer))]
 made = trainer({str(tmp_path)!r}, 4, reward)
 finish, given = made._groups.finish, []
-def spy(rewards, tokens):
-    given.append(finish(rewards, tokens))
+def spy(rewards, tokens, **more):
+    given.append(finish(rewards, tokens, **more))
     return given[-1]
 made._groups.finish = spy
 prepare, used = made._generate_and_score_completions, []
@@ -71,7 +77,7 @@ made.train()
 for names, finished, advantages in zip(seen, given, used, strict=True):
     assert len(names) == 32
     assert all(len(set(names[i : i + 4])) == 1 for i in range(0, 32, 4))
-    assert torch.allclose(advantages.double(), torch.from_numpy(finished.advantages).flatten())
+    assert torch.allclose(advantages.double(), 7 / 8 * torch.from_numpy(finished.advantages).flatten())
     assert advantages.abs().sum() > 0
 print(len(seen), made._groups.allocator.settled_steps, made.state.global_step)
 made = trainer({str(tmp_path)!r}, 8)
@@ -88,9 +94,16 @@ assert sum(odd[:160]) < 110 < 140 < sum(odd[-160:]), (sum(odd[:160]), sum(odd[-1
 try:
     GRPOTrainer("m", right, made.args, [], allocation=Settings(budget=Rollouts(rollouts=12), min_rollouts=4))
 except ValueError as error:
-    print(error)
+    print(str(error).partition(":")[0])
 """)
     assert out.splitlines()[-3:] == ["2 2 4", "4 8", "32 completions do not make prompts of 12"]
+
+
+@pytest.mark.timeout(600)
+def test_the_options_of_trl_do_what_they_do_without_the_allocator(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    done = subprocess.run([*command, "tests/trl_options.py"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-6000:]
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from gvm_stream.integrations.checkpoints import load_state
 from tests.vllm_server_process import FLAGS, vllm_serve
 
 ROOT = Path(__file__).parents[1]
@@ -56,19 +57,21 @@ if __name__ == "__main__":
     )
     on_gpus.get_peak_flops_per_device = lambda *_: None
     url, folder = sys.argv[1:]
-    arguments = AsyncGRPOConfig(
-        output_dir=folder, vllm_server_base_url=url, num_generations=12, max_completion_length=60, max_steps=3,
-        token_budget=400, use_cpu=True, bf16=False, gradient_checkpointing=False, report_to=[], save_strategy="no",
-        max_concurrent_rollouts=24, max_staleness=2, disable_tqdm=True, logging_steps=1,
-    )
-    trainer = AsyncGRPOTrainer(
-        str(TASK / "model"), right, arguments, train_dataset=Dataset.from_list(questions("train.jsonl")[:12]),
-        processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
-        peft_config=LoraConfig(r=16, target_modules=["q_proj", "v_proj"]),
-        allocation=Settings(policy="elimination", budget=Rollouts(rollouts=4)),
-    )
-    trainer.remove_callback(PrinterCallback)
-    trainer.train()
+    for steps in (3, 4):
+        arguments = AsyncGRPOConfig(
+            output_dir=folder, vllm_server_base_url=url, num_generations=12, max_completion_length=60, max_steps=steps,
+            token_budget=400, use_cpu=True, bf16=False, gradient_checkpointing=False, report_to=[],
+            max_concurrent_rollouts=24, max_staleness=2, disable_tqdm=True, logging_steps=1,
+        )
+        rows = Dataset.from_list(questions("train.jsonl")[: 12 if steps == 3 else 11])
+        trainer = AsyncGRPOTrainer(
+            str(TASK / "model"), right, arguments, train_dataset=rows,
+            processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
+            peft_config=LoraConfig(r=16, target_modules=["q_proj", "v_proj"]),
+            allocation=Settings(policy="elimination", budget=Rollouts(rollouts=4)), success="right",
+        )
+        trainer.remove_callback(PrinterCallback)
+        trainer.train(resume_from_checkpoint=steps == 4)
     print("LOG", json.dumps(trainer.state.log_history))
 """
 
@@ -82,12 +85,15 @@ def test_a_vllm_server_samples_as_many_rollouts_as_the_allocator_says(tmp_path: 
     model = ROOT / "examples" / "arithmetic" / "model"
     with vllm_serve(model, tmp_path / "log", flags=[*SERVED_WITH, *LORA], variables=variables) as served:
         command = [sys.executable, str(script), served.url, str(tmp_path / "out")]
-        environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
         done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     assert done.returncode == 0, done.stderr[-3000:]
     (line,) = (line for line in done.stdout.splitlines() if line.startswith("LOG "))
     steps = [entry for entry in json.loads(line.removeprefix("LOG ")) if "batch/groups_per_step" in entry]
-    assert len(steps) == 3
+    assert len(steps) == 4
+    resumed = load_state(tmp_path / "out" / "checkpoint-4")
+    assert resumed is not None
+    assert "11" in resumed["ids"]  # a row that only the first run had
     # A group that two steps share counts in the first.
     samples, groups = (sum(step[f"batch/{of}_per_step"] for step in steps) for of in ("samples", "groups"))
     assert 2 <= samples / groups <= 7  # 4 on average, where TRL alone would have 12

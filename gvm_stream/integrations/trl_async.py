@@ -2,43 +2,85 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import fields, replace
+from inspect import signature
 from itertools import count
+from multiprocessing.connection import Connection, Pipe, wait
+from pathlib import Path
 from typing import Any
 
-from msgspec import structs
+from msgspec import msgpack, structs
 
 from gvm_stream.allocator import BatchAllocator, Rollouts, Settings
+from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
+from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
 
 check("trl", "1.20", "1.20")
 
 import trl  # noqa: E402
 from trl.trainer.async_grpo_trainer import AsyncRolloutLoop, Rollout, RolloutGroup  # noqa: E402
+from trl.trainer.utils import get_callable_name  # noqa: E402
+
+
+class Vacant:
+    """The environment of an empty place."""
+
+    def reset(self, /, **row: Any) -> None:
+        pass
 
 
 class Loop(AsyncRolloutLoop):
     """Gives each prompt as many of its `num_generations` places as the allocator says. The others stay empty."""
 
-    def __init__(self, *args: Any, **options: Any) -> None:
+    def __init__(
+        self, *args: Any, state: dict[str, Any] | None = None, trainer: Connection | None = None, **options: Any
+    ) -> None:
+        """The allocator begins with `state`. Each message from `trainer` is answered with its present state."""
         super().__init__(*args, **options)
         self._allocator = BatchAllocator(self.config.allocation, seed=self.config.seed)
         self._group_ids, self._left = count(), dict[int, int]()
         self._last_row = self._sampled_epoch = -1
+        self._success = Success(self.config.allocation, getattr(self.config, "success", None))
+        self._success.check(self.reward_func_names)
+        self._parts: dict[str, Any] = {}
+        if state:
+            self._allocator.load_state_dict(state)
+        if trainer:
+            self._loop.add_reader(trainer, self._send_state, trainer)
+
+    def _send_state(self, trainer: Connection) -> None:
+        try:
+            trainer.recv_bytes()
+            trainer.send_bytes(msgpack.encode(self._allocator.state_dict()))
+        except (EOFError, ConnectionError):  # the trainer has ended
+            self._loop.remove_reader(trainer)
 
     def filter_prompt(self, row_index: int, row: dict[str, Any], epoch: int) -> bool:
         group, prompt, allocator = next(self._group_ids), [str(row_index)], self._allocator
         if allocator.settings.learns:
             labels = {name: [row[name]] for name in getattr(self.config, "label_columns", ())}
-            allocator.describe(prompt, prompt_features([row["prompt"]], labels))
+            allocator.describe(prompt, prompt_features([row.get("prompt", "")], labels))
         self._last_row = max(self._last_row, row_index)
         needed = row_index == self._last_row and epoch != self._sampled_epoch  # TRL gives up after an empty epoch
         if not len(allocator.select(prompt, 1 if needed else None)):
             return False
         self._sampled_epoch, self._left[group] = epoch, int(allocator.sizes(prompt)[0])
         return True
+
+    def _repeat_iterator(self) -> Iterator[tuple[int, int, dict[str, Any] | None]]:
+        """TRL resets and scores the last environment of its pool for every place, so an empty one finds a `Vacant`."""
+        newest = left = -1
+        for group, row_index, row in super()._repeat_iterator():
+            if row is not None and self.environment_factories:
+                newest, left = group, (left if group == newest else self._left[group]) - 1
+                pool = self._environment_pool.get(row.get("environment") if self._multi_environment else None, [])
+                pool[:] = [environment for environment in pool if not isinstance(environment, Vacant)]
+                if left < 0:
+                    pool.append(Vacant())
+            yield group, row_index, row
 
     async def generate_one(self, prompt: Any, tools: Any, group_id: int = 0) -> Rollout:
         self._left[group_id] -= 1
@@ -54,9 +96,15 @@ class Loop(AsyncRolloutLoop):
         taken["reward_kwargs"] = {name: [of[i] for i in made] for name, of in group.reward_kwargs.items()}
         return await super()._score_group(replace(group, **taken))
 
+    async def _calculate_rewards(self, group: RolloutGroup) -> Any:
+        rewards = await super()._calculate_rewards(group)
+        self._parts = dict(zip(self.reward_func_names, rewards, strict=True))  # TRL scores one group at a time
+        return rewards
+
     def compute_advantages(self, group: RolloutGroup) -> Any:
         ids, tokens = [str(group.row_index)] * len(group.rewards), [len(ids) for ids in group.completions_ids]
-        return self._allocator.settle(ids, group.rewards, tokens, version=group.model_version).advantages
+        won = self._success.of(group.rewards, self._parts)
+        return self._allocator.settle(ids, group.rewards, tokens, successes=won, version=group.model_version).advantages
 
 
 class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
@@ -70,10 +118,12 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         *more: Any,
         allocation: Settings | None = None,
         label_columns: Sequence[str] = (),
+        success: str | None = None,
         **options: Any,
     ) -> None:
         """`allocation.budget` is the mean number of rollouts of a prompt; without `allocation`, it is half of
-        `args.num_generations`, which is the greatest number. `label_columns` are as in `GRPOTrainer`."""
+        `args.num_generations`, which is the greatest number. `label_columns` and `success` are as in
+        `GRPOTrainer`."""
         args = args or trl.AsyncGRPOConfig()
         most = args.num_generations
         settings = allocation or Settings(budget=Rollouts(rollouts=max(most / 2, 2)), max_rollouts=most)
@@ -81,6 +131,36 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
             raise ValueError(
                 f'label_columns = {label_columns} has no effect on plain counts: set estimates = "learned"'
             )
-        args.label_columns = tuple(label_columns)
+        if settings.max_rollouts != Settings().max_rollouts:
+            most = min(most, settings.max_rollouts)
+        if settings.budget.rollouts > most:
+            raise ValueError(
+                f"num_generations = {most} is the greatest number of rollouts, expected at least "
+                f"allocation.budget.rollouts = {settings.budget.rollouts:g}"
+            )
+        given = signature(super().__init__).bind(model, reward_funcs, args, *more, **options).arguments
+        if not given.get("environment_factory") and self.loop_cls.generate_one is Loop.generate_one:
+            if not reward_funcs:
+                raise ValueError(f"reward_funcs = {reward_funcs}, expected a function or an environment_factory")
+            functions = reward_funcs if isinstance(reward_funcs, list) else [reward_funcs]
+            Success(settings, success).check([get_callable_name(function) for function in functions])
+        args.label_columns, args.success = tuple(label_columns), success
         args.allocation = structs.replace(settings, max_rollouts=most)  # travels to the process of the loop
         super().__init__(model, reward_funcs, args, *more, **options)
+
+    def _inner_training_loop(self, *args: Any, **options: Any) -> Any:
+        self._to_loop, other_end = Pipe()
+        with self._to_loop, other_end:
+            if self.accelerator.is_main_process:
+                state = load_state(options.get("resume_from_checkpoint"))
+                self.rollout_worker._loop_kwargs.update(state=state, trainer=other_end)
+            return super()._inner_training_loop(*args, **options)
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        # If the loop has failed, the weights are saved all the same, and TRL reports the failure.
+        if self.accelerator.is_main_process and (process := self.rollout_worker._process):
+            self._to_loop.send_bytes(b"state")
+            if self._to_loop in wait([self._to_loop, process.sentinel], self.args.rollout_worker_timeout):
+                folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
+                save_state(folder, msgpack.decode(self._to_loop.recv_bytes()))
+        super()._save_checkpoint(model, trial)

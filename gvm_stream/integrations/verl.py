@@ -10,53 +10,90 @@ other fields of `gvm_stream.allocator.Settings`, such as `max_rollouts`. With `p
 more prompts than it needs, and the allocator selects among them.
 
 verl makes all three in one process, which has one allocator: the manager asks it how many rollouts the next prompts
-should get, the sampler tells it the rewards of each batch, and the estimator makes the advantages.
+should get, the sampler tells it the rewards of each batch, and the estimator makes the advantages. Where verl
+has no hook, the sampler wraps a method of the trainer.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any, ClassVar
 
-import msgspec
 import numpy as np
 
-from gvm_stream.allocator import BatchAllocator, Settings
-from gvm_stream.allocator.coefficients import FIXED
+from gvm_stream.allocator import BatchAllocator
+from gvm_stream.allocator.arrays import Bools, Floats
+from gvm_stream.allocator.coefficients import FIXED, down_sample
+from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
+from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
 
 check("verl", "0.9", "0.9")
 
 import torch  # noqa: E402
 import transfer_queue  # noqa: E402
-from omegaconf import OmegaConf  # noqa: E402
 from tensordict import TensorDict  # noqa: E402
 from transfer_queue import KVBatchMeta  # noqa: E402
 from verl.trainer.ppo.core_algos import register_adv_est  # noqa: E402
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopManagerTQ  # noqa: E402
 from verl.trainer.ppo.v1.replay_buffer import ReplayBuffer, ReplayBufferAsync  # noqa: E402
+from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path  # noqa: E402
 from verl.utils.tensordict_utils import index_select_tensor_dict  # noqa: E402
+
+from gvm_stream.integrations.verl_options import OWN_ESTIMATOR, read_options  # noqa: E402
 
 
 class Run:
     """What the three parts share."""
 
     allocator: BatchAllocator
+    success: Success
     prompt_of: ClassVar[dict[str, str]] = {}
     """Maps the uid that verl gives to a group to a name of its prompt that is the same in every epoch."""
     weight_of: ClassVar[dict[str, float]] = {}
     """Weight of the rollouts of each group in the newest batch."""
+    won: ClassVar[dict[tuple[str, int], bool]] = {}
+    """Whether each rollout of the newest batch is a success, by its group and number."""
+    keys: ClassVar[Sequence[str]] = ()
+    """Keys of the rows whose advantages are being made. verl does not pass them to an estimator."""
+
+
+def rollouts_of(keys: Sequence[str]) -> dict[str, dict[int, list[int]]]:
+    """Return the rows of each rollout of each group, in the order in which they were begun. A rollout has a row for
+    each output of its agent loop, and the last has its reward."""
+    found: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(list))
+    parts = enumerate(key.rsplit("_", 2) for key in keys)
+    for group, number, _, row in sorted((uid, int(number), int(output), row) for row, (uid, number, output) in parts):
+        found[group][number].append(row)
+    return found
+
+
+def read_rewards(keys: list[str]) -> tuple[Floats, Bools]:
+    """Return the reward of each row and whether it is a success. Raise ValueError if the named part is missing."""
+    part, parts = Run.success.part, {}
+    fields = ["rm_scores"] if part is None else ["rm_scores", "extra_fields"]
+    data = transfer_queue.kv_batch_get(keys=keys, partition_id="train", select_fields=fields)
+    if part is not None:
+        scores = [getattr(extra, "data", extra).get("reward_extra_info", {}) for extra in data["extra_fields"]]
+        for score in scores:
+            Run.success.check(score)
+        parts[part] = [score[part] for score in scores]
+    rewards = np.array([float(row.sum()) for row in data["rm_scores"]])
+    return rewards, Run.success.of(rewards, parts)
 
 
 def introduce(prompts: TensorDict) -> list[str]:
     """Return the names of these prompts, and give the allocator their features."""
     chats = [list(messages) for messages in prompts["raw_prompt"]]
-    texts = [json.dumps(chat, sort_keys=True, default=str) for chat in chats]
+    golds = prompts["reward_model"] if "reward_model" in prompts else [None] * len(chats)
+    texts = [json.dumps(task, sort_keys=True, default=str) for task in zip(chats, golds, strict=True)]
     names = [blake2b(text.encode(), digest_size=12).hexdigest() for text in texts]
     if Run.allocator.settings.learns:
         labels = {name: list(prompts[name]) for name in ("data_source", "ability") if name in prompts}
@@ -76,60 +113,135 @@ def selected(fetch: Callable[[int], TensorDict], data: Any, num_prompts: int | N
     return index_select_tensor_dict(candidates, [rows[i] for i in chosen])
 
 
+def save_checkpoint(save: Callable[[], None], trainer: Any) -> None:
+    folder = Path(trainer.config.trainer.default_local_dir, f"global_step_{trainer.global_steps}")
+    save_state(folder, {"allocator": Run.allocator.state_dict(), "prompt_of": Run.prompt_of})
+    save()
+
+
+def batch_multiple(multiple: Callable[[int], int], config: Any, usual: int, dp_size: int) -> int:
+    """Let mini-batches grow and shrink with the groups of this batch. With their `usual` size, one rollout more than
+    usual would be filled up to a further step of the optimizer."""
+    actor, mean = config.actor, config.rollout.n
+    micro = 1 if actor.use_dynamic_bsz else actor.ppo_micro_batch_size_per_gpu or 1
+    unit = math.lcm(dp_size * micro, mean) // mean
+    actor.ppo_mini_batch_size = unit * math.ceil(usual * len(Run.won) / (len(Run.weight_of) * mean * unit))
+    return multiple(dp_size)
+
+
+def weighted(compute: Callable[..., KVBatchMeta], estimator: str, batch: KVBatchMeta, metrics: Any) -> KVBatchMeta:
+    """Make the advantages of a batch. Those of verl's estimators get the weight of their group."""
+    Run.keys = batch.keys
+    batch = compute(batch, metrics)
+    Run.keys = ()
+    if estimator == OWN_ESTIMATOR:
+        return batch
+    where = {"keys": batch.keys, "partition_id": batch.partition_id}
+    plain = transfer_queue.kv_batch_get(**where, select_fields=["advantages"])["advantages"]
+    rows = [row * Run.weight_of.get(key.split("_")[0], 0.0) for key, row in zip(batch.keys, plain, strict=True)]
+    fields = TensorDict({"advantages": torch.nested.as_nested_tensor(rows, layout=torch.jagged)}, len(rows))
+    transfer_queue.kv_batch_put(**where, fields=fields)
+    return batch
+
+
 class Manager(AgentLoopManagerTQ):
     """Says how many rollouts each prompt of a training batch gets."""
 
     def __init__(self, config: Any, *args: Any, **options: Any) -> None:
         super().__init__(config, *args, **options)
-        reward = config.reward.reward_model
-        if reward.enable and not reward.enable_resource_pool:
-            raise ValueError(
-                "reward.reward_model shares its GPUs with the trainer and judges batches too late for the allocator: "
-                "set reward.reward_model.enable_resource_pool=True"
-            )
-        self._mean = config.actor_rollout_ref.rollout.n
-        chosen = OmegaConf.to_container(config.trainer.v1.sampler.sampler_kwargs, resolve=True)
-        if unknown := chosen.keys() - set(Settings.__struct_fields__):
-            raise ValueError(f"trainer.v1.sampler.sampler_kwargs has no {', '.join(sorted(unknown))}")
-        budget = {"type": "rollouts", "rollouts": self._mean}
-        Run.allocator = BatchAllocator(msgspec.convert({"budget": budget, **chosen}, Settings), seed=0)
+        self._mean, trainer = config.actor_rollout_ref.rollout.n, config.trainer
+        settings, Run.success = read_options(config)
+        Run.allocator, Run.prompt_of = BatchAllocator(settings, seed=config.data.get("seed") or 0), {}
+        folder = trainer.resume_from_path if trainer.resume_mode == "resume_path" else None
+        if trainer.resume_mode == "auto":
+            folder = find_latest_ckpt_path(trainer.default_local_dir)
+        if state := load_state(folder):
+            Run.allocator.load_state_dict(state["allocator"])
+            Run.prompt_of = state["prompt_of"]
 
     def generate_sequences(self, prompts: TensorDict) -> None:
         if "validate" not in prompts:
             names = introduce(prompts)
             Run.prompt_of.update(zip(prompts["uid"], names, strict=True))
             # verl pads a batch of another size than usual, so a whole batch gets exactly the usual number.
-            total = self._mean * len(names) if len(names) > 1 else None
+            total = self._mean * len(names) if len(names) >= max(2, self.config.data.train_batch_size) else None
             prompts["__rollout_n__"] = torch.from_numpy(Run.allocator.sizes(names, total))
         super().generate_sequences(prompts)
 
 
 class Learning(ReplayBuffer):
-    """Tells the allocator the results of each training batch."""
+    """Tells the allocator the results of each training batch, and of the groups that verl leaves out."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        if (options.get("sampler_kwargs") or {}).get("policy") == "elimination":
-            trainer = self.refill_fn.__self__  # verl has no hook between its data loader and its queue
-            trainer._next_train_batch = partial(selected, trainer._next_train_batch, trainer.config.data)
+        if isinstance(self, ReplayBufferAsync) == (self.trainer_mode == "sync"):
+            raise ValueError(
+                f"trainer.v1.sampler.custom_sampler.name = {type(self).__name__} with trainer.v1.trainer_mode = "
+                f"{self.trainer_mode}: expected Sampler for sync and SamplerAsync for the other modes"
+            )
+        if trainer := getattr(self.refill_fn, "__self__", None):
+            self._take_filters(trainer)
+            self._wrap(trainer)
+
+    def _take_filters(self, trainer: Any) -> None:
+        """Take the options that verl passes to its own samplers only."""
+        config = trainer.config
+        self.filter_groups_metric = trainer._resolve_filter_groups_metric()
+        self.sync_refill_failed_groups = config.trainer.v1.sampler.sync_refill_failed_groups
+        self.train_batch_size, self.gen_batch_size = config.data.train_batch_size, 1  # refills are read one by one
+        if self.filter_groups_metric:
+            self.max_inflight_gen_batches = config.algorithm.filter_groups.get("max_inflight_gen_batches", 1)
+        self._validate_mode_config()
+
+    def _wrap(self, trainer: Any) -> None:
+        config, roles = trainer.config, trainer.config.actor_rollout_ref
+        settings, _ = read_options(config)  # the manager is made only after the models are loaded
+        if settings.policy == "elimination":
+            trainer._next_train_batch = partial(selected, trainer._next_train_batch, config.data)
+        trainer._save_checkpoint = partial(save_checkpoint, trainer._save_checkpoint, trainer)
+        trainer._compute_advantage = partial(weighted, trainer._compute_advantage, config.algorithm.adv_estimator)
+        trainer._get_required_batch_multiple = partial(
+            batch_multiple, trainer._get_required_batch_multiple, roles, roles.actor.ppo_mini_batch_size
+        )
 
     def sample(self, global_steps: int, partition_id: str, batch_size: int) -> tuple[KVBatchMeta, dict[str, Any]]:
         batch, metrics = super().sample(global_steps, partition_id, batch_size)
         if partition_id == "train":
-            data = transfer_queue.kv_batch_get(keys=batch.keys, partition_id=partition_id, select_fields=["rm_scores"])
-            groups = [key.split("_")[0] for key in batch.keys]
-            _, weights = Run.allocator.settle(
-                [Run.prompt_of[group] for group in groups],
-                [float(scores.sum()) for scores in data["rm_scores"]],
-                [tag["response_len"] for tag in batch.tags],
-                version=global_steps,
-            )
-            Run.weight_of = dict(zip(groups, weights.tolist(), strict=True))
-            sizes = np.unique(groups, return_counts=True)[1]
-            metrics |= {"allocation/rollouts/min": int(sizes.min()), "allocation/rollouts/max": int(sizes.max())}
-            for group in set(groups):
-                del Run.prompt_of[group]
+            sizes = [len(rollouts) for rollouts in rollouts_of(batch.keys).values()]
+            metrics |= {"allocation/rollouts/min": min(sizes), "allocation/rollouts/max": max(sizes)}
         return batch, metrics
+
+    def _materialize_batch(self, partition_id: str, uids: list[str], snapshot: Any) -> KVBatchMeta:
+        if partition_id == "train":
+            Run.weight_of, Run.won = self._settle(uids)
+        return super()._materialize_batch(partition_id, uids, snapshot)
+
+    def _clear_groups(self, partition_id: str, uids: set[str]) -> None:
+        if partition_id == "train":
+            self._settle(uids)
+        super()._clear_groups(partition_id, uids)
+
+    def _settle(self, uids: Iterable[str]) -> tuple[dict[str, float], dict[tuple[str, int], bool]]:
+        """Return the weights of these groups and the successes of their rollouts, as `Run` holds them."""
+        # A group from a checkpoint without the allocator's state counts as a prompt of its own.
+        names, tags = {uid: Run.prompt_of.pop(uid, uid) for uid in uids}, self.partitions["train"]
+        keys = [key for key in tags if key.split("_")[0] in names]
+        if not keys:
+            return {}, {}
+        rewards, successes = read_rewards(keys)
+        weight_of, won = {}, {}
+        for group, rollouts in rollouts_of(keys).items():  # one by one, because a batch may have a prompt twice
+            last = [rows[-1] for rows in rollouts.values()]
+            _, weights = Run.allocator.settle(
+                [names[group]] * len(last),
+                rewards[last],
+                [sum(tags[keys[row]]["response_len"] for row in rows) for rows in rollouts.values()],
+                successes=successes[last],
+                version=self.prompt_global_steps["train"][group],
+            )
+            weight_of[group] = float(weights.max())
+            won.update({(group, number): bool(successes[rows[-1]]) for number, rows in rollouts.items()})
+        return weight_of, won
 
 
 class Sampler(Learning):
@@ -140,16 +252,22 @@ class SamplerAsync(Learning, ReplayBufferAsync):
     """For the other modes."""
 
 
-@register_adv_est("gvm_stream")
+@register_adv_est(OWN_ESTIMATOR)
 def advantages(
     token_level_rewards: torch.Tensor, response_mask: torch.Tensor, index: Any, **_: Any
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the allocator's coefficient of each response on its tokens, twice: as advantages and as returns."""
     scores = token_level_rewards.sum(dim=-1).double().cpu().numpy()
-    found = np.zeros(len(scores))
-    for group in set(index):
-        rows = np.flatnonzero(index == group)
-        coefficients = FIXED[Run.allocator.settings.coefficient](scores[rows])
-        found[rows] = Run.weight_of.get(group, 0.0) * len(rows) * coefficients  # verl fills up batches with empty rows
+    found, settings = np.zeros(len(scores)), Run.allocator.settings
+    for group, rollouts in rollouts_of(Run.keys or [f"{uid}_{row}_0" for row, uid in enumerate(index)]).items():
+        if group not in Run.weight_of:  # verl fills up batches with empty rows
+            continue
+        rewards = scores[[rows[-1] for rows in rollouts.values()]]
+        won = np.array([Run.won[group, number] for number in rollouts]) if Run.keys else settings.succeeded(rewards)
+        coefficients = FIXED[settings.coefficient](rewards, won)
+        if settings.keep is not None:
+            coefficients = down_sample(coefficients, rewards, settings.keep, won)
+        for rows, coefficient in zip(rollouts.values(), coefficients, strict=True):
+            found[rows] = Run.weight_of[group] * len(rollouts) * coefficient
     advantage = torch.from_numpy(found).to(token_level_rewards)[:, None] * response_mask
     return advantage, advantage

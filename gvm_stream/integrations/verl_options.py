@@ -1,0 +1,66 @@
+"""Reads verl's configuration: the settings of the allocator, and the options that cannot go with it."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import msgspec
+from omegaconf import OmegaConf
+
+from gvm_stream.allocator import Settings
+from gvm_stream.integrations.success import Success
+
+KWARGS = "trainer.v1.sampler.sampler_kwargs"
+OWN_ESTIMATOR = "gvm_stream"
+ESTIMATORS = (OWN_ESTIMATOR, "grpo", "grpo_vectorized", "rloo", "rloo_vectorized")
+"""Estimators that stay what they are in groups of different size, given a weight for each group."""
+LEFT_TO_VERL = {"prompts_per_step", "steps", "max_lag", "max_attempts", "on_close", "rounds_ahead", "shadow_uniform"}
+
+
+def read_options(config: Any) -> tuple[Settings, Success]:
+    """Raise ValueError for an option that would not do what it does without the allocator, and name it."""
+    chosen = OmegaConf.to_container(config.trainer.v1.sampler.sampler_kwargs, resolve=True)
+    part, mean = chosen.pop("success", None), config.actor_rollout_ref.rollout.n
+    if unknown := chosen.keys() - set(Settings.__struct_fields__):
+        raise ValueError(f"{KWARGS} has no {', '.join(sorted(unknown))}")
+    for name in sorted(chosen.keys() & LEFT_TO_VERL):
+        warnings.warn(f"{KWARGS}.{name} = {chosen[name]} has no effect: verl plans the steps", stacklevel=1)
+    try:
+        settings = msgspec.convert({"budget": {"type": "rollouts", "rollouts": mean}, **chosen}, Settings)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"{KWARGS}, with a budget of actor_rollout_ref.rollout.n = {mean}: {error}") from None
+    for key, (refused, expected) in _rules(config, settings).items():
+        if refused:
+            raise ValueError(f"{key} = {OmegaConf.select(config, key)} cannot go with the allocator: {expected}")
+    return settings, Success(settings, part, f"{KWARGS}.success", f"{KWARGS}.success_threshold")
+
+
+def _rules(config: Any, settings: Settings) -> dict[str, tuple[bool, str]]:
+    algorithm, judge = config.algorithm, config.reward.reward_model
+    estimators = ESTIMATORS if settings.coefficient == "rloo" and settings.keep is None else (OWN_ESTIMATOR,)
+    return {
+        "trainer.use_v1": (not config.trainer.use_v1, "only the V1 trainer has groups of different size"),
+        "trainer.v1.sampler.custom_sampler": (
+            not all(config.trainer.v1.sampler.custom_sampler.get(key) for key in ("path", "name")),
+            "expected the path pkg://gvm_stream.integrations.verl and the name Sampler or SamplerAsync",
+        ),
+        "actor_rollout_ref.rollout.agent.agent_loop_manager_class": (
+            not config.actor_rollout_ref.rollout.agent.get("agent_loop_manager_class"),
+            "expected gvm_stream.integrations.verl.Manager",
+        ),
+        "algorithm.adv_estimator": (
+            algorithm.adv_estimator not in estimators,
+            f"with coefficient = {settings.coefficient} and keep = {settings.keep}, expected {' or '.join(estimators)}",
+        ),
+        "algorithm.use_kl_in_reward": (
+            algorithm.use_kl_in_reward and settings.coefficient != "rloo",
+            f"coefficient = {settings.coefficient} sees successes only; use actor_rollout_ref.actor.use_kl_loss",
+        ),
+        "critic.enable": (config.critic.enable, "its advantages use no critic"),
+        "reward.reward_model.enable_resource_pool": (
+            judge.enable and not judge.enable_resource_pool,
+            "a reward model that shares its GPUs with the trainer judges batches too late; set it to True",
+        ),
+        "skip.rollout_tq.enable": (config.skip.rollout_tq.enable, "stored rollouts are not those that it asks for"),
+    }
