@@ -152,7 +152,7 @@ def test_without_namespaces_a_program_still_ends_with_all_that_it_started(tmp_pa
 
 
 def test_a_sandbox_that_fails_is_unscorable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("gvm_stream.verify.code.JAIL", tmp_path / "none.py")
+    monkeypatch.setattr("gvm_stream.verify.code.sandbox.JAIL", tmp_path / "none.py")
     assert isinstance(verify_code(DOUBLE, "print(1)", LIMITS), VerdictUnscorable)
 
 

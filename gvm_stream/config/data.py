@@ -120,7 +120,8 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         Meta(
             min_length=1,
             description="Column with the gold answer, or with a list of answers any of which is right. If there is no "
-            "column `answer` and all conversations end with the assistant's answer, that one is the gold answer.",
+            "column `answer` and all conversations end with the assistant's answer, that one is the gold answer. "
+            "The column `answer` may be missing if the reward takes no gold answer.",
         ),
     ] = "answer"
     solution_column: Annotated[

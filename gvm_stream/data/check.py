@@ -12,8 +12,10 @@ import numpy as np
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import VERIFIER_KINDS, used_kinds
 from gvm_stream.data.files import WrittenNumber
+from gvm_stream.data.floats import before_widening
 from gvm_stream.data.sources import RawRow, nearest
 from gvm_stream.verify.golds import JSON_KINDS, any_of, gold_problem, require_settings
+from gvm_stream.verify.reward_function import needs_gold
 
 Message = dict[str, str]
 """A chat message with the keys `role` and `content`."""
@@ -96,6 +98,8 @@ def read_answer(value: object) -> str | Problem:
         return any_of(answer for answer in answers if isinstance(answer, str))
     if isinstance(value, bool):
         return "true" if value else "false"
+    if isinstance(value, float):
+        value = before_widening(value)
     if isinstance(value, WrittenNumber):
         return value.text.removesuffix(".0")
     if value is None or (isinstance(value, float) and not math.isfinite(value)):
@@ -117,6 +121,12 @@ class Gold(msgspec.Struct, frozen=True):
     """Verifier that the row names, or an empty string if the configured verifier applies."""
 
 
+def row_kinds(row: RawRow, verifier: VerifierSection) -> tuple[str, ...]:
+    """Return the verifiers that apply to a row."""
+    kind = str(row.verifier or "").strip()
+    return (kind,) if kind else used_kinds(verifier)
+
+
 def read_gold(row: RawRow, verifier: VerifierSection) -> Gold | Problem:
     """Return the gold answer of a row with the verifier that the row names, or the problem with them.
 
@@ -125,15 +135,15 @@ def read_gold(row: RawRow, verifier: VerifierSection) -> Gold | Problem:
     kind = "" if row.verifier is None else str(row.verifier).strip()
     if kind and kind not in VERIFIER_KINDS:
         return Problem("unknown_verifier", f"there is no verifier {kind[:40]!r}{nearest(kind, VERIFIER_KINDS)}")
-    kinds = (kind,) if kind else used_kinds(verifier)
+    kinds = row_kinds(row, verifier)
     if isinstance(row.answer, list) and (readers := JSON_KINDS.intersection(kinds)):
         detail = f"a list may be several answers or one JSON value for {min(readers)}; write the JSON value as a text"
         return Problem("ambiguous_answer", detail)
     answer = read_answer(row.answer)
-    if isinstance(answer, Problem):
-        return answer
     for used in kinds:
         require_settings(verifier, used)
+    if isinstance(answer, Problem):
+        return answer if needs_gold(verifier, kind, row.columns) else Gold("", kind)
     if problem := gold_problem(verifier, kind, answer):
         return Problem("unreadable_gold", problem)
     return Gold(answer, kind)

@@ -14,7 +14,7 @@ import io
 import json
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from importlib import import_module
 from itertools import chain, zip_longest
 from pathlib import Path
@@ -92,7 +92,7 @@ def _object(row: object, where: str) -> Row:
 SEPARATORS = "\t,;|"
 
 
-def csv_rows(lines: Iterator[str], where: str) -> Rows:
+def csv_rows(lines: Iterator[str], where: str, alone: Collection[str] = ()) -> Rows:
     """Return the rows of a table whose cells are separated by tabs, commas, semicolons or bars.
 
     The separator is the one that occurs most often in the first line that contains any of them.
@@ -100,14 +100,14 @@ def csv_rows(lines: Iterator[str], where: str) -> Rows:
     above: list[str] = []
     for line in lines:
         above.append(line)
-        if any(separator in line for separator in SEPARATORS):
+        if any(separator in line for separator in SEPARATORS) or line.strip('" \r\n').lower() in alone:
             break
     csv.field_size_limit(sys.maxsize)
     separator = max(SEPARATORS, key="".join(above[-1:]).count)
-    return _table(csv.reader(chain(above, lines), delimiter=separator, strict=True), where)
+    return _table(csv.reader(chain(above, lines), delimiter=separator, strict=True), where, alone)
 
 
-def sheet_rows(path: str, where: str) -> Rows:
+def sheet_rows(path: str, where: str, alone: Collection[str] = ()) -> Rows:
     """Return the rows of the sheet that is shown when an Excel workbook is opened.
 
     Raise ConfigError if openpyxl is not installed, and DataError if the file is not an Excel workbook.
@@ -117,15 +117,18 @@ def sheet_rows(path: str, where: str) -> Rows:
     except ModuleNotFoundError as error:
         raise ConfigError(f"{where} needs an optional package; install openpyxl") from error
     try:
-        return _table(load_workbook(path, read_only=True, data_only=True).active.iter_rows(values_only=True), where)
+        rows = load_workbook(path, read_only=True, data_only=True).active.iter_rows(values_only=True)
+        # Excel shows 15 digits, which hides the rounding errors of its formulas.
+        shown = ([float(f"{cell:.15g}") if isinstance(cell, float) else cell for cell in row] for row in rows)
+        return _table(shown, where, alone)
     except (BadZipFile, KeyError) as error:
         raise DataError(f"{where} is not an Excel workbook: {error}") from error
 
 
-def _table(rows: Iterator[Sequence[object]], where: str) -> Rows:
+def _table(rows: Iterator[Sequence[object]], where: str, alone: Collection[str]) -> Rows:
     """Yield the rows of a table as mappings from column names to cells, without the empty rows.
 
-    The header is the first row with several filled cells, because a prompt and an answer need two columns. Rows above
+    The header is the first row with several filled cells, or with one of the lower-case names `alone`. Rows above
     it are taken to be a title and are skipped. Raise DataError if there is no header, if two columns have the same
     name, or if a row has filled cells beyond the columns of the header.
     """
@@ -133,7 +136,8 @@ def _table(rows: Iterator[Sequence[object]], where: str) -> Rows:
     for number, cells in enumerate(rows, 1):
         filled = sum(cell not in (None, "") for cell in cells)
         if not names:
-            names = [str(name or "").strip() for name in cells] if filled > 1 else []
+            names = [str(name or "").strip() for name in cells]
+            names = names if filled > 1 or (filled and "".join(names).lower() in alone) else []
             if twice := next((name for name in names if name and names.count(name) > 1), ""):
                 raise DataError(f"{where}, row {number}: two columns are called {twice!r}; give one another name")
         elif any(cell not in (None, "") for cell in cells[len(names) :]):

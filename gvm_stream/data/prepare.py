@@ -20,8 +20,9 @@ import numpy as np
 from gvm_stream.config import Config, DataSection, VerifierSection
 from gvm_stream.config.data import PromptSource, prompt_sources
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.check import Problem, before_answer, read_gold, read_messages, shown_text
+from gvm_stream.data.check import Problem, before_answer, read_gold, read_messages, row_kinds, shown_text
 from gvm_stream.data.checkpoint import end_token_ids, require_embeddings, require_room
+from gvm_stream.data.code_rows import LIVE_COLUMNS, read_code_row
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import require_features, with_estimates, with_features
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
@@ -31,7 +32,8 @@ from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.models.tokens import load_tokenizer as load_tokenizer
 from gvm_stream.program import run_program
-from gvm_stream.verify.reward_function import needed_columns
+from gvm_stream.verify.code import shared_sandbox
+from gvm_stream.verify.reward_function import row_context
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -54,27 +56,34 @@ def prepare_prompts(
     therefore depends neither on the order of the rows nor on the other rows. If two sets of training prompts have the
     same prompt, the first set keeps it. Raise DataError if a set has no usable row.
     """
-    encoder = PromptEncoder(tokenizer, data, end_tokens)
+    with shared_sandbox(verifier.code):
+        return _prepare(data, PromptEncoder(tokenizer, data, end_tokens), end_tokens, verifier)
+
+
+def _prepare(
+    data: DataSection, encoder: PromptEncoder, end_tokens: tuple[int, ...], verifier: VerifierSection
+) -> PromptSet:
     bad_rows: list[BadRow] = []
     heldout: list[Prompt] = []
     own_heldout = prompt_sources(data, "heldout")
     for source in own_heldout:
         heldout += [prompt for _, prompt in _usable(source, verifier, "heldout", encoder, bad_rows)]
-    taken = {prompt.text: (prompt.id, "heldout_in_train") for prompt in heldout}
+    held = {prompt.text: prompt.id for prompt in heldout}
+    taken: dict[tuple[str, str], str] = {}
     train: list[Prompt] = []
     train_sources = prompt_sources(data, "train")
     for source in train_sources:
         before = len(train)
         for row, prompt in _usable(source, verifier, "train", encoder, bad_rows):
-            if prompt.text in taken:
-                other, problem = taken[prompt.text]
+            if other := held.get(prompt.text) or taken.get((prompt.text, prompt.columns)):
+                problem = "heldout_in_train" if prompt.text in held else "duplicate"
                 detail = f"the same prompt as {other}"
                 bad_rows.append(BadRow(split=label("train", source.name), row=row, problem=problem, detail=detail))
             elif not own_heldout and is_held_out(prompt.text, data.heldout_share):
                 heldout.append(msgspec.structs.replace(prompt, id=f"{label('heldout', source.name)}-{row}"))
             else:
                 train.append(prompt)
-        taken |= {prompt.text: (prompt.id, "duplicate") for prompt in train[before:]}
+        taken |= {(prompt.text, prompt.columns): prompt.id for prompt in train[before:]}
     for what, sources, prompts in (("training", train_sources, train), ("held-out", own_heldout, heldout)):
         filled = {set_of(prompt.id) for prompt in prompts}
         if empty := next((source for source in sources if source.name not in filled), None):
@@ -108,24 +117,26 @@ def _usable(
     """
     data, key = source.data, source.key
     encoder = encoder.with_system(data.system)
-    first: dict[str, tuple[int, str]] = {}
+    first: dict[tuple[str, str], tuple[int, str]] = {}
     contradictions: list[str] = []
     duplicates: list[str] = []
     unreadable: list[BadRow] = []
-    by_task = "reasoning_gym" in used_kinds(verifier)  # a task may ask the same question with two right answers
-    for raw in source_rows(source, split, entries=by_task):
+    by_task = "reasoning_gym" in used_kinds(verifier)
+    for raw in source_rows(source, split, entries=by_task, verifier=verifier):
         row = raw.number
         prompt = read_prompt(data, verifier, encoder, split, raw, source.name)
         if isinstance(prompt, Prompt):
-            first_row, first_answer = first.setdefault(prompt.text, (row, prompt.answer))
-            if first_answer != prompt.answer and not by_task:
+            first_row, first_answer = first.setdefault((prompt.text, prompt.columns), (row, prompt.answer))
+            if contradicts(prompt, first_answer, verifier):
                 contradictions.append(f"{first_row} and {row}")
                 continue
             if first_row == row or data.duplicates == "keep":
                 yield row, prompt
                 continue
             duplicates.append(f"{first_row} and {row}")
-            prompt = Problem("duplicate", f"the same prompt and answer as row {first_row}")
+            prompt = Problem(
+                "duplicate", f"the same prompt{' and answer' * (first_answer == prompt.answer)} as row {first_row}"
+            )
         bad_rows.append(BadRow(split=label(split, source.name), row=row, problem=prompt.problem, detail=prompt.detail))
         if prompt.problem == "unreadable_gold":
             unreadable.append(bad_rows[-1])
@@ -135,6 +146,13 @@ def _usable(
         raise DataError(f"{key}: the same prompt has different answers in {_pairs(contradictions)}")
     if duplicates and data.duplicates == "error":
         raise DataError(f'{key}: data.duplicates = "error", and the same row is in {_pairs(duplicates)}')
+
+
+def contradicts(prompt: Prompt, answer: str, verifier: VerifierSection) -> bool:
+    """Return whether a prompt cannot have this gold answer beside its own. A reasoning-gym task may have two right
+    answers, and a program may pass two sets of tests."""
+    kinds = (prompt.verifier,) if prompt.verifier else used_kinds(verifier)
+    return answer != prompt.answer and {"reasoning_gym", "code"}.isdisjoint(kinds)
 
 
 def _pairs(pairs: Sequence[str]) -> str:
@@ -158,13 +176,20 @@ def read_prompt(
     messages = before_answer(found)
     if not messages:
         return Problem("empty_prompt", "the conversation begins with the assistant's answer")
-    if row.answer_in_chat:
-        if found[-1]["role"] != "assistant":
-            detail = "there is no answer column, and the conversation does not end with an answer of the assistant"
-            return Problem("missing_answer", detail)
+    if row.answer_in_chat and found[-1]["role"] == "assistant":
         row = row._replace(answer=found[-1]["content"])
+    kinds, tests_left_out = row_kinds(row, verifier), 0
+    if "code" in kinds and (row.answer or data.answer_column in LIVE_COLUMNS):
+        try:
+            question, tests, tests_left_out = read_code_row(messages[-1]["content"], row, data, verifier.code.tests_kib)
+        except (ValueError, RecursionError) as error:
+            return Problem("unreadable_gold", f"code: {error}")
+        messages, row = (*messages[:-1], {**messages[-1], "content": question}), row._replace(answer=tests)
     gold = read_gold(row, verifier)
     if isinstance(gold, Problem):
+        if row.answer_in_chat and row.answer is None:
+            detail = "there is no answer column, and the conversation does not end with an answer of the assistant"
+            return Problem("missing_answer", detail)
         return gold
     ids = encoder.encode(messages) if encoder else []
     if isinstance(ids, Problem):
@@ -172,7 +197,7 @@ def read_prompt(
     if len(ids) > data.max_prompt_tokens:
         return Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {data.max_prompt_tokens}")
     solution = cell(row.columns, data.solution_column) if split == "train" else None
-    by_function = "python" in ((gold.verifier,) if gold.verifier else used_kinds(verifier))
+    asked = messages[0]["content"] if isinstance(row.prompt, str) else list(messages)
     prompt = Prompt(
         id=f"{label(split, name)}-{row.number}",
         text=shown_text(messages),
@@ -180,7 +205,8 @@ def read_prompt(
         answer=gold.answer,
         verifier=gold.verifier,
         answered=len(messages) < len(found),
-        columns=needed_columns(verifier.function, row.columns) if by_function else "",
+        columns=row_context(verifier, row.columns, asked) if "python" in kinds else "",
+        tests_left_out=tests_left_out,
         solution=_int32(encoder.encode_response(solution)) if encoder and isinstance(solution, str) else b"",
     )
     return with_features(prompt, row.columns, data) if split == "train" and data.feature_keys else prompt

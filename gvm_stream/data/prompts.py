@@ -33,6 +33,8 @@ class Prompt(msgspec.Struct, frozen=True, kw_only=True):
     vector: bytes = b""
     """Value of `data.vector_column`, float32 [D]; empty if the row has none."""
     pass_rate: float | None = None
+    tests_left_out: int = 0
+    """Number of the row's tests that did not fit into `verifier.code.tests_kib`."""
 
 
 class BadRow(msgspec.Struct, frozen=True, kw_only=True):

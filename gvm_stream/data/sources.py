@@ -5,18 +5,20 @@ from __future__ import annotations
 import csv
 import json
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from difflib import get_close_matches
 from itertools import chain, islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from gvm_stream.config import DataSection, ReasoningGymSection
+from gvm_stream.config import DataSection, ReasoningGymSection, VerifierSection
 from gvm_stream.config.data import PromptSource
 from gvm_stream.config.data import Split as Split
 from gvm_stream.data.files import Row, Rows, csv_rows, encoding_of, json_rows, sheet_rows
+from gvm_stream.data.floats import dataset_rows
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.verify.reward_function import needs_gold
 
 
 class RawRow(NamedTuple):
@@ -43,17 +45,35 @@ ROWS_TO_FIND_COLUMNS = 100
 that none of these rows has is taken to be a wrong name."""
 
 
-def source_rows(source: PromptSource, split: Split, *, entries: bool = False) -> Iterator[RawRow]:
-    """Yield the rows of one of several sets of prompts, like `read_rows`."""
-    rows = read_rows(source.data, split, entries=entries, key=source.key)
+def source_rows(
+    source: PromptSource, split: Split, *, entries: bool = False, verifier: VerifierSection | None = None
+) -> Iterator[RawRow]:
+    """Yield the rows of one of several sets of prompts, like `read_rows`. The column `answer` may be missing if
+    `verifier` needs none."""
+
+    def without_gold(row: Row) -> bool:
+        kind = source.verifier or str(cell(row, source.data.verifier_column) or "").strip()
+        return verifier is not None and not needs_gold(verifier, kind, row)
+
+    alone = (source.data.prompt_column.lower(),) if verifier and not needs_gold(verifier, source.verifier) else ()
+    rows = read_rows(source.data, split, entries=entries, key=source.key, without_gold=without_gold, alone=alone)
     return (row._replace(verifier=source.verifier) for row in rows) if source.verifier else rows
 
 
-def read_rows(data: DataSection, split: Split, *, entries: bool = False, key: str = "") -> Iterator[RawRow]:
+def read_rows(
+    data: DataSection,
+    split: Split,
+    *,
+    entries: bool = False,
+    key: str = "",
+    without_gold: Callable[[Row], bool] = lambda _: False,
+    alone: Collection[str] = (),
+) -> Iterator[RawRow]:
     """Yield the rows of a split. Raise DataError if the source cannot be read.
 
     If `entries` is true, the answer of a reasoning-gym item is the whole item as JSON, which the verifier
     `reasoning_gym` needs. Messages name `key` as the key of the source, which is `data.SPLIT` if it is not given.
+    `without_gold` says whether a row needs no gold answer, and `alone` what the only column of a table may be called.
     """
     if data.source == "reasoning_gym":
         yield from _reasoning_gym_rows(data.reasoning_gym, split, entries=entries)
@@ -61,7 +81,7 @@ def read_rows(data: DataSection, split: Split, *, entries: bool = False, key: st
     path = data.train if split == "train" else data.heldout
     name = data.train_split if split == "train" else data.heldout_split
     where = f"{key or f'data.{split}'} = {path!r}"
-    rows = _dataset_rows(data, path, name, where)
+    rows = _dataset_rows(data, path, name, where, alone)
     first = list(islice(rows, ROWS_TO_FIND_COLUMNS))
     if not first:
         return
@@ -69,8 +89,10 @@ def read_rows(data: DataSection, split: Split, *, entries: bool = False, key: st
     in_chat = data.answer_column == ANSWER_COLUMN and ANSWER_COLUMN not in found
     in_chat = in_chat and all(_ends_with_answer(cell(row, data.prompt_column)) for _, row in first)
     section = key if key not in ("", f"data.{split}") else "data"
-    _require_columns(data, {**found, ANSWER_COLUMN: None} if in_chat else found, where, section)
     lacking = dict.fromkeys(column for _, row in first for column in row)
+    optional = data.answer_column == ANSWER_COLUMN and ANSWER_COLUMN not in found and data.prompt_column in found
+    optional = in_chat or (optional and any(without_gold({**lacking, **row}) for _, row in first))
+    _require_columns(data, {**found, ANSWER_COLUMN: None} if optional else found, where, section)
     for number, row in chain(first, rows):
         verifier = cell(row, data.verifier_column) if data.verifier_column else None
         columns = {**lacking, **row}
@@ -118,20 +140,20 @@ def _require_columns(data: DataSection, columns: Mapping[str, object], where: st
             )
 
 
-def _dataset_rows(data: DataSection, path: str, split: str, where: str) -> Rows:
+def _dataset_rows(data: DataSection, path: str, split: str, where: str, alone: Collection[str]) -> Rows:
     """Yield the rows of a file or data set with their numbers. Raise DataError if it cannot be read."""
     file = Path(path)
     ending = file.suffix[1:].lower()
     source = ending if data.source in FILES and ending in FILES else data.source
     try:
         if source == "xlsx":
-            yield from sheet_rows(path, where)
+            yield from sheet_rows(path, where, alone)
         elif source in TEXTS and ending in TEXTS:
             # Not by `datasets`, whose import takes longer than reading most files.
             with file.open(encoding=encoding_of(file), newline="") as lines:
-                yield from _text_rows(source, lines, where)
+                yield from _text_rows(source, lines, where, alone)
         else:
-            yield from _loaded_rows(data, source, path, split, where)
+            yield from _loaded_rows(data, source, path, split, where, alone)
     except FileNotFoundError as error:
         raise DataError(f'{where} does not exist, or holds no data for data.source = "{source}"') from error
     except UnicodeDecodeError as error:
@@ -141,11 +163,11 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str) -> Rows:
         raise DataError(f'{where} cannot be read with data.source = "{source}": {error}') from error
 
 
-def _text_rows(source: str, lines: Iterator[str], where: str) -> Rows:
-    return (json_rows if "json" in source else csv_rows)(lines, where)
+def _text_rows(source: str, lines: Iterator[str], where: str, alone: Collection[str]) -> Rows:
+    return json_rows(lines, where) if "json" in source else csv_rows(lines, where, alone)
 
 
-def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str) -> Rows:
+def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str, alone: Collection[str]) -> Rows:
     """Yield what `datasets` reads: Parquet, data sets in folders and on the hub, and text files that are compressed or
     named by a pattern. The rows are streamed, so that nothing is left in its cache."""
     from datasets import load_dataset, load_from_disk
@@ -155,7 +177,7 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
     with tempfile.TemporaryDirectory(prefix="gvm-stream-") as cache:
 
         def load(builder: str, /, **options: str | bool | None) -> Iterator[Row]:
-            yield from load_dataset(builder, streaming=True, cache_dir=cache, **options)
+            yield from dataset_rows(load_dataset(builder, streaming=True, cache_dir=cache, **options))
 
         try:
             if source == "parquet":
@@ -163,17 +185,17 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
             elif source != "hub":
                 encoding = encoding_of(folder)
                 found = load("text", data_files=path, split="train", encoding=encoding, keep_linebreaks=True)
-                yield from _text_rows(source, (str(line["text"]) for line in found), where)
+                yield from _text_rows(source, (str(line["text"]) for line in found), where, alone)
             elif (folder / "dataset_dict.json").is_file():
                 saved = load_from_disk(path)
                 if split not in saved:
                     raise DataError(f"{where} has no split {split!r}; its splits are {', '.join(saved)}")
-                yield from enumerate(saved[split], 1)
+                yield from enumerate(dataset_rows(saved[split]), 1)
             elif (folder / "state.json").is_file():
-                yield from enumerate(load_from_disk(path), 1)
+                yield from enumerate(dataset_rows(load_from_disk(path)), 1)
             else:
                 yield from enumerate(load(path, name=data.name or None, revision=data.revision or None, split=split), 1)
-        except DatasetsError as error:
+        except (DatasetsError, RuntimeError) as error:  # the latter for data sets with a loading script
             raise ValueError(str(error)) from error
 
 

@@ -34,13 +34,19 @@ def describe(prompt_set: PromptSet) -> str:
     """
     first = f"{len(prompt_set.train)} training prompts, {len(prompt_set.heldout)} held-out prompts"
     answered = sum(prompt.answered for prompt in prompt_set.train + prompt_set.heldout)
-    return "\n".join([first, *describe_answered(answered), *describe_bad_rows(prompt_set.bad_rows)])
+    cut = describe_cut_tests(sum(prompt.tests_left_out for prompt in prompt_set.train + prompt_set.heldout))
+    return "\n".join([first, *describe_answered(answered), *cut, *describe_bad_rows(prompt_set.bad_rows)])
 
 
 def describe_answered(count: int) -> list[str]:
     """Return a line about the prompts whose conversation continues with an answer, or no line if there are none."""
     noun = "prompt" if count == 1 else "prompts"
     return [f"{count} {noun} went on with an answer of the assistant, which is left out of the prompt"] if count else []
+
+
+def describe_cut_tests(count: int) -> list[str]:
+    noun = "test" if count == 1 else "tests"
+    return [f"{count} large {noun} left out of rows that exceed verifier.code.tests_kib"] if count else []
 
 
 def describe_bad_rows(bad_rows: Sequence[BadRow]) -> list[str]:

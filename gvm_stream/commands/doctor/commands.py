@@ -36,7 +36,8 @@ def checks(config: Config | None) -> Mapping[str, Check]:
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
-    runs_programs = config is not None and "code" in used_kinds(config.verifier)
+    sets = (*config.data.train_sets.values(), *config.data.heldout_sets.values()) if config else ()
+    runs_programs = config is not None and "code" in (*used_kinds(config.verifier), *(own.verifier for own in sets))
     table: dict[str, Check] = {
         "packages": machine.packages,
         "gpus": lambda: machine.gpus(devices),

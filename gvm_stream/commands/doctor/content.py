@@ -24,6 +24,7 @@ from gvm_stream.data.store import describe
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
 from gvm_stream.models.files import base_of, split_revision, text_settings
+from gvm_stream.verify.code import shared_sandbox
 
 ROWS = 1000
 """Number of rows per split that are checked. `gvm-stream verify check` checks all rows."""
@@ -93,7 +94,9 @@ def prompt(config: Config) -> Finding:
         encoder = _encoder(config)
         source = prompt_sources(config.data, "train")[0]
         encoder = encoder and encoder.with_system(source.data.system)
-        rows = source_rows(source, "train", entries="reasoning_gym" in used_kinds(config.verifier))
+        rows = source_rows(
+            source, "train", entries="reasoning_gym" in used_kinds(config.verifier), verifier=config.verifier
+        )
         read = (read_prompt(source.data, config.verifier, encoder, "train", row) for row in islice(rows, ROWS))
         first = next((prompt for prompt in read if isinstance(prompt, Prompt)), None)
     except GvmStreamError:
@@ -157,7 +160,8 @@ def data(config: Config) -> Finding:
     try:
         encoder = _encoder(config)
         for split, source in sources:
-            rows, problems = _first_rows(config, split, source, encoder)
+            with shared_sandbox(config.verifier.code):
+                rows, problems = _first_rows(config, split, source, encoder)
             usable.append(rows - problems.total())
             refused += problems.total()
             bad = "".join(f", {number} {problem}" for problem, number in sorted(problems.items()))
@@ -188,7 +192,8 @@ def _first_rows(
     """Return the number of rows that were checked, and the number of unusable rows by problem."""
     by_task = "reasoning_gym" in used_kinds(config.verifier)
     rows, problems = 0, Counter[str]()
-    for rows, row in enumerate(islice(source_rows(source, split, entries=by_task), ROWS), 1):  # noqa: B007
+    for row in islice(source_rows(source, split, entries=by_task, verifier=config.verifier), ROWS):
+        rows += 1
         found = read_prompt(source.data, config.verifier, encoder, split, row)
         if isinstance(found, Problem):
             problems[found.problem] += 1

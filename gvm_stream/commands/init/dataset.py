@@ -11,17 +11,22 @@ from typing import NamedTuple
 
 import msgspec
 
+from gvm_stream.commands.init.code import are_tests
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.config import DataSection, VerifierKind, VerifierSection
-from gvm_stream.data.sources import FILES, read_rows
+from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.code_rows import TEST_COLUMNS
+from gvm_stream.data.files import Row
+from gvm_stream.data.sources import FILES, cell, read_rows
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.verify.golds import gold_problem
+from gvm_stream.verify.reward_function import needs_gold
 
 ROWS = 1000
 """Number of rows that are looked at."""
 CONVERSATIONS = ("messages", "conversations", "conversation")
 """Usual names of a column with whole conversations, which need no column with the answer."""
-PROMPTS = ("prompt", "question", "problem", "instruction", "query", "input", "text", *CONVERSATIONS)
+PROMPTS = ("prompt", "question", "question_content", "problem", "instruction", "query", "input", "text", *CONVERSATIONS)
 ANSWERS = (
     *("answer", "final_answer", "gold_answer", "expected_answer", "ground_truth", "reward_model.ground_truth"),
     *("gold", "expected", "target", "result", "label", "solution", "output", "completion", "response"),
@@ -53,6 +58,13 @@ FORMS = (
     Form("the answers are short texts", "exact", r"\A.{1,200}\Z", max_tokens=0),
 )
 """The first one that fits is taken."""
+CODE = Form(
+    "the answers are tests of programs",
+    "code",
+    "",
+    instruction="Write the complete solution in Python, in one ```python code block.",
+    max_tokens=1024,
+)
 FEW = 10
 """Largest number of different texts that a model is told to choose from."""
 
@@ -60,7 +72,7 @@ FEW = 10
 def decide_source(draft: Draft, data: str) -> None:
     """Decide on the format and the splits of a file or dataset."""
     path = Path(data)
-    ending = path.suffix[1:].lower()
+    ending = Path(data.removesuffix(".gz")).suffix[1:].lower()
     if path.is_file():
         if ending in FILES:
             draft.decide("data.source", ending, "by the ending of the file's name")
@@ -102,20 +114,30 @@ def _hub_splits(draft: Draft, data: str) -> list[str]:
             if len(names) > 1:
                 draft.decide("data.name", default, f"of {', '.join(names)}")
         return list(get_dataset_split_names(data, draft.config().data.name or None, revision=revision))
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RuntimeError) as error:
         raise DataError(f"--data {data}: no file, and no Hugging Face dataset can be read: {error}") from error
 
 
 def decide_columns(draft: Draft, data: str) -> None:
     """Decide which columns have prompt and answer, by their names, or because there are no others."""
-    columns = _columns(draft.config().data)
+    verifier = draft.config().verifier
+    rows = _rows(draft.config().data, one_column=not needs_gold(verifier, ""))
+    columns = _columns(rows)
     if not columns:
         raise DataError(f"--data {data} has no rows")
+    tests = []
+    if not verifier_given(draft) or "code" in used_kinds(verifier):
+        tests = [name for name in (*TEST_COLUMNS, *ANSWERS) if are_tests([cell(row, name) for row in rows])][:1]
+    for whole in tests:
+        columns = [whole, *(column for column in columns if whole not in (column, column.rpartition(".")[0]))]
+    optional = not needs_gold(verifier, "", dict.fromkeys(name for row in rows for name in row) | dict(rows[0]))
     found: dict[str, str] = {}
-    for key, usual in (("data.prompt_column", PROMPTS), ("data.answer_column", ANSWERS)):
+    for key, usual in (("data.prompt_column", PROMPTS), ("data.answer_column", (*tests, *ANSWERS))):
         by_name = {column.lower().replace(" ", "_"): column for column in columns if column not in found.values()}
         column = next((by_name[name] for name in usual if name in by_name), "")
         found[key] = getattr(draft.config().data, key.removeprefix("data.")) if key in draft else column
+    if optional and not found["data.answer_column"]:
+        del found["data.answer_column"]
     missing = [key for key, column in found.items() if not column]
     left = [column for column in columns if column not in found.values()]
     if missing == ["data.answer_column"] and found["data.prompt_column"] in CONVERSATIONS:
@@ -130,12 +152,22 @@ def decide_columns(draft: Draft, data: str) -> None:
         draft.decide(key, column, f"of {', '.join(columns)}")
 
 
-def _columns(data: DataSection) -> list[str]:
-    """Return the names of the columns that are not empty, and `column.member` for objects in them."""
+def verifier_given(draft: Draft) -> bool:
+    verifier = draft.config().verifier
+    return "verifier.kind" in draft or bool(verifier.weights or verifier.functions)
+
+
+def _rows(data: DataSection, *, one_column: bool) -> list[Row]:
     anything = msgspec.structs.replace(data, prompt_column="", answer_column="", verifier_column="")
+    alone = (data.prompt_column.lower(), *PROMPTS) if one_column else ()
+    return [row.columns for row in islice(read_rows(anything, "train", alone=alone), ROWS)]
+
+
+def _columns(rows: Sequence[Row]) -> list[str]:
+    """Return the names of the columns that are not empty, and `column.member` for objects in them."""
     columns: dict[str, None] = {}
-    for row in islice(read_rows(anything, "train"), ROWS):
-        for name, value in row.columns.items():
+    for row in rows:
+        for name, value in row.items():
             members = [f"{name}.{member}" for member in value] if isinstance(value, Mapping) else [name]
             columns |= dict.fromkeys(members if value not in (None, "") else [])
     return list(columns)

@@ -13,19 +13,24 @@ import msgspec
 from gvm_stream.commands.doctor.content import parameters
 from gvm_stream.commands.doctor.engines import engine
 from gvm_stream.commands.doctor.machine import usable_cpus
-from gvm_stream.commands.init.dataset import ROWS, Form, decide_columns, decide_source, form_of
+from gvm_stream.commands.init.code import are_tests, decide_limits
+from gvm_stream.commands.init.dataset import CODE, ROWS, Form, decide_columns, decide_source, form_of, verifier_given
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import DataSection, ProducerSection, VerifierSection
+from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.rules import check_template, needs_bfloat16_on_vllm
+from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.check import Problem
 from gvm_stream.data.checkpoint import context_window
+from gvm_stream.data.code_rows import LIVE_COLUMNS
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.prepare import is_held_out, load_tokenizer, read_prompt
 from gvm_stream.data.prompts import Prompt
-from gvm_stream.data.sources import RawRow, read_rows
+from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
+from gvm_stream.verify.code import shared_sandbox
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -61,6 +66,8 @@ def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
     tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
     size = parameters(source)
     draft.decide("model.path", model, f"{size / 1e6:,.3g} million parameters")
+    if "verifier.function" in draft and "verifier.weights" not in draft:
+        draft.decide("verifier.kind", "python", "verifier.function is given")
     decide_source(draft, data)
     decide_columns(draft, data)
     gpus = torch.cuda.device_count()
@@ -71,10 +78,20 @@ def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
         draft.decide("learner.lora_rank", rank, "the model is an adapter, which is trained on; 0 would merge it")
     if draft.config().producer.engine != "transformers" and needs_bfloat16_on_vllm(source):
         draft.decide("model.dtype", "bfloat16", "vLLM computes linear attention in no other")
-    rows = list(islice(read_rows(draft.config().data, "train"), ROWS))
-    prompts = _read(draft.config().data, rows, None)
-    form = _decide_verifier(draft, tokenizer, prompts, tiny=size < TINY)
-    _decide_lengths(draft, tokenizer, rows, form)
+    config = draft.config()
+    reader = config.verifier
+    rows = list(islice(source_rows(prompt_sources(config.data, "train")[0], "train", verifier=reader), ROWS))
+    if not verifier_given(draft) and (
+        config.data.answer_column in LIVE_COLUMNS or are_tests([row.answer for row in rows])
+    ):
+        reader = msgspec.structs.replace(reader, kind="code")
+    with shared_sandbox(reader.code):
+        prompts = _read(config.data, reader, rows, None)
+        if "code" in used_kinds(reader):
+            form = _decide_code(draft, tokenizer, prompts, tiny=size < TINY)
+        else:
+            form = _decide_verifier(draft, tokenizer, prompts, tiny=size < TINY)
+        _decide_lengths(draft, tokenizer, reader, rows, form)
     _decide_training(draft, {prompt.text for prompt in prompts}, tiny=size < TINY, gpu=gpus > 0)
     preflight(draft.config())  # what was given on the command line has to go with the rest
     return draft
@@ -86,10 +103,12 @@ def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
     return "raw", "the model has no chat template, so it goes on with the text of the prompt"
 
 
-def _read(data: DataSection, rows: Sequence[RawRow], encoder: PromptEncoder | None) -> list[Prompt]:
+def _read(
+    data: DataSection, reader: VerifierSection, rows: Sequence[RawRow], encoder: PromptEncoder | None
+) -> list[Prompt]:
     """Return the usable prompts. Raise DataError if there are none."""
     data = msgspec.structs.replace(data, max_prompt_tokens=NO_LIMIT)
-    read = [read_prompt(data, VerifierSection(), encoder, "train", row) for row in rows]
+    read = [read_prompt(data, reader, encoder, "train", row) for row in rows]
     prompts = [prompt for prompt in read if isinstance(prompt, Prompt)]
     if not prompts:
         problem = next(problem.detail for problem in read if isinstance(problem, Problem))
@@ -122,7 +141,7 @@ def _decide_verifier(
 ) -> Form:
     """Decide how answers are judged, and what the model is told about them. Return what the gold answers are."""
     config = draft.config()
-    if "verifier.kind" in draft:
+    if verifier_given(draft):
         return Form("", config.verifier.kind, "")
     answers = [prompt.answer for prompt in prompts]
     form = form_of(answers, config.data.train)
@@ -140,17 +159,37 @@ def _decide_verifier(
     draft.decide("verifier.kind", form.kind, form.reason)
     told = any(mark in prompts[0].text for mark in ("boxed", "####"))
     if form.instruction and not (told or tiny or config.data.format == "raw"):
-        told_so = msgspec.structs.replace(config.data, system=form.instruction)
-        if isinstance(PromptEncoder(tokenizer, told_so).encode([{"role": "user", "content": "1"}]), list):
-            draft.decide("data.system", form.instruction, "so that the verifier finds the answer")
+        _instruct(draft, tokenizer, form)
     return form
 
 
-def _decide_lengths(draft: Draft, tokenizer: PreTrainedTokenizerBase, rows: Sequence[RawRow], form: Form) -> None:
+def _decide_code(draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool) -> Form:
+    if golds := [prompt.answer for prompt in prompts if prompt.verifier in ("", "code")]:
+        decide_limits(draft, golds)
+    if not verifier_given(draft):
+        draft.decide("verifier.kind", CODE.kind, CODE.reason)
+    draft.decide("verifier.workers", min(16, max(1, int(usable_cpus()) // 2)), "programs that are tested at a time")
+    if draft.config().data.format == "raw":
+        draft.decide("verifier.overlong.mode", "score", "without a chat template, responses go on to the cap")
+    elif not tiny:
+        _instruct(draft, tokenizer, CODE)
+    return CODE
+
+
+def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, form: Form) -> None:
+    """Tell the model how to answer, if its chat template takes a system message."""
+    told = msgspec.structs.replace(draft.config().data, system=form.instruction)
+    if isinstance(PromptEncoder(tokenizer, told).encode([{"role": "user", "content": "1"}]), list):
+        draft.decide("data.system", form.instruction, "so that the verifier finds the answer")
+
+
+def _decide_lengths(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, reader: VerifierSection, rows: Sequence[RawRow], form: Form
+) -> None:
     config = draft.config()
     window = context_window(config) or NO_LIMIT
     encoder = PromptEncoder(tokenizer, config.data)
-    prompts = _read(config.data, rows, encoder)
+    prompts = _read(config.data, reader, rows, encoder)
     longest = max(len(prompt.tokens) // TOKEN_BYTES for prompt in prompts)
     most = min(_power_of_two(longest), window // 2)
     draft.decide("data.max_prompt_tokens", most, f"the longest of the first {len(prompts):,} prompts has {longest}")

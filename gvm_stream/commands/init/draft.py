@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -27,7 +28,7 @@ class Draft:
             self._lines[key] = (value, "as given on the command line")
 
     def __contains__(self, key: str) -> bool:
-        return key in self._lines
+        return any(known == key or known.startswith(f"{key}.") for known in self._lines)
 
     def given(self, key: str) -> object:
         """Return the value that a key has so far; an empty text if it has none."""
@@ -67,14 +68,21 @@ class Draft:
 
 
 def _leaves(value: Any, key: str) -> Iterator[tuple[str, object]]:  # noqa: ANN401
-    if not isinstance(value, dict):
+    """Yield dotted keys and their values. A table with names such as `file.py:function` stays whole."""
+    if not isinstance(value, dict) or (key and not all(re.fullmatch(r"[\w-]+", name, re.ASCII) for name in value)):
         yield key, value
         return
     for name, member in value.items():
         yield from _leaves(member, f"{key}.{name}".lstrip("."))
 
 
+def _toml(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_toml(name)} = {_toml(member)}" for name, member in value.items()) + "}"
+    return msgspec.json.encode(value).decode()
+
+
 def _line(key: str, value: object, reason: str) -> str:
-    setting = f"{key} = {plain(msgspec.json.encode(value).decode())}"
+    setting = f"{key} = {plain(_toml(value))}"
     line = f"{setting} # {reason}"
     return line if len(line) <= LONGEST_LINE else f"# {reason}\n{setting}"

@@ -1,0 +1,20 @@
+"""The verifier `code`. It runs the program in a response against the tests in the gold answer, in a sandbox
+(docs/code.md)."""
+
+from gvm_stream.verify.code.extract import extract_program
+from gvm_stream.verify.code.gold import Case, CodeGold
+from gvm_stream.verify.code.judge import readable_gold, shared_sandbox, verify_code
+from gvm_stream.verify.code.sandbox import Ended, Sandbox, SandboxError, isolation_works
+
+__all__ = [
+    "Case",
+    "CodeGold",
+    "Ended",
+    "Sandbox",
+    "SandboxError",
+    "extract_program",
+    "isolation_works",
+    "readable_gold",
+    "shared_sandbox",
+    "verify_code",
+]
