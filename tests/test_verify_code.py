@@ -11,8 +11,10 @@ import anyio
 import pytest
 from msgspec import structs
 
+from benchmarks.code_tests import measure
 from gvm_stream.config import CodeSection, VerifierSection
 from gvm_stream.verify.code import Sandbox, extract_program, isolation_works, readable_gold, verify_code
+from gvm_stream.verify.code.compare import same_output
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable, VerifyItem
 from tests.test_verify_pool import descendants
@@ -184,3 +186,144 @@ def test_a_program_uses_the_interpreter_of_the_trainer() -> None:
     version = ".".join(map(str, sys.version_info[:3]))
     gold = json.dumps({"tests": [{"stdin": "", "stdout": version}]})
     assert failure("import platform; print(platform.python_version())", gold) == ""
+
+
+def cases(*pairs: tuple[object, object]) -> str:
+    return json.dumps({"tests": [{"stdin": str(given), "stdout": str(expected)} for given, expected in pairs]})
+
+
+def test_starting_the_sandbox_is_not_charged_to_the_program() -> None:
+    gold = cases(*((n, 2 * n) for n in range(200)))
+    assert failure("import numpy, typing\nprint(2 * int(input()))", gold, CodeSection(wall_s=60.0)) == ""
+
+
+def test_tiny_tests_take_no_longer_than_starts_of_an_interpreter() -> None:
+    assert measure(tests=100, rounds=3)["ratio"] < 1
+
+
+@isolated
+def test_a_test_inherits_no_privileges_and_nothing_from_the_test_before() -> None:
+    program = """\
+import builtins, ctypes, os
+status = dict(line.split(":") for line in open("/proc/self/status"))
+print([int(status[key], 16) for key in ("CapEff", "CapPrm", "CapInh", "CapAmb", "NoNewPrivs")], os.getsid(0))
+print(os.listdir("/proc/self/fd"), os.listdir(), os.listdir("/dev/shm"), hasattr(builtins, "seen"))
+print(os.statvfs("/proc").f_flag & os.ST_RDONLY, ctypes.CDLL(None).msgget(1, 0o3600) >= 0)
+builtins.seen = open("file", "w")
+"""
+    fresh = ("", "[0, 0, 0, 0, 1] 1\n['0', '1', '2', '3'] [] [] False\n1 True")
+    assert failure(program, cases(fresh, fresh)) == ""
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "print(2 * int(input())); exit()",
+        "print(2 * int(open(0).read())); quit(0)",
+        "print(2 * int(open('/dev/stdin').read()))",
+        "import os\nos.write(1, b'%d' % (2 * int(os.read(0, os.fstat(0).st_size))))",
+        "out = open(1, 'w')\nout.write(str(2 * int(input())))",
+        "import sys\nprint(2 * int(input()))\nsys.stdout.close()",
+        "import io, sys\nsys.stdout = io.TextIOWrapper(sys.stdout.buffer)\nprint(2 * int(input()))",
+        "import atexit\natexit.register(print, 2 * int(input()))",
+        "import fileinput\nfor line in fileinput.input(): print(2 * int(line))",
+        "import threading as t\nt.stack_size(1 << 28)\nt.Timer(0.01, lambda: print(2 * int(input()))).start()",
+        "import multiprocessing as m\ndef f(x): return 2 * x\nwith m.Pool(2) as p: print(*p.map(f, [int(input())]))",
+        "import tempfile\nwith tempfile.TemporaryFile(): print(2 * int(input()))",
+        "def f(n): return n and f(n - 1)\nprint(2 * int(input()) + f(997))",
+        "import sys\nclass Out:\n    def __del__(self): sys.stdout.write(str(n))\nout = Out()\nn = 2 * int(input())",
+        "import os\nif __name__ == '__main__' and os.path.exists(__file__): print(2 * int(input()))",
+    ],
+)
+def test_what_passes_under_plain_python_passes(program: str, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(program)
+    (tmp_path / "input").write_text("3\n")
+    with (tmp_path / "input").open() as given:
+        assert subprocess.check_output([sys.executable, tmp_path / "program.py"], stdin=given).strip() == b"6"
+    assert failure(program, limits=CodeSection(wall_s=60.0)) == ""
+
+
+UNIT = "import unittest\nclass T(unittest.TestCase):\n    def test_a(self): self.assertEqual(f(2), 4)\n"
+MARKED = "import pytest\n@pytest.mark.parametrize('x', [0, 2])\ndef test_f(x): assert f(x) == 2 * x"
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "def test_a(): assert f(0) == 0\ndef test_b(): assert f(2) == 4\ntest_a()",
+        "from solution import f\nasync def test_f(): assert f(2) == 4",
+        "def run_all(): assert f(2) == 4",
+        "class TestF:\n    def test_f(self): assert f(2) == 4",
+        "if __name__ == '__main__': assert f(2) == 4",
+        "import sys\nsys.exit(0 if f(2) == 4 else 1)",
+        "['assert f(0) == 0', 'assert f(2) == 4']",
+        "['assert f(0) == 0'\n 'assert f(2) == 4']",
+        "assert [f(0.1 + 0.2)] == [0.6]",
+        UNIT,
+        f"{UNIT}if __name__ == '__main__': unittest.main()",
+        f"{UNIT}from unittest import main\nmain()",
+        f"{UNIT}unittest.main(exit=False).result",
+        MARKED,
+    ],
+)
+def test_tests_are_run_however_they_are_written(tests: str) -> None:
+    gold, limits = json.dumps({"asserts": tests}), CodeSection(wall_s=60.0)
+    assert failure("def f(x): return 2 * x\nif __name__ == '__main__': input()", gold, limits) == ""
+    assert failure("def f(x): return 3 * x", gold, limits)
+
+
+@pytest.mark.parametrize("tests", ["assert f(0) == 0", UNIT, MARKED])
+@pytest.mark.parametrize("program", ["f = exit", "import unittest\ndef f(x): raise unittest.SkipTest"])
+def test_a_program_cannot_call_its_tests_off(tests: str, program: str) -> None:
+    assert failure(program, json.dumps({"asserts": tests}), CodeSection(wall_s=60.0))
+
+
+def test_a_program_is_a_module_whose_function_may_be_called_check() -> None:
+    program = "from __future__ import annotations\nimport dataclasses as d\n@d.dataclass\nclass B:\n    x: int\n"
+    for tests in ("assert check(1) == 1", "def check(candidate): assert candidate(1) == 1"):
+        assert failure(f"{program}def check(x): return B(x).x", json.dumps({"asserts": tests, "entry": "check"})) == ""
+
+
+@pytest.mark.parametrize(
+    ("gold", "reason"),
+    [
+        ({"tests": [{"stdin": "1", "stdout": "\n"}]}, "an empty program passes"),
+        ({"calls": [{"args": [1], "returns": None}], "entry": "f"}, "an empty program passes"),
+        ({"asserts": "def f(x): return 4\nassert f(2) == 4", "entry": "f"}, "an empty program passes"),
+        ({"asserts": "assert abs(-2) == 2"}, "an empty program passes"),
+        ({"asserts": "assert f(2) is None", "starter": "def f(x):"}, "an empty program passes"),
+        ({"asserts": "try: assert f(2) == 4\nexcept AssertionError: pass"}, "pass whatever"),
+        ({"asserts": "assert (f(2) == 4, 'wrong')"}, "pass whatever"),
+        ({"asserts": "print(f(2) == 4)"}, "asserts nothing"),
+        ({"asserts": "def check(candidate): assert candidate(2) == 4"}, "name the function under test as entry"),
+        ({"asserts": "assert f(2) =="}, "not Python"),
+        ({"asserts": "import not_there\nassert f(2) == 4"}, "'not_there', which is not installed"),
+    ],
+)
+def test_tests_that_tell_nothing_are_refused_and_give_no_reward(gold: object, reason: str) -> None:
+    assert reason in readable_gold(json.dumps(gold))
+    assert isinstance(verify_code(json.dumps(gold), "def f(x): return None", LIMITS), VerdictUnscorable)
+
+
+@pytest.mark.parametrize(
+    ("got", "expected", "same"),
+    [
+        ("0.3333333333 x", "0.333333 x", True),
+        ("2", "2.000000", True),
+        ("1e-05", "0.00001", True),
+        ("[0.30000000000000004, 1]", "[0.3, 1]", True),
+        ("0.3334", "0.3333", False),
+        ("1000000001", "1000000000", False),
+        ("7", "007", False),
+        ("2.0", "2", False),
+        ("nan", "0.5", False),
+        ("0.5 0.5", "0.5", False),
+    ],
+)
+def test_only_floats_have_a_tolerance(got: str, expected: str, same: bool) -> None:
+    assert same_output(got, expected, 1e-6) == same
+    assert not same_output(got, expected, 0.0)
+
+
+def test_a_program_may_print_as_much_as_is_expected() -> None:
+    assert failure("print('x' * 300_000)", cases(("", "x" * 300_000))) == ""

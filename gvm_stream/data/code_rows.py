@@ -102,7 +102,7 @@ def _unpacked(column: str, packed: str) -> str:
         if not unpacker.eof:
             raise ValueError(f"it is cut off, or larger than {MAX_UNPACKED_MIB} MiB")
         steps = islice(pickletools.genops(content), 8)
-        match [(op.name, value) for op, value in steps if not re.search("PROTO|FRAME|MEMOIZE|PUT", op.name)]:
+        match [(op.name, value) for op, value, _ in steps if not re.search("PROTO|FRAME|MEMOIZE|PUT", op.name)]:
             case [(name, str(text)), ("STOP", _)] if "UNICODE" in name:
                 return text
         raise ValueError("it holds other objects")

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from gvm_stream.verify.code.syntax import (
     Definition,
+    Function,
     Import,
     body_indent,
     bound_names,
@@ -68,8 +69,8 @@ def code_blocks(response: str) -> list[tuple[bool, str]]:
     if "```" not in response:
         response = _TAG.sub(lambda tag: "\n```" if tag[1] else "```python\n", response)
     blocks = [(False, _without_prose(response.partition("```")[0]))]
-    for language, source in _fenced(response):
-        if not language or _PYTHON.match(language):
+    for language, source in _fenced(re.sub(r"(?m)^`{3,}(?:markdown|md)$", "", response)):
+        if _PYTHON.match(language) or (not language and source.strip()):
             blocks.append((bool(language), source if statements(source) else textwrap.dedent(source)))
     return blocks
 
@@ -156,7 +157,9 @@ def _is_script(source: str) -> bool:
     body = statements(source)
     if not body:
         return bool(_CODE_START.match(source))
-    return not all(isinstance(node, Definition | Import | ast.Assign) for node in body)
+    defined = {node.name for node in body if isinstance(node, Definition)}
+    actions = [node for node in body if not isinstance(node, Definition | Import)]
+    return not defined or not used_names(*actions).isdisjoint({*defined, "print"})
 
 
 def _joined_steps(sources: Sequence[str]) -> str:
@@ -200,6 +203,7 @@ def _returns(definition: ast.AST) -> bool:
 def _with_definitions(sources: Sequence[str], main: int, names: Collection[str]) -> str:
     """Return the block `main` after the statements of other blocks that make what it or the tests use."""
     bodies = [statements(source) for source in sources]
+    corrected = bool(names) and _correct_helpers(bodies[main], bodies[main + 1 :], names)
     providers: dict[str, list[ast.stmt]] = {}
     for body in (*bodies[main + 1 :], *bodies[:main]):  # the nearest block before it has the last word
         found = defaultdict(list)
@@ -216,10 +220,19 @@ def _with_definitions(sources: Sequence[str], main: int, names: Collection[str])
         added = {node for name in missing for node in providers.get(name, ())} - needed
         needed |= added
         missing = {name for node in added for name in free_names(node)} - known
-    if not needed:
+    if not needed and not corrected:
         return sources[main]
     nodes = [node for body in bodies for node in body if node in needed] + bodies[main]
     return _source(sorted(nodes, key=lambda node: getattr(node, "module", "") != "__future__"))
+
+
+def _correct_helpers(body: list[ast.stmt], later: Sequence[list[ast.stmt]], names: Collection[str]) -> bool:
+    """Replace the helper functions that later blocks write anew, and return whether there were any."""
+    functions = (node for block in later for node in block if isinstance(node, Function) and node.name not in names)
+    newer = {node.name: node for node in functions if _returns(node) and "..." not in ast.unparse(node)}
+    before = body.copy()
+    body[:] = [newer.get(node.name, node) if isinstance(node, Function) else node for node in body]
+    return body != before
 
 
 def _provides(node: ast.stmt) -> set[str]:

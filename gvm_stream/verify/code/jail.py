@@ -187,7 +187,8 @@ def run_as_main(path: str) -> int:
     atexit._run_exitfuncs()
     flush(sys.stdout)
     sys.stdout = sys.__stdout__
-    for name in reversed(list(scope)):  # files that were left open write what they hold
+    # Files that were left open write what they hold. Finalizers come first, as they may use the other names.
+    for name in sorted(reversed(scope), key=lambda name: not hasattr(type(scope[name]), "__del__")):
         scope[name] = None
     gc.collect()
     flush(sys.stdout)

@@ -52,7 +52,10 @@ def verify_code(gold: str, response: str, settings: CodeSection) -> Verdict:
         task = Task(read_tests(gold))
     except (ValueError, RecursionError) as error:
         return VerdictUnscorable(f"unreadable gold: {error}", "unreadable_gold")
-    program = extract_program(response, task.names, task.gold.starter)
+    try:
+        program = extract_program(response, task.names, task.gold.starter)
+    except RecursionError:
+        return VerdictScored(0.0, rule="code: too deeply nested")
     if not program.strip():
         return VerdictScored(0.0, rule="code: no program")
     try:
