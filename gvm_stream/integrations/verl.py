@@ -163,8 +163,10 @@ class Manager(AgentLoopManagerTQ):
         if "validate" not in prompts:
             names = introduce(prompts)
             Run.prompt_of.update(zip(prompts["uid"], names, strict=True))
-            # verl pads a batch of another size than usual, so a whole batch gets exactly the usual number.
-            total = self._mean * len(names) if len(names) >= max(2, self.config.data.train_batch_size) else None
+            # verl pads a batch of another size than usual, so a batch that stays whole gets exactly the usual number.
+            filtered = (self.config.algorithm.get("filter_groups") or {}).get("enable")
+            whole = len(names) >= max(2, self.config.data.train_batch_size) and not filtered
+            total = self._mean * len(names) if whole else None
             prompts["__rollout_n__"] = torch.from_numpy(Run.allocator.sizes(names, total))
         super().generate_sequences(prompts)
 
