@@ -106,6 +106,14 @@ def test_published_columns_reward_the_right_program_only(tmp_path, name, ending)
         assert verdict.reward == reward, verdict
 
 
+def test_a_model_without_chat_template_goes_on_with_the_body_of_the_function(tmp_path):
+    config = configured(tmp_path, SETS["HumanEval"][0], options=["--data.format=raw"])
+    prompt = prepared(config).train[0]
+    assert prompt.text.endswith('"""')
+    item = VerifyItem(answer=prompt.answer, response="\n    return sum(xs) / len(xs)\n\nprint(mean(", truncated=True)
+    assert judge(config.verifier, item).reward == 1
+
+
 def test_rows_without_tests_and_repeated_questions_do_not_stop_a_run(tmp_path):
     row = SETS["APPS"][0]
     again = {**apps(inputs=["1"], outputs=["1"]), "question": "Mean 1"}

@@ -59,6 +59,8 @@ def read_code_row(prompt: str, raw: RawRow, data: DataSection, max_kib: int) -> 
         gold = replace(gold, starter=_starter(prompt, gold.entry, starter))
     if hint:
         prompt = f"{prompt.rstrip()}\n\n{hint}" + ("" if data.format == "chat" else "\n\n```python\n")
+    elif data.format == "raw" and gold.starter == prompt:
+        prompt = prompt.rstrip()  # a line break and its indentation are one token, so a bare one ends the function
     prompt.encode()  # raises a ValueError for a lone surrogate
     return CodeRow(prompt, gold.text(), left_out)
 

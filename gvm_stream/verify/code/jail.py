@@ -188,7 +188,8 @@ def run_as_main(path: str) -> int:
     flush(sys.stdout)
     sys.stdout = sys.__stdout__
     # Files that were left open write what they hold. Finalizers come first, as they may use the other names.
-    for name in sorted(list(scope)[::-1], key=lambda name: not hasattr(type(scope[name]), "__del__")):
+    newest_first = reversed(scope)
+    for name in sorted(newest_first, key=lambda name: not hasattr(type(scope[name]), "__del__")):
         scope[name] = None
     gc.collect()
     flush(sys.stdout)
