@@ -64,6 +64,7 @@ MOVED = {
     **_folder(
         "verify.math.", "verify.math.formulas", "claims exact formula intervals meaning node operands tokens values"
     ),
+    **_folder("verify.math.", "verify.extraction", "boxes characters extract normalise prose response units"),
     **_folder("", "commands.watch", "status top top_view"),
     "evaluate": "commands.eval",
     "keys_command": "commands.keys",

@@ -38,7 +38,7 @@ USABLE = {
     "json": ("null", "4", '{"a": [1]}', '{"type": "object"}'),
     "code": ('{"tests": [{"stdin": "1", "stdout": "2"}]}',),
     "reasoning_gym": ('{"task": "chain_sum", "entry": {"question": "1 + 3?", "answer": "4", "metadata": {}}}',),
-    "python": ("None", "anything"),
+    "python": ("", "None", "anything"),
     "http": ("None", "anything"),
     "format": ("", "None"),
 }
@@ -75,7 +75,7 @@ def test_a_remark_is_no_answer_for_verifiers_that_compare_with_it(kind: str, gol
     assert gold_problem(ANY, kind, gold) == f"{kind}: {gold!r} says that there is no answer"
 
 
-@pytest.mark.parametrize("kind", sorted(set(VERIFIER_KINDS) - {"format"}))
+@pytest.mark.parametrize("kind", sorted(set(VERIFIER_KINDS) - {"format", "python", "http"}))
 def test_nothing_is_no_answer(kind: str) -> None:
     assert gold_problem(ANY, kind, " ") == f"{kind}: the gold answer is empty"
 

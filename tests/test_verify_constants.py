@@ -8,7 +8,7 @@ from gvm_stream.verify.verdict import VerdictScored
 from tests.test_verify_extract import CASES, Case, accepted, read_cases
 
 ANSWERS = read_cases("verify_answers.jsonl")
-NOT_FOUND = ("X10", "X46")
+NOT_FOUND = ("X46",)
 """Right answers within sentences that the verifier does not find."""
 CONSTANTS = (
     r"\emptyset", r"\{\}", r"\mathbb{R}", r"(-\infty,\infty)", r"x\in\mathbb{R}", "x<0", "x>0", "x=x", "0=0",

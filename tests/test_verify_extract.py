@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.config import MathSection
+from gvm_stream.verify.extraction.extract import MOST_VALUES, extract, gold_answer
+from gvm_stream.verify.extraction.response import after_reasoning, clean
 from gvm_stream.verify.math import verify_math
-from gvm_stream.verify.math.extract import MOST_VALUES, extract, gold_answer
-from gvm_stream.verify.math.response import after_reasoning, clean
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 

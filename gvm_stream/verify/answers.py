@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from gvm_stream.config import VerifierSection
-from gvm_stream.verify.math.response import after_reasoning, answer_part
+from gvm_stream.verify.extraction.response import after_reasoning, answer_part
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 
 NO_MARKER = VerdictScored(0.0, rule="no answer marker in the response")

@@ -18,15 +18,18 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.verify import code
 from gvm_stream.verify.answers import UnreadableGold, gold_text
 from gvm_stream.verify.choice import read_choice_gold
+from gvm_stream.verify.extraction.boxes import boxed_answers
+from gvm_stream.verify.extraction.extract import gold_answer
+from gvm_stream.verify.extraction.prose import is_prose
 from gvm_stream.verify.gym import read_gym_gold
 from gvm_stream.verify.json_answer import read_json_gold
 from gvm_stream.verify.math.compare import readable_gold as readable_math_gold
-from gvm_stream.verify.math.extract import gold_answer
 from gvm_stream.verify.numeric import read_gsm8k_gold, read_number
-from gvm_stream.verify.reward_function import load_function
+from gvm_stream.verify.reward_function import load_functions, needs_gold
 
 LONGEST_MATH_GOLD = 4000
-"""Largest number of characters of a gold answer for `math`. Reading a formula may take more than linear time."""
+"""Largest number of characters of a gold answer for `math`, without the solution around it. Reading a formula may
+take more than linear time."""
 
 JSON_KINDS = frozenset({"json", "code", "reasoning_gym"})
 """Verifiers whose gold answers are JSON."""
@@ -81,7 +84,7 @@ def gold_problem(settings: VerifierSection, kind: str, gold: str) -> str:
     configured verifiers are asked."""
     kinds = (kind,) if kind else used_kinds(settings)
     for used, answer in product(kinds, alternatives(kinds, gold)):
-        if problem := _problem(used, answer):
+        if (answer.strip() or needs_gold(settings, used)) and (problem := _problem(used, answer)):
             return f"{used}: {problem}"
     return ""
 
@@ -92,14 +95,25 @@ def _problem(kind: str, gold: str) -> str:
     if kind == "code":
         return code.readable_gold(gold)
     if kind == "math":
-        if len(gold) > LONGEST_MATH_GOLD:
-            return f"a formula of {len(gold)} characters, more than {LONGEST_MATH_GOLD}"
-        return readable_math_gold(gold_answer(gold))
+        return _math_problem(gold_answer(gold))
     try:
         if kind in _READERS:
             _READERS[kind](gold)
     except UnreadableGold as error:
         return str(error)
+    return ""
+
+
+def _math_problem(answer: str) -> str:
+    """Return why no response that gives this answer in a box would earn the reward, or an empty string."""
+    if is_prose(answer[-LONGEST_MATH_GOLD:]):
+        return f"{answer[:60]!r} is a text in which no answer is marked; put the answer in \\boxed{{}} or after ####"
+    if len(answer) > LONGEST_MATH_GOLD:
+        return f"a formula of {len(answer)} characters, more than {LONGEST_MATH_GOLD}"
+    if problem := readable_math_gold(answer):
+        return problem
+    if [box.answer for box in boxed_answers(f"\\boxed{{{answer} }}") or ()] != [answer.strip()]:
+        return f"{answer[:60]!r} does not earn its own reward, because no box can hold it"
     return ""
 
 
@@ -123,6 +137,6 @@ def require_settings(settings: VerifierSection, kind: str) -> None:
     if problem := verifier_problem(settings, (kind,)):
         raise ConfigError(problem)
     if kind == "python":
-        load_function(settings.function)
+        load_functions(settings)
     elif kind == "reasoning_gym" and find_spec("reasoning_gym") is None:
         raise ConfigError('the verifier "reasoning_gym" needs an optional package; install gvm-stream[reasoning-gym]')

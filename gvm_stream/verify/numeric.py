@@ -6,9 +6,12 @@ import re
 from fractions import Fraction
 
 from gvm_stream.config import NumericSection, VerifierSection
-from gvm_stream.verify.answers import NO_MARKER, UnreadableGold, answer_text, gold_text
-from gvm_stream.verify.math.boxes import boxed_answers
-from gvm_stream.verify.math.response import after_reasoning, clean
+from gvm_stream.verify.answers import UnreadableGold, gold_text
+from gvm_stream.verify.extraction.extract import LAST_NUMBER, NUMBER, Extraction, extract, gold_answer
+from gvm_stream.verify.extraction.normalise import normalise
+from gvm_stream.verify.extraction.response import clean, untypeset
+from gvm_stream.verify.extraction.units import split_unit
+from gvm_stream.verify.math.numbers import plain, without_commas
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 
 _NUMBER = re.compile(
@@ -20,45 +23,41 @@ _NUMBER = re.compile(
 )
 _LONGEST_NUMBER = 1000
 
-_RUN = re.compile(
-    r"""(?: (?<![\w)\]}]) [-+\N{MINUS SIGN}] )?      # after an operand it is subtraction
-        (?<![A-Za-z0-9_]) \.? [0-9] (?: [0-9.,/:^] | [eE][-+]?(?=[0-9]) )*""",
-    re.VERBOSE,
+_FRACTION = re.compile(r"([-+]?) ?\\frac ?(\{[^{}/]+\}|\d) ?(\{[^{}/]+\}|\d)")
+_POWER_OF_TEN = re.compile(r"([-+]?[0-9.,]+) ?(?:\\times|\\cdot|[*x]) ?10 ?\^ ?[{(]? ?([-+]?[0-9]{1,3}) ?[})]?")
+_MORE_THAN_A_NOUN = re.compile(
+    r"""[\\<>^+!] | n't\b | \d[a-z]\b
+      | \b(?:or|not|maybe|perhaps|least|most|negative|minus|half|pi|sqrt|hundred|thousand|[mb]illion)\b""",
+    re.VERBOSE | re.IGNORECASE,
 )
-"""A number with all that is written together with it. A clock time or a power is therefore one run, which is no number,
-and its last part is not taken for one."""
-_TYPESETTING = re.compile(
-    r"""\{,\} | \\[,!;] | \\(?=%)
-      | \\?[$\N{EURO SIGN}\N{POUND SIGN}\N{YEN SIGN}]
-      | \\text\s*\{[^{}]*\} (?:\^\{?[0-9]\}?)?""",
-    re.VERBOSE,
-)
-_SPACING = re.compile(r"(?<=[0-9])(?:\{,\}|\\[,!])(?=[0-9])|\\[()]")
-_FRACTION = re.compile(r"(?P<sign>[-+\N{MINUS SIGN}]?)\s*\\[dt]?frac\s*\{(?P<above>[^{}/]+)\}\s*\{(?P<below>[^{}/]+)\}")
-_POWER_OF_TEN = re.compile(
-    r"""(?P<factor>[-+\N{MINUS SIGN}]?[0-9.,\s]+) (?:\\times|\\cdot|[*\N{MULTIPLICATION SIGN}\N{MIDDLE DOT}])
-        \s* 10 \s* (?:\^|\*\*) \s* \{? \s* (?P<exponent>[-+\N{MINUS SIGN}]?[0-9]{1,3}) \s* \}?""",
-    re.VERBOSE,
-)
-_HEADING = re.compile(r"(?![^\w\n]*[0-9]|.*\banswer\b.*[0-9])|[0-9]+[.):]\s+[A-Za-z]", re.IGNORECASE)
-"""`#### Step 2` and `#### 2. Add up` are headings; `#### 18` and `#### Answer: 18` are answers."""
-_OR = re.compile(r"[\s*]*\b(?:or|and)\b[\s*]*")
+_EXACTLY = NumericSection(tolerance=0)
 
 
 def numeric(settings: VerifierSection, item: VerifyItem) -> Verdict:
-    """Return reward 1 if the answer is a number, alone or in a box, that is near enough to the gold answer."""
-    right = read_number(item.answer)
-    answer = answer_text(item.response, settings.answer_marker)
-    if answer is None:
-        return NO_MARKER
-    got = parse_typeset(answer)
-    if got is None and (boxes := boxed_answers(answer)):
-        answer = boxes[-1].answer
-        got = parse_typeset(answer)
-    if got is None:
-        return VerdictScored(0.0, answer, str(right), "the answer is not a number")
-    rule = near(right, got, settings.numeric)
-    return VerdictScored(float(bool(rule)), answer, str(right), rule or "different numbers")
+    """Return reward 1 if the answer is one number that is near enough to the gold answer."""
+    found = extract(item.response, settings.math, settings.answer_marker)
+    return _verdict(read_number(item.answer), found, settings.numeric)
+
+
+def gsm8k(settings: VerifierSection, item: VerifyItem) -> Verdict:
+    """Return reward 1 if the answer is one number that equals the gold answer. If the response gives no answer in any
+    of the usual forms, its last number counts."""
+    found = extract(item.response, settings.math, settings.answer_marker, LAST_NUMBER)
+    return _verdict(read_gsm8k_gold(item.answer), found, _EXACTLY)
+
+
+def _verdict(right: Fraction, found: Extraction, options: NumericSection) -> Verdict:
+    """Each value that the response offers must be the right number."""
+    extracted, rule = ", ".join(found.answers), ""
+    for answer in (part for offered in found.answers for part in offered.split(" or ")):
+        got = only_number(answer)
+        if got is None:
+            return VerdictScored(0.0, extracted, str(right), f"{found.rule}; not one number")
+        readings = (got, got / 100) if "%" in answer and abs(right) < 1 else (got,)
+        if not (rule := max(near(right, reading, options) for reading in readings)):
+            return VerdictScored(0.0, extracted, str(right), f"{found.rule}; different numbers")
+    said = f"{found.rule}; {rule}" if rule and options is not _EXACTLY else found.rule
+    return VerdictScored(float(bool(rule)), extracted, str(right), said)
 
 
 def near(right: Fraction, got: Fraction, options: NumericSection) -> str:
@@ -89,7 +88,8 @@ def round_to_significant(value: Fraction, digits: int) -> Fraction:
 
 def read_number(gold: str) -> Fraction:
     """Return the number of a gold answer for `numeric`. Raise UnreadableGold if it is none."""
-    value = parse_typeset(gold_text(gold))
+    answer = gold_answer(gold)
+    value = parse_typeset(answer) if answer == gold.strip() else only_number(answer)
     if value is None:
         raise UnreadableGold(f"{gold[:60]!r} is not a number")
     return value
@@ -97,11 +97,15 @@ def read_number(gold: str) -> Fraction:
 
 def parse_typeset(text: str) -> Fraction | None:
     """Return a number as `parse_number` does, also from LaTeX: `\\frac{1}{2}`, `1{,}250`, `3.2\\times 10^{5}`."""
-    text = _SPACING.sub("", clean(text)).strip("$ \t\n")
+    return _parse_normalised(normalise(clean(text)))
+
+
+def _parse_normalised(text: str) -> Fraction | None:
+    text = without_commas(text)
     if match := _FRACTION.fullmatch(text):
-        text = f"{match['sign']}{match['above']}/{match['below']}"
+        text = f"{match[1]}{match[2].strip('{ }')}/{match[3].strip('{ }')}"
     elif match := _POWER_OF_TEN.fullmatch(text):
-        text = f"{match['factor'].strip()}e{match['exponent']}".replace("\N{MINUS SIGN}", "-")
+        text = f"{match[1]}e{match[2]}"
     return parse_number(text)
 
 
@@ -125,63 +129,37 @@ def _parse_decimal(text: str) -> Fraction | None:
     return digits * Fraction(10) ** (int(match["exponent"] or 0) - len(decimals))
 
 
-def gsm8k(settings: VerifierSection, item: VerifyItem) -> Verdict:
-    """Return reward 1 if the number of the response equals the gold answer. It is the number after the last `####` or
-    configured marker, or else in the last box, or else the last number of the response."""
-    right = read_gsm8k_gold(item.answer)
-    visible = after_reasoning(clean(item.response))
-    marked = answer_text(visible, settings.answer_marker)
-    if marked is None:
-        return NO_MARKER
-    place, answer, got = _gsm8k_answer(marked, marked=bool(settings.answer_marker))
-    if got is None:
-        return VerdictScored(0.0, answer, str(right), f"{place}: not one number")
-    return VerdictScored(float(got == right), answer, str(right), place)
-
-
-def _gsm8k_answer(text: str, *, marked: bool) -> tuple[str, str, Fraction | None]:
-    """Return the place of the answer, its text and its value. The value is None if the text is not one number."""
-    lines = [line for line in re.findall(r"####[ \t]*([^\n]*)", text) if not _HEADING.match(line)]
-    if marked or lines:
-        answer = lines[-1] if lines else text.partition("\n")[0]
-        return "after the marker", answer, only_number(answer)
-    boxes = boxed_answers(text)
-    if boxes or boxes is None:
-        answer = boxes[-1].answer if boxes else ""
-        return "in the last box", answer, only_number(answer)
-    return "last number", *_last_number(text)
-
-
 def read_gsm8k_gold(gold: str) -> Fraction:
-    """Return the number after the last `####` of a worked solution, or that of a gold answer that holds one number.
-    Raise UnreadableGold if there is not exactly one."""
-    value = only_number(gold.rpartition("####")[2])
+    """Return the number of a worked solution, or that of a gold answer that holds one number. Raise UnreadableGold if
+    there is not exactly one."""
+    value = only_number(gold_answer(gold_text(gold)))
     if value is None:
         raise UnreadableGold(f"{gold[-60:]!r} does not hold one number, after #### or alone")
     return value
 
 
 def only_number(text: str) -> Fraction | None:
-    """Return the only number in a text, which may have a currency, unit or words around it. Return None if there is not
-    exactly one number, or if there is a formula."""
-    plain = _TYPESETTING.sub("", clean(text))
-    runs = _RUN.findall(plain)
-    return _parse_run(runs[0]) if len(runs) == 1 and "\\" not in plain else None
+    """Return the only number in a text, which may have a currency, unit or words around it, and a name or its
+    calculation before it. Return None if there is not exactly one number, or if there is a formula."""
+    if len(text) > _LONGEST_NUMBER:
+        return None
+    *steps, result = (step.strip() for step in re.split(r"=|\\approx", normalise(clean(text))))
+    value = _amount(result)
+    for step in steps:
+        other = None if "/" in step or "frac" in step else _parse_normalised(step)
+        if other not in (None, value) or re.search(r"\b(?:or|and)\b|[,;](?!\d)", step):  # "x = 26 or x = 27"
+            return None
+    return value
 
 
-def _last_number(text: str) -> tuple[str, Fraction | None]:
-    """Return the text and the value of the last number. Two different numbers joined by "or" or "and" are no answer,
-    and their value is None."""
-    plain = _TYPESETTING.sub("", text)
-    runs = list(_RUN.finditer(plain))
-    if not runs:
-        return "", None
-    written = runs[-1][0]
-    value = _parse_run(written)
-    if len(runs) > 1 and _OR.fullmatch(plain, runs[-2].end(), runs[-1].start()) and _parse_run(runs[-2][0]) != value:
-        return plain[runs[-2].start() : runs[-1].end()], None
-    return written, value
-
-
-def _parse_run(run: str) -> Fraction | None:
-    return parse_number(run.rstrip(".,:/^"))
+def _amount(text: str) -> Fraction | None:
+    amount = split_unit(re.sub(r"\\dollar ?|%", "", text).strip())[0]
+    if (value := _parse_normalised(amount)) is not None:
+        return value
+    if (mixed := plain(amount)) is not None:
+        return mixed.value
+    words = untypeset(amount)
+    numbers = NUMBER.findall(words)
+    if len(numbers) != 1 or _MORE_THAN_A_NOUN.search(words):
+        return None
+    return _parse_normalised(numbers[0].rstrip(".,:/"))

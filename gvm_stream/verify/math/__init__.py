@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gvm_stream.config import MathSection
+from gvm_stream.verify.extraction.extract import LETTER, VALUE, extract, gold_answer
 from gvm_stream.verify.math.compare import Comparison, UnreadableGold, compare, readable_gold
-from gvm_stream.verify.math.extract import extract, gold_answer
+from gvm_stream.verify.math.words import option
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 
@@ -19,7 +20,10 @@ def verify_math(gold: str, response: str, options: MathSection, marker: str) -> 
     take very long to compute, so run it in a process that can be killed.
     """
     expected = gold_answer(gold)
-    found = extract(response, options, marker)
+    letter, content = option(expected)
+    found = extract(response, options, marker, LETTER if letter and not content else VALUE)
+    if letter and not found.answers:  # the letter may be a formula: "Hence x = C."
+        found = extract(response, options, marker)
     try:
         if not found.answers:
             problem = readable_gold(expected)

@@ -12,28 +12,31 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from gvm_stream.config import MathSection
+from gvm_stream.verify.answers import UnreadableGold as UnreadableGold
+from gvm_stream.verify.extraction.normalise import gold_text, normalise, squeezed
+from gvm_stream.verify.extraction.units import split_unit
 from gvm_stream.verify.math.formulas.exact import TooBig
 from gvm_stream.verify.math.formulas.formula import read
 from gvm_stream.verify.math.formulas.meaning import Meaning
-from gvm_stream.verify.math.formulas.tokens import Unreadable
+from gvm_stream.verify.math.formulas.tokens import Unreadable, is_name, is_word
 from gvm_stream.verify.math.library import same_by_library
 from gvm_stream.verify.math.mixed_units import mixed_amount
-from gvm_stream.verify.math.normalise import gold_text, normalise, squeezed
-from gvm_stream.verify.math.numbers import plain, same_plain
+from gvm_stream.verify.math.numbers import plain, same_plain, without_commas
 from gvm_stream.verify.math.spoken import spoken_number
-from gvm_stream.verify.math.units import split_unit
 from gvm_stream.verify.math.words import clock, opened, option, small_option, words
 
-_DECIMAL_COMMA = re.compile(r"-?\d{1,3}(?:\.\d{3})+,\d+|-?\d+,\d+")
+_GENERALITY = re.compile(
+    r"""[ ,;(]+ (?: (?:for\ (?:all|any|every|each)|\\forall) \ ?(?:(?:real|positive|natural|integer|number)s?\ )*
+                    [a-z](?:,\ ?[a-z])* (?:\ ?\\?in\ ?(?:\\mathbb\ ?\{[A-Z]\}|[RZNQ])\S* | \ ?(?:>\ ?0|\\ge\ ?[01]))?
+                  | where\ \S+\ is\ (?:an?|any)\ (?:arbitrary\ |real\ )*constant ) \ ?\)?$""",
+    re.VERBOSE,
+)
+_LETTERS = re.compile(r"\\(?:text|begin|end)\{[^{}]*\}|\\?[a-zA-Z]+")
 _PLACEHOLDER = re.compile(r"[-?!.,;:_\s]+")
 _BRACKETS = (
     (("{", re.compile(r"(?<!\\)\{")), ("}", re.compile(r"(?<!\\)\}"))),
     (("\\left", re.compile(r"\\left(?![a-z])")), ("\\right", re.compile(r"\\right(?![a-z])"))),
 )
-
-
-class UnreadableGold(ValueError):
-    """Raised for a gold answer that cannot be compared with any answer."""
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -137,12 +140,38 @@ def _mixed_units(gold: str, answer: str, _: MathSection) -> bool | None:
     return (right.kind, right.amount) == (got.kind, got.amount)
 
 
-def _decimal_comma(gold: str, answer: str, options: MathSection) -> bool | None:
-    """Read `1.234,5` as 1234.5 if the gold answer is a decimal. Otherwise `3,5` may be two numbers."""
-    right = plain(gold)
-    if right is None or right.decimals is None or not _DECIMAL_COMMA.fullmatch(answer):
+def _commas(gold: str, answer: str, options: MathSection) -> bool | None:
+    """Read `62,000` and `1.234,5` as one number. A decimal comma in the answer needs a decimal gold answer, because
+    `3,5` may also be two numbers."""
+    right, got = without_commas(gold), without_commas(answer)
+    if (right, got) == (gold, answer) or ("." in got and "." not in answer + right):
         return None
-    return _judge(gold, answer.replace(".", "").replace(",", "."), options)[0] or None
+    return _judge(right, got, options)[0] or None
+
+
+def _generality(gold: str, answer: str, options: MathSection) -> bool | None:
+    """Ignore "for all x" behind a formula, unless both sides name different domains."""
+    sides = opened(gold), opened(answer)
+    remarks = [match[0] for side in sides if (match := _GENERALITY.search(side[-100:]))]
+    if not remarks or len({tuple(re.findall(r"[ZNQ+\d]|integer|positive|natural", one)) for one in remarks}) > 1:
+        return None
+    return _judge(sides[0].removesuffix(remarks[0]), sides[1].removesuffix(remarks[-1]), options)[0] or None
+
+
+def _products(gold: str, answer: str, options: MathSection) -> bool | None:
+    """Read a short run of letters such as `at` or `mgh` as a product if the other side has them as symbols, or if both
+    sides calculate."""
+    single = {run for run in _LETTERS.findall(f"{gold} {answer}") if len(run) == 1}
+    calculating = all(re.search(r"[+*/^_=(]|\\(?:frac|sqrt)", side) for side in (gold, answer))
+
+    def spelt(match: re.Match[str]) -> str:
+        run = match[0]
+        product = run.isalpha() and len(run) <= 4 and not is_name(run) and run not in ("and", "or")
+        return " ".join(run) if product and is_word(run) and (calculating or set(run) <= single) else run
+
+    sides = _LETTERS.sub(spelt, gold), _LETTERS.sub(spelt, answer)
+    verdict = None if sides == (gold, answer) else _formula(*sides, options)
+    return True if verdict and verdict[0] else None
 
 
 def _words(gold: str, answer: str, _: MathSection) -> bool | None:
@@ -155,6 +184,8 @@ def _percent(gold: str, answer: str, options: MathSection) -> Verdict | None:
     """Compare a percentage with a number without the sign: 45 % is 0.45, and also 45 if the sign is optional."""
     if ("%" in gold) == ("%" in answer):
         return None
+    if split_unit(answer if "%" in gold else gold)[1]:
+        return False, "percent against a unit"
     value = _formula(gold, answer, options)
     if value is not None and value[0]:
         return True, "percent as a number"
@@ -197,10 +228,12 @@ RULES: tuple[tuple[str, Rule], ...] = (
     ("option letter", _option),
     ("clock time", _clock),
     ("number in words", _spoken),
+    ("commas in numbers", _commas),
+    ("for all values", _generality),
+    ("letters as a product", _products),
     ("words", _words),
     ("percent", _percent),
     ("several units", _mixed_units),
-    ("decimal comma", _decimal_comma),
     ("unit", _unit),
     ("formula", _formula),
     ("math-verify", _calculus),

@@ -18,6 +18,8 @@ _PLAIN = re.compile(
        (?:[eE](?P<exponent>[-+]?\d{1,4}))?)""",
     re.VERBOSE,
 )
+_THOUSANDS = re.compile(r"(?<![\d.,(\[])[1-9]\d{0,2}(?:,\d{3})+(?![\d,])")
+_DECIMAL_COMMA = re.compile(r"([^\d,(\[{]*)(\d{1,3}(?:[. ]\d{3})+|\d+),(\d++[^,]*)")
 LONGEST = 4000
 """Largest number of characters of a number that is read. Python itself refuses more than 4300 digits."""
 FULL_PRECISION = Fraction(1, 10**12)
@@ -58,6 +60,13 @@ def plain(text: str) -> Plain | None:
     if int(below) == 0 or (whole is not None and not 0 < int(above) < int(below)):  # 6 7/2 is no mixed number
         return None
     return Plain(sign * (int(whole or 0) + Fraction(int(above), int(below))))
+
+
+def without_commas(text: str) -> str:
+    """Return a text without thousands separators and with a point for a decimal comma. Commas in brackets separate."""
+    text = _THOUSANDS.sub(lambda number: number[0].replace(",", ""), text)
+    match = _DECIMAL_COMMA.fullmatch(text)
+    return f"{match[1]}{re.sub('[. ]', '', match[2])}.{match[3]}" if match else text
 
 
 def decimal(text: str) -> Plain:

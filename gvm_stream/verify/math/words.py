@@ -5,13 +5,9 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from gvm_stream.verify.extraction.options import read_option
 from gvm_stream.verify.math.formulas.tokens import is_name, is_word
 
-_OPTION = re.compile(
-    r"\(\s*(?P<a>[A-J])\s*\)(?!\s*[-+*/^_(])(?:\s*[:.]?\s*(?P<after_a>\S.*))?"
-    r"|(?P<b>[A-J])(?:\s*[).:](?:\s+(?P<after_b>\S.*))?|\s*:(?P<after_colon>\S.*))?"
-)
-_BARE_OPTION = re.compile(r"\(?\s*([a-j])\s*\)?\.?")
 _CLOCK = re.compile(
     r"""0?(?P<h>\d{1,2})
     (?: :(?P<m>[0-5]\d)(?: :(?P<s>[0-5]\d))? \s*(?P<half>[ap]\.?m\.?)? | \s*(?P<only>[ap]\.?m\.?) )""",
@@ -24,16 +20,14 @@ _TEXT = re.compile(r"\\text\{([^{}]*)\}")
 def option(text: str) -> tuple[str, str]:
     """Return the letter and the content of an option such as `(B) 24`, `B`, `B.` or `E: none of these`. Both are empty
     if the text is no option."""
-    match = _OPTION.fullmatch(opened(text))
-    if match is None:
-        return "", ""
-    return match["a"] or match["b"], match["after_a"] or match["after_b"] or match["after_colon"] or ""
+    letter, content = read_option(opened(text))
+    return (letter, content) if "A" <= letter <= "J" else ("", "")
 
 
 def small_option(text: str) -> str:
     """Return the letter of `b`, `(b)` or `b.` as a capital, or an empty string if the text is anything else."""
-    match = _BARE_OPTION.fullmatch(opened(text))
-    return match[1].upper() if match is not None else ""
+    letter, content = read_option(opened(text))
+    return letter.upper() if letter.islower() and not content else ""
 
 
 class Time(NamedTuple):

@@ -67,7 +67,7 @@ def _assigned(relation: Node) -> tuple[tuple[Node | None, ...], Node] | None:
         members.reverse()
         operators.reverse()
     names: list[Node] = []
-    while len(members) > 1 and is_name(members[0]) and not symbols(members[0]) <= symbols(members[1]):
+    while len(members) > 1 and is_name(members[0]) and not _occurs(members[0], members[1]):
         names.append(members.pop(0))
         operators.pop(0)
     if not names and symbols(members[0]) and len(members) == 2:
@@ -76,6 +76,17 @@ def _assigned(relation: Node) -> tuple[tuple[Node | None, ...], Node] | None:
         if not (same_value(left, right) or (operator == "~" and approximates(left, right))):
             return None
     return tuple(names) or (None,), members[0] if operators else members[-1]
+
+
+def _occurs(name: Node, value: Node) -> bool:
+    return name in value.walk() if name.head == "call" else symbols(name) <= symbols(value)
+
+
+def _same_name(one: Node, other: Node) -> bool:
+    """`y` and `y(t)` name the same, but `y(0)` does not."""
+    if {one.head, other.head} == {"sym", "call"}:
+        return one.text == other.text and all(argument.head == "sym" for argument in one.args + other.args)
+    return same_value(one, other)
 
 
 def is_name(node: Node) -> bool:
@@ -116,13 +127,9 @@ def as_decimal(node: Node) -> Plain | None:
 def signs(node: Node) -> tuple[Node, ...]:
     """Return both values of a formula with plus-minus signs, first with the upper signs and then with the lower ones.
     Return a formula without such signs alone."""
-    if not _has_signs(node):
+    if not any(part.head in ("pm", "mp") for part in node.walk()):
         return (node,)
     return _signed(node, upper=True), _signed(node, upper=False)
-
-
-def _has_signs(node: Node) -> bool:
-    return node.head in ("pm", "mp") or any(map(_has_signs, node.args))
 
 
 def _signed(node: Node, *, upper: bool) -> Node:
@@ -142,7 +149,7 @@ def same_claims(gold: tuple[Claim, ...], answer: tuple[Claim, ...], same: Same) 
         return len(gold) == len(answer) and all(same(one.value, other.value) for one, other in values)
 
     def match(one: Claim, other: Claim) -> bool:
-        alike = one.name is None or other.name is None or same_value(one.name, other.name)
+        alike = one.name is None or other.name is None or _same_name(one.name, other.name)
         return alike and same(one.value, other.value)
 
     return all(any(match(one, other) for other in answer) for one in gold) and all(

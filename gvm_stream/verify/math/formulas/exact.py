@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping
 from fractions import Fraction
 
+from gvm_stream.verify.extraction.normalise import names
 from gvm_stream.verify.math.formulas.node import Node
-from gvm_stream.verify.math.formulas.tokens import names
 from gvm_stream.verify.math.numbers import decimal
 
 MOST_BITS = 50_000

@@ -70,6 +70,8 @@ def _listed(node: Node) -> RealSet | None:
     `x > 1, x < 3`, hold together, unless nothing satisfies all of them: then they are a union, too. Intervals in a list
     are a union if they do not overlap. Otherwise they are pairs of numbers, or a mistake, and the result is None."""
     members = list(map(real_set, node.args))
+    if any(member and not member.plain for member in members):
+        members = [member or _member_set(item) for member, item in zip(members, node.args, strict=True)]
     known = [member for member in members if member is not None]
     if len(known) < len(members):
         return None
@@ -92,6 +94,10 @@ def _has_members(one: RealSet) -> bool:
 
 
 def _member_set(node: Node) -> RealSet | None:
+    """Return a part of a union, which may be single points: `{4}`, `k = 4`."""
+    if node.text == "=" and node.args and node.args[0].head == "sym":
+        point = _member_set(Node("set", node.args[1:]))
+        return point and RealSet(point.edges, point.contains, node.args[0].text)
     if node.head != "set":
         return real_set(node)
     values = [number(member, DIGITS) for member in node.args]
@@ -170,7 +176,8 @@ def _linear(left: Node, right: Node, operator: str, name: str) -> RealSet | None
     """Return the solutions of a linear inequality, or None if it is not linear. It is written as slope * x + offset
     `operator` 0, whose coefficients follow from its values at four points."""
     difference = Node("+", (left, Node("neg", (right,))))
-    places = (number(_substituted(difference, name, place), DIGITS) for place in ("0", "1", "5", "11"))
+    variable = Node("sym", text=name)
+    places = (number(difference.replaced({variable: Node("num", text=at)}), DIGITS) for at in ("0", "1", "5", "11"))
     values: list[Real] = [value for value in places if value is not None]
     if len(values) < 4:
         return None
@@ -187,12 +194,6 @@ def _linear(left: Node, right: Node, operator: str, name: str) -> RealSet | None
         return operator == "!=" or bool((slope * (point - edge) > 0) == (operator in (">", ">=")))
 
     return RealSet((edge,), contains)
-
-
-def _substituted(node: Node, name: str, value: str) -> Node:
-    if node.head == "sym" and node.text == name:
-        return Node("num", text=value)
-    return Node(node.head, tuple(_substituted(argument, name, value) for argument in node.args), node.text)
 
 
 def _close(one: Real, other: Real) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from fractions import Fraction
+from itertools import product
 
 from gvm_stream.config import MathSection
 from gvm_stream.verify.math.formulas.claims import Claim, as_decimal, claims, same_claims
@@ -11,10 +12,10 @@ from gvm_stream.verify.math.formulas.exact import TooBig, fraction
 from gvm_stream.verify.math.formulas.intervals import infinite, real_set, same_set
 from gvm_stream.verify.math.formulas.matrices import carried_out
 from gvm_stream.verify.math.formulas.node import Node
+from gvm_stream.verify.math.formulas.renaming import renamed
 from gvm_stream.verify.math.formulas.values import constant_ratio, number, same_value, symbols
 from gvm_stream.verify.math.numbers import FULL_DIGITS, same_plain
 
-_CONSTANTS_OF_INTEGRATION = ("C", "c", "K", "k")
 _ZERO = Node("num", text="0")
 _MIRRORED = {"<": ">", "<=": ">=", "=": "=", "!=": "!="}
 
@@ -28,6 +29,12 @@ class Meaning:
     def same(self, gold: Node, answer: Node) -> tuple[bool, str]:
         """Return whether both formulas say the same, and the name of the rule that decided."""
         gold, answer = carried_out(gold), carried_out(answer)
+        equal, rule = self._same_statement(gold, answer)
+        if not equal and any(self._same_statement(gold, other)[0] for other in renamed(gold, answer)):
+            return True, "other names of arguments or free constants"
+        return equal, rule
+
+    def _same_statement(self, gold: Node, answer: Node) -> tuple[bool, str]:
         if gold == answer:
             return True, "same formula"
         for name, rule in _STATEMENTS:
@@ -69,6 +76,9 @@ class Meaning:
             return False
         if right is not None:
             if right.decimals is None or not self._options.gold_precision or not right.rounded or right.significant < 2:
+                return False
+            contrived = right.significant < 3 and any("." in part.text for part in answer.walk())
+            if contrived or right.value.denominator in (2, 4, 8):  # 2.5 and 0.75 are exact
                 return False
             return bool(abs(exact * 10**right.decimals - _scaled(right.value, right.decimals)) * 2 <= 1)
         if got is None or got.decimals is None or got.significant < FULL_DIGITS:
@@ -132,12 +142,14 @@ class Meaning:
 
     def _equation(self, gold: Node, answer: Node) -> bool | None:
         """Compare relations up to a factor. For an equation it may be any factor but 0, for an inequality any positive
-        one."""
+        one. An equation may also be multiplied by its denominators."""
         if gold.head != "relation" or answer.head != "relation":
             return False if "relation" in (gold.head, answer.head) else None
         left, right = _oriented(gold), _oriented(answer)
         if left is None or right is None or left[0] != right[0]:
             return False
+        if left[0] == "=":
+            return any(constant_ratio(*sides) for sides in product(_cleared(left[1]), _cleared(right[1])))
         ratio = constant_ratio(left[1], right[1])
         return ratio == 1 if left[0] in ("<", "<=") else ratio != 0
 
@@ -169,13 +181,6 @@ class Meaning:
         pairs = zip(left.args, right.args, strict=True)
         return all(self.same(one, other)[0] for one, other in pairs)
 
-    def _integration_constant(self, gold: Node, answer: Node) -> bool | None:
-        """Compare formulas that end in a constant of integration, whatever its letter."""
-        left, right = _without_constant(gold), _without_constant(answer)
-        if left is None or right is None:
-            return None
-        return self._same_number(left, right)
-
 
 _COLLECTIONS = ("sequence", "matrix", "row", "cases", "set", "base")
 Rule = Callable[[Meaning, Node, Node], bool | None]
@@ -191,7 +196,6 @@ _STATEMENTS: tuple[tuple[str, Rule], ...] = (
 _PARTS: tuple[tuple[str, Rule], ...] = (
     ("set of reals", Meaning._sets),
     ("entries", Meaning._collection),
-    ("constant of integration", Meaning._integration_constant),
 )
 
 
@@ -224,6 +228,15 @@ def _oriented(relation: Node) -> tuple[str, Node] | None:
     return operator, Node("+", (left, Node("neg", (right,))))
 
 
+def _cleared(side: Node) -> list[Node]:
+    """Return a formula, and its products with any of its first three denominators that have symbols."""
+    found = [side]
+    denominators = dict.fromkeys(part.args[1] for part in side.walk() if part.head == "/" and symbols(part.args[1]))
+    for denominator in list(denominators)[:3]:
+        found += [Node("*", (one, denominator)) for one in found]
+    return found
+
+
 def _vector(node: Node) -> Node:
     """Return a matrix of one column or one row as a sequence, and any other formula as it is."""
     if node.head != "matrix":
@@ -233,9 +246,3 @@ def _vector(node: Node) -> Node:
     if len(node.args) == 1 and len(node.args[0].args) > 1:
         return Node("sequence", node.args[0].args, "()")
     return node
-
-
-def _without_constant(node: Node) -> Node | None:
-    if node.head != "+" or node.args[-1].head != "sym" or node.args[-1].text not in _CONSTANTS_OF_INTEGRATION:
-        return None
-    return Node("+", node.args[:-1])

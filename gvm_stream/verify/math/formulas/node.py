@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+
 import msgspec
 
 
@@ -11,3 +13,15 @@ class Node(msgspec.Struct, frozen=True):
     head: str
     args: tuple[Node, ...] = ()
     text: str = ""
+
+    def walk(self) -> Iterator[Node]:
+        """Yield this node and all below it."""
+        yield self
+        for argument in self.args:
+            yield from argument.walk()
+
+    def replaced(self, leaves: Mapping[Node, Node]) -> Node:
+        """Return the formula with other leaves, all replaced at once."""
+        if not self.args:
+            return leaves.get(self, self)
+        return Node(self.head, tuple(argument.replaced(leaves) for argument in self.args), self.text)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
+from gvm_stream.verify.extraction.normalise import names
 from gvm_stream.verify.math.formulas.node import Node
-from gvm_stream.verify.math.formulas.tokens import END, FUNCTIONS, Token, Unreadable, names
+from gvm_stream.verify.math.formulas.tokens import END, FUNCTIONS, Token, Unreadable
 
 _FUNCTION_LETTERS = frozenset("fghFGHO")
 _MARKS = names(
@@ -87,8 +88,7 @@ class OperandReader(ABC):
         if token.kind == "op" and token.text in "([":
             return self._bracketed(token.text, ")]")
         if token.kind == "op" and token.text == "{":
-            node = self._inside_braces()
-            return node
+            return self._inside_braces()
         if token.kind == "op" and token.text == "|":
             return Node("abs", (self._until_bar("op", "|"),))
         raise Unreadable(f"{token.text!r} begins no operand")
@@ -107,39 +107,39 @@ class OperandReader(ABC):
 
     def _symbol(self, name: str) -> Node:
         node = self._subscripted(name, "sym")
-        if self._is("op", "(") and (name in _FUNCTION_LETTERS or self._defines(name)):
+        if self._is("op", "(") and (name in _FUNCTION_LETTERS or self._has_arguments(name)):
             self._take()
             return Node("call", self._bracketed_items(")"), node.text)
         return node
 
-    def _defines(self, name: str) -> bool:
-        """Return whether a name has plain arguments on the left of an equation, as in `y(t) =`."""
+    def _has_arguments(self, name: str) -> bool:
+        """Return whether the bracket after a name holds arguments and no factor: `V(0)`, `u(t)`, `p(x, y) =`."""
         ahead = 1
         while self._next(ahead).kind in ("let", "num") or self._next(ahead).text == ",":
             if self._next(ahead).text == name:
                 return False
             ahead += 1
-        return ahead > 1 and self._next(ahead).text == ")" and self._next(ahead + 1).text == "="
+        alone = ahead == 2 and name not in ("e", "i", "\\pi")
+        return ahead > 1 and self._next(ahead).text == ")" and (alone or self._next(ahead + 1).text == "=")
 
     def _subscripted(self, name: str, head: str) -> Node:
         while self._took("op", "'"):
             name += "'"
         if self._took("op", "_"):
             start = self._at
-            self._argument()
+            depth = 0  # a subscript is a label, such as \min, and need not be a formula
+            while depth := depth + {"{": 1, "(": 1, "}": -1, ")": -1}.get(self._take().text, 0):
+                if self._next() is END:
+                    raise Unreadable("a subscript has no end")
             name += "_" + "".join(token.text for token in self._tokens[start : self._at] if token.text not in "{}")
         return Node(head, text=name)
 
     def _bracketed(self, opening: str, closings: str) -> Node:
         """Read what follows an opening bracket. (x), [x] and {x} are x; (a, b] is a `sequence` with its brackets."""
-        outer, self._bar_closes = self._bar_closes, False
-        items = [self._statement()]
-        while self._took("op", ",", ";"):
-            items.append(self._statement())
-        closing = self._expect("op", *closings)
-        self._bar_closes = outer
+        items = self._bracketed_items(closings)
+        closing = self._tokens[self._at - 1].text
         if len(items) > 1:
-            return Node("sequence", tuple(items), opening + closing)
+            return Node("sequence", items, opening + closing)
         if (opening, closing) in (("(", ")"), ("[", "]"), ("{", "}")):
             return items[0]
         raise Unreadable(f"{opening} is closed by {closing}")
@@ -147,12 +147,12 @@ class OperandReader(ABC):
     def _inside_braces(self) -> Node:
         return self._bracketed("{", "}")
 
-    def _bracketed_items(self, closing: str) -> tuple[Node, ...]:
+    def _bracketed_items(self, closings: str) -> tuple[Node, ...]:
         outer, self._bar_closes = self._bar_closes, False
         items = [self._statement()]
         while self._took("op", ",", ";"):
             items.append(self._statement())
-        self._expect("op", closing)
+        self._expect("op", *closings)
         self._bar_closes = outer
         return tuple(items)
 
@@ -170,7 +170,7 @@ class OperandReader(ABC):
 
     def _command(self, name: str) -> Node:
         if name in _LETTER_COMMANDS:
-            return self._subscripted("\\" + name, "sym")
+            return self._symbol("\\" + name)
         if name in ("frac", "binom"):
             return Node("/" if name == "frac" else name, (self._argument(digit=True), self._argument(digit=True)))
         if name == "sqrt":
@@ -208,7 +208,10 @@ class OperandReader(ABC):
         letters = [token.text for token in self._tokens[start : self._at] if token.kind == "let"]
         if "arrow" in name and len(letters) > 1:  # the vector from A to B is not the one from B to A
             return Node("mark", (Node("sym", text="".join(letters)),), name)
-        return Node("mark", (node,), name)
+        if name in ("dot", "ddot") and node.head == "sym":
+            letter, low, subscript = node.text.partition("_")
+            return self._symbol(letter + "'" * name.count("d") + low + subscript)
+        return Node("mark", (node,), self._subscripted(name, "mark").text)
 
     def _root(self) -> Node:
         index = Node("num", text="2")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from gvm_stream.verify.extraction.normalise import names
+
 
 class Unreadable(ValueError):
     """Raised for a formula that the grammar does not cover. Such a formula is compared as it is written."""
@@ -16,10 +18,6 @@ class Token(NamedTuple):
     text: str
     spaced: bool
     """True if there is a blank before the token."""
-
-
-def names(text: str) -> frozenset[str]:
-    return frozenset(text.split())
 
 
 END = Token("end", "", False)
@@ -42,13 +40,14 @@ _TOKEN = re.compile(
     |(?P<rep>\d*\.\d*\\overline\s*\{\d+\})
     |(?P<num>(?:\d+(?:\.\d+)?|\.\d+)(?:[eE][+-]?\d{1,4}(?![\w.]))?)
     |\\text\{(?P<text>[^{}]*)\}
+    |(?P<derivative>\\frac\{\ ?d\ ?(?:\^\{?\d\}?\ ?)?(?:[a-zA-Z]|\\[a-z]+)(?:_\w|_\{\w+\})?\ ?\}
+                    \{\ ?d\ ?(?:[a-z]|\\[a-z]+)(?:\^\d|\^\{\d\})?\ ?\} | d[a-zA-Z]\ ?/\ ?d[a-z]\b)
     |(?P<cmd>\\[a-zA-Z]+|\\\\|\\[{}|])
     |(?P<run>[a-zA-Z]+)
     |(?P<op>[-+*/^_=<>()\[\]{}|,;:!&%'])
     |(?P<dots>\.\.\.)""",
     re.VERBOSE,
 )
-_THOUSANDS = re.compile(r"^([^,()\[\]{}]*?)(?<![\d.])(\d{1,3}(?:,\d{3})+)(?=\s*[\\a-zA-Z^*/+-])([^,]*)$")
 _MODULUS = re.compile(r"\(\s*(?:\\text\{)?\s*(?:\\b?)?mod(?:ulo)?\s*\}?\s*([^()]*)\)")
 LONGEST = 4000
 """Largest number of characters of a formula that is read. A longer formula is compared as it is written."""
@@ -60,8 +59,6 @@ def tokenise(text: str) -> list[Token]:
     if len(text) > LONGEST:
         raise Unreadable(f"a formula of {len(text)} characters is longer than {LONGEST}")
     text = _MODULUS.sub(r"\\pmod{\1}", text)
-    if "," in text:  # 10,000\pi, but not (10,000x), which is a pair
-        text = _THOUSANDS.sub(lambda match: match[1] + match[2].replace(",", "") + match[3], text)
     tokens: list[Token] = []
     place, spaced = 0, False
     while place < len(text):
@@ -81,6 +78,8 @@ def tokenise(text: str) -> list[Token]:
 def _tokens_of(kind: str, text: str, spaced: bool, *, glued: bool) -> list[Token]:
     if kind == "rep":
         return [Token("num", _repeating(text), spaced)]
+    if kind == "derivative":  # a symbol of its own: the d of dy/dx does not cancel
+        return [Token("let", re.sub(r"\\frac|[{} /]", "", text), spaced)]
     if kind == "text":
         return _text(text)
     if kind == "run":

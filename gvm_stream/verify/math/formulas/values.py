@@ -16,9 +16,9 @@ from typing import Any
 
 from mpmath.ctx_mp import MPContext  # type: ignore[import-untyped]
 
+from gvm_stream.verify.extraction.normalise import names
 from gvm_stream.verify.math.formulas.exact import TooBig, fraction, most_terms, size
 from gvm_stream.verify.math.formulas.node import Node
-from gvm_stream.verify.math.formulas.tokens import names
 
 Real = Any
 """A number of mpmath, a library without type annotations."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import re
 
-from gvm_stream.verify.math.boxes import Given, has_unit
+from gvm_stream.verify.extraction.boxes import Given, has_unit
+from gvm_stream.verify.extraction.normalise import normalise
+from gvm_stream.verify.extraction.units import split_unit
 
 LONGEST_CLAUSE = 600
 LONGEST_CLOSING = 1000
@@ -18,18 +20,21 @@ _ENGLISH = rf"""\b(?: final\s+(?:answer|result|value|solution) | answers? | ans 
 _EUROPEAN = rf"""\b(?:respuesta|resposta|risposta|r\u00e9ponse|antwort|wynik)\b
     {_TO_ITS_VERB} (?: \b(?:es|est|ist|lautet)\b | (?<!\w)[\u00e9\u00e8](?!\w) | [:=] )"""
 _SLAVIC = r"(?:\u043e\u0442\u0432\u0435\u0442|\u0432\u0456\u0434\u043f\u043e\u0432\u0456\u0434\u044c)\s*[:=\u2014-]"
-_CHINESE = r"(?:\u7b54\u6848|\u7b54)\s*(?:\u662f|\u4e3a|\u70ba|[:=])"
+_CHINESE = (
+    r"(?:\u7b54\u6848|\u7b54)\s*(?:\u662f|\u4e3a|\u70ba|\u9009|[:=])|[\u6545\u5e94\u4ee5\u6b64]\u9009\u62e9?(?!\u9879)"
+)
 _JAPANESE = r"\u7b54\u3048\s*(?:\u306f|:)"
 _KOREAN = r"(?:\uc815\ub2f5|\ub2f5)(?:\uc740|\s*:)"
-_GSM8K = r"^\#{4}(?!\#)(?=[ \t]*[-+]?[$\\]?[-+]?[.\d\\({])"  # a heading of level four does not count
+_GSM8K = r"(?<!\#)\#{4}(?=[ \t]*[-+]?[$\\]?[-+]?[.\d\\({])(?![ \t]*\d+[.):][ \t]+[a-z])"  # but not a heading
+_REPLY = r"^A:(?=[ \t]*[-+]?\$?\.?\d[^\n]*+\s*+\Z)"
 CUE = re.compile(
-    rf"""(?: {_ENGLISH} | {_EUROPEAN} | {_SLAVIC} | {_CHINESE} | {_JAPANESE} | {_KOREAN} | {_GSM8K} )
+    rf"""(?: {_ENGLISH} | {_EUROPEAN} | {_SLAVIC} | {_CHINESE} | {_JAPANESE} | {_KOREAN} | {_GSM8K} | {_REPLY} )
         (?: [\s:]* \b(?:thus|therefore|then|simply|just|indeed|exactly|about|approximately|roughly|probably|likely
-                       |given\s+by|equal\s+to|as\s+follows|option|choice)\b )* [ \t:=*_]*""",
+                       |clearly|definitely|given\s+by|equal\s+to|as\s+follows|option|choice)\b )* [ \t:=*_]*""",
     re.VERBOSE | re.IGNORECASE | re.MULTILINE,
 )
 """The words that announce an answer in English, Spanish, French, German, Portuguese, Italian, Polish, Russian,
-Ukrainian, Chinese, Japanese and Korean, and the `####` of GSM8K."""
+Ukrainian, Chinese, Japanese and Korean, the `####` of GSM8K, and `A:` before a number in the last line."""
 
 _PIECE = re.compile(
     r"""(?P<formula> \$\$[^$]{1,600}\$\$ | (?<!\\)\$(?=\S)(?:[^$\n\\]|\\.){1,600}(?<=\S)\$(?!\d) | \$\ [^$\n]{1,600}\ \$
@@ -72,14 +77,22 @@ _COPULA = re.compile(
 amount."""
 _STATES = re.compile(r"is|are|equal|.*[=:]", re.IGNORECASE)
 """The verbs and signs of `_COPULA` that state a value even if the sentence breaks off. "She has 5" may go on."""
-_AMOUNT_FIRST = re.compile(
-    r"""(?P<value> -?(?:\\\$)?\d[\d,]*(?:\.\d+)?%? ) \s+
-    (?! (?:cases?|options?|possibilities|steps?|things?|equations?|unknowns?|variables?|hundred|thousand|[mb]illion)\b )
-    (?! .*\b(?:or|not|maybe|perhaps|to\ (?:consider|check|find|solve|try))\b ) [A-Za-z][^\d=]*""",
-    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+_AMOUNT = re.compile(
+    r"""(?P<circumstance> \b(?:in|after|for|over|during|within|with|from|on|at|per|every|all|the|these|her|his|their
+                              |out\ of)\ )?
+        (?<!\S) (?P<value> -?(?:\\\$|[\u20ac\u00a3])? (?:\d+(?:[.,/]\d+)*|\\d?frac\{\d+\}\{\d+\}) (?:\\?%)?
+                           (?:\ (?:hundred|thousand|[mb]illion|dozen))? ) (?=,?\ |$)""",
+    re.VERBOSE | re.IGNORECASE,
 )
-"""An amount followed by the things that it counts: `12 ways to arrange them in a row`. Things that are still to be
-done, as in `12 cases to check`, are left out."""
+"""A number between words. After a preposition or an article it tells a circumstance: "in 3 hours", "the 5 boxes"."""
+_UNSETTLED = re.compile(
+    r"""\b(?: or|either|wrong|incorrect|let|(?:between|least|most|than|up\ to|step|case|equation)(?=\ \W*\d)
+            | to\ (?:consider|check|find|solve|try)|we\ (?:need|have|want)\ to|(?:start|begin)s?\ with|and\ a\ half
+            | (?<=\d\ )(?:cases?|equations?|unknowns?|variables?|squared|cubed|factorial|pi|thirds|halves|[b-z])
+            | (?:negative|minus|twice|(?:half|root|square)\ of)(?=\ \d) )\b | ^(?:first|next)\b""",
+    re.VERBOSE | re.IGNORECASE,
+)
+"""Words by which a number is a guess, a bound, a step on the way, or only a part of the value."""
 _CONCLUSION = re.compile(
     r"^\s*(?:(?:so|thus|therefore|hence|then|finally|consequently|and|\\therefore|\N{THEREFORE})\b[,:]?\s*)+",
     re.IGNORECASE,
@@ -89,7 +102,7 @@ _SUPPOSITION = re.compile(
     r"(?:suppose|let|assume|if|consider|try|when|say|maybe|perhaps|given|recall|note|check|the case)\b",
     re.IGNORECASE,
 )
-_EXPLANATION = re.compile(r",?\s(?:which|because|since|as)\b.*", re.DOTALL)
+_EXPLANATION = re.compile(r",?\s(?:which|because|since|as(?! \W*\d))\b.*", re.DOTALL)
 _COURTESY = re.compile(
     r"(?:(?:we|we're|i|i'm|and|that|that's|this|is|are|am)\s+)*(?:done|q\.?e\.?d|hope|let me know|good luck|the end)\b",
     re.IGNORECASE,
@@ -105,15 +118,20 @@ _POLITE_ENDING = re.compile(
 )
 
 
+def cues(text: str) -> list[re.Match[str]]:
+    """Return the last announcements of an answer, without those such as "the answer cannot be"."""
+    return [cue for cue in list(CUE.finditer(text))[-MOST_CUES:] if not _DOUBT.search(cue[0])]
+
+
 def stated_answers(text: str) -> list[Given]:
     """Return the answers that follow the last cues, in their order. A cue without an answer behind it is left out."""
     given: list[Given] = []
     end = 0
-    for cue in list(CUE.finditer(text))[-MOST_CUES:]:
-        if cue.start() < end or _DOUBT.search(cue[0]):  # inside the previous answer, or "the answer cannot be"
+    for cue in cues(text):
+        if cue.start() < end:  # inside the previous answer
             continue
         answer, stop = clause(text, cue.end())
-        if answer and len(_words(answer)) <= 6:
+        if answer and (len(_words(answer)) <= 6 or cue[0].startswith("#")):
             given.append(Given(cue.start(), stop, answer))
             end = stop
     return given
@@ -168,13 +186,27 @@ def _ending(sentence: str, finished: bool, concluding: bool) -> str:
     copulas = list(_COPULA.finditer(sentence))
     value = trimmed(sentence[copulas[-1].end() :]) if copulas else ""
     stated = bool(value) and (finished or "=" in value or _STATES.match(copulas[-1][0]) is not None)
-    if not (stated or concluding):
+    if stated or concluding:
+        value = _without_noun(value or sentence) if finished else value or sentence
+        if _is_value(value):
+            return value.removesuffix(" times")
+    if not finished:
         return ""
-    value = value or sentence
-    if finished and (amount := _AMOUNT_FIRST.fullmatch(value)) and (concluding or "=" in copulas[-1][0]):
-        return amount["value"]
-    value = _without_noun(value) if finished else value
-    return value if _is_value(value) or (finished and len(value.split()) == 1) else ""
+    return _only_amount(sentence) or (value if len(value.split()) == 1 else "")
+
+
+def _only_amount(sentence: str) -> str:
+    """Return the one number that a sentence states, apart from its calculation and its circumstances, or an empty
+    string."""
+    result = sentence.rpartition("=")[2]
+    if _UNSETTLED.search(result) or re.search(r"[\d\\^+<>]", _AMOUNT.sub("", result)):
+        return ""
+    amounts = list(_AMOUNT.finditer(result))
+    stated = [amount for amount in amounts if not amount["circumstance"]] or amounts
+    if len(stated) != 1:
+        return ""
+    with_unit = " ".join(result[stated[0].start("value") :].split()[:2])
+    return with_unit if stated[0]["value"][0].isdigit() and has_unit(with_unit) else stated[0]["value"]
 
 
 def is_expression(text: str) -> bool:
@@ -184,8 +216,13 @@ def is_expression(text: str) -> bool:
     return not _words(text)
 
 
+def is_prose(text: str) -> bool:
+    """Return whether a text is several sentences or lines of words, and so a solution rather than an answer."""
+    return len(_words(text)) >= 4 and sum(len(_words(sentence)) >= 2 for sentence, _ in _sentences(text)) > 1
+
+
 def _is_value(text: str) -> bool:
-    return is_expression(text) or has_unit(text)
+    return is_expression(text) or (has_unit(text) and not _words(split_unit(normalise(text))[0]))
 
 
 def trimmed(text: str) -> str:
@@ -224,6 +261,10 @@ def _sentences(text: str) -> list[tuple[str, bool]]:
 def _without_sentence(text: str) -> str:
     """Return the value of a sentence, such as the 5 of "the total is 5 apples". Return any other text as it is."""
     answer = trimmed(text)
+    calculation, _, result = answer.rpartition("=")
+    in_words = re.search(r"\d [a-z]{3}|\$", calculation) and re.search(r"[-+*/]", calculation)
+    if in_words and not (_UNCERTAIN.search(answer) or re.search(r"\band\b|[,;] ", answer)):
+        answer = result.strip()  # "9 pupils / 36 pupils = 25%"
     if is_expression(answer) or _UNCERTAIN.search(answer):
         return answer
     answer = _ASIDE.sub("", answer)
@@ -239,7 +280,7 @@ def _without_noun(text: str) -> str:
     if counted is None or not is_expression(counted["value"]) or _UNCERTAIN.search(counted["noun"]):
         return text
     quantity = any(_MATHEMATICAL_WORD.fullmatch(word) for word in re.split("[ -]", counted["noun"]))
-    return text if quantity or has_unit(text) else counted["value"]
+    return text if quantity or _is_value(text) else counted["value"]
 
 
 def _words(text: str) -> list[str]:

@@ -6,16 +6,17 @@ import re
 
 import msgspec
 
-from gvm_stream.verify.math.normalise import normalise
-from gvm_stream.verify.math.units import split_unit
+from gvm_stream.verify.extraction.normalise import normalise
+from gvm_stream.verify.extraction.units import split_unit
 
-_TOKEN = re.compile(r"\\(?:boxed|fbox)(?![A-Za-z])\s*|\\.|[{}]", re.DOTALL)
-_BOX = re.compile(r"\\(?:boxed|fbox)(?![A-Za-z])\s*")
+_TOKEN = re.compile(r"\\(?:boxed|fbox|framebox)(?![A-Za-z])\s*|\\.|[{}]", re.DOTALL)
+_BOX = re.compile(r"\\(?:boxed|fbox|framebox)(?![A-Za-z])\s*")
 _UNBRACED = re.compile(r"[^\s${}]+")
 _UNIT_AFTER = re.compile(
     r"""(?:\s|\\[,;:!\ ]|~){0,4}
         (?: (?:\$|\\\))?\s{0,4} (?:\\?%|\^\s*\{?\s*\\circ\s*\}?|\N{DEGREE SIGN})
-          | \\(?:text|mathrm|mbox|textrm)\{[^{}]{1,30}\} (?:\^\{?-?[0-9]\}?)? )""",
+          | \\(?:text|mathrm|mbox|textrm)\{[^{}]{1,30}\} (?:\^(?:\{-?[0-9]\}|-?[0-9]))?
+            (?! (?:\s|\\[,;:!\ ]){0,4} (?:[/_^]|\\(?:cdot|mathrm)) ) )  # not the first part of a longer unit""",
     re.VERBOSE,
 )
 _NOT = re.compile(
@@ -46,8 +47,8 @@ def boxed_answers(text: str) -> list[Given] | None:
         answer = _BOX.sub("", content).strip()
         if answer and not _NOT.search(text[max(0, start - 24) : start]):
             unit = _UNIT_AFTER.match(text, end)
-            if unit and has_unit(f"1 {unit[0]}"):
-                answer, end = answer + unit[0].replace("$", "").replace("\\)", ""), unit.end()
+            if unit and has_unit(amount := answer + unit[0].replace("$", "").replace("\\)", "")):
+                answer, end = amount, unit.end()
             given.append(Given(start, end, answer))
     return given
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 
-from gvm_stream.verify.math.formulas.tokens import names
+from gvm_stream.verify.extraction.normalise import names
 
 _WORDS = names("""
     meter metre kilometer kilometre centimeter centimetre millimeter millimetre micrometer nanometer inch
@@ -71,12 +71,16 @@ _GLUED_UNIT = re.compile(
 _DEGREES = re.compile(r"^(?P<amount>.*[\d)}])\s*\^\s*\{?\s*\\circ\s*\}?\s*(?P<scale>[CF]?)$")
 _CODES = "USD|EUR|GBP|JPY|CNY|RMB|INR|CAD|AUD|CHF|KRW|BRL|MXN"
 _CURRENCY = re.compile(rf"^(?P<sign>-?)\s*(?P<unit>\\dollar|[€£¥₹₽₩]|Rs\.?|(?:{_CODES})\b)\s*(?P<amount>[\d.].*)$")
+_CURRENCY_AFTER = re.compile(r"^(?P<sign>-?)(?P<amount>[\d.][\d., ]*?)\s*(?P<unit>\\dollar|[€£¥₹₽₩])$")
 _TEXT = re.compile(r"\\text\{([^{}]*)\}")
 _POWER_OF_TEN = r"\s*\\(?:cdot|times)\s*10\s*\^\s*(?:\d|\{\s*-?\d+\s*\})"
-_PLAIN_AMOUNT = rf"(?P<amount>-?[\d.,/]+(?:{_POWER_OF_TEN})?|-?\\frac\{{\d+\}}\{{\d+\}})"
+_PLAIN_AMOUNT = rf"(?P<amount>-?[\d.,/]+(?:{_POWER_OF_TEN}|[eE][-+]?\d+)?|-?\\frac\{{\d+\}}\{{\d+\}})"
+_CLOSED_AMOUNT = r"(?=.*\d)(?:[-+\d.,/^{}() ]|(?<=\d)[eE]|\\(?:frac|sqrt|pi|times|cdot))+?"
 _OTHER_SCRIPT = re.compile(rf"^{_PLAIN_AMOUNT}\s*(?P<unit>(?:(?![\u0000-\u03ff])[^\W\d_])+\.?)$")
 """An amount with a noun in a script in which no formulas are written: `15元`, `15 апельсинов`."""
-_NOUN = re.compile(rf"^{_PLAIN_AMOUNT}\s*\\text\{{\s*(?P<unit>[^\W\d_]{{2,}}(?:[ -][^\W\d_]+){{0,3}})\.?\s*\}}$")
+_NOUN = re.compile(
+    rf"^(?P<amount>{_CLOSED_AMOUNT})\s*\\text\{{\s*(?P<unit>[^\W\d_]{{2,}}(?:[ -][^\W\d_]+){{0,3}})\.?\s*\}}$"
+)
 """An amount with any noun that is set as text: `6 \\text{ molecules}`."""
 _NO_NOUN = re.compile(
     r"\b(?:and|or|not|no|more|less|fewer|least|most|at|about|to|over|under|minus|plus|times|hundred|thousand|million"
@@ -99,15 +103,15 @@ def split_unit(text: str) -> tuple[str, str]:
     if len(text) > LONGEST:
         return text, ""
     start = _TEXT.sub(r"\1", text, count=1) if text.startswith("\\text{") else text
-    if (match := _CURRENCY.match(start)) is not None:
-        return match["sign"] + match["amount"], _unit(match["unit"])
+    if (match := _CURRENCY.match(start) or _CURRENCY_AFTER.match(text)) is not None:
+        return match["sign"] + match["amount"].strip(), _unit(match["unit"])
     if (match := _DEGREES.match(text)) is not None and _amount(match["amount"]):
         return match["amount"], f"degree {match['scale']}".strip()
     if text[-1:].isdigit() and "^" not in text and "/" not in text:
         return text, ""
     if (match := _NOUN.match(text)) is not None and not _NO_NOUN.search(match["unit"]):
         return match["amount"], _unit(match["unit"])
-    open_text = _TEXT.sub(r" \1 ", text).strip()
+    open_text = _TEXT.sub(r" \1 ", text).strip().removesuffix(".")
     for pattern in (_SPACED_UNIT, _GLUED_UNIT, _OTHER_SCRIPT, _COUNTED):
         match = pattern.match(open_text)
         if match is not None and _amount(match["amount"]) and match["unit"] not in _BLOCKED_COUNTS:

@@ -18,6 +18,15 @@ _BOLD = re.compile(r"(?<![\w)\]}])\*\*(?=\S)|(?<=\S)\*\*(?![\w(\[{\\+-])")
 """The two stars of Markdown bold, which have a blank or punctuation on one side. Between two operands they are a
 power."""
 
+_STYLED = re.compile(
+    r"\\(?:text(?:bf|it|rm|sf|tt)?|math(?:rm|bf|it|sf|tt)|boldsymbol|mbox|underline|emph) ?\{([^{}]*)\}"
+)
+_BLANK = re.compile(r"(?:[ \t~]|\\[,;: \\]|\\q?quad\b)+")
+_SETTING_OFF = re.compile(
+    r"""\\?\$ | [`"\u201c\u201d] | \\[()\[\]!] | \\(?:left|right|displaystyle)\b | \\(?=%) | </?(?:b|i|u|em|strong)>
+      | (?<![\w)}*])[*_]{1,3}(?=[\w(]) | (?<=[\w).])[*_]{1,3}(?![\w({\\*])""",
+    re.VERBOSE,
+)
 _PLAIN_FORM_OF_WIDE = {chr(code): chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)} | {
     "\N{IDEOGRAPHIC FULL STOP}": ".\n",  # ends a sentence without a blank after it
     "\N{IDEOGRAPHIC COMMA}": ", ",
@@ -56,6 +65,13 @@ def _plain(character: str) -> str:
     return character
 
 
+def untypeset(text: str) -> str:
+    """Return a text without what only sets its parts off: delimiters of formulas, fonts, emphasis, quotes, spacing."""
+    for _ in range(3):  # fonts within fonts
+        text = _STYLED.sub(r"\1", text)
+    return _BLANK.sub(" ", _SETTING_OFF.sub("", text))
+
+
 def after_reasoning(text: str) -> str:
     """Return the text after the last closing tag of a reasoning section, up to a section that is left open. The opening
     tag may be in the prompt."""
@@ -85,3 +101,11 @@ def answer_part(text: str, marker: str) -> str | None:
     answer = text[openings[-1].end() :]
     closing = _ANSWER_CLOSING.search(answer)
     return answer[: closing.start()] if closing else answer
+
+
+def earlier_parts(text: str, marker: str) -> list[str]:
+    """Return the texts between the markers or `<answer>` tags that come before the last one. A marker such as `=` or
+    `=>` has none, because it also joins the steps of a calculation."""
+    if marker:
+        return text.split(marker)[1:-1] if marker.strip("=-> ") else []
+    return _ANSWER_OPENING.split(_ANSWER_CLOSING.sub(" ", text))[1:-1]

@@ -7,7 +7,12 @@ from __future__ import annotations
 
 import re
 
-from gvm_stream.verify.math.characters import latex
+from gvm_stream.verify.extraction.characters import latex
+
+
+def names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
 
 _SYNONYMS = {
     **dict.fromkeys(("dfrac", "tfrac", "cfrac"), "frac"),
@@ -19,27 +24,11 @@ _SYNONYMS = {
     **{"rightarrow": "to", "Rightarrow": "implies", "bar": "overline", "sim": "approx", "degree": r"^{\circ}"},
     **{"arccos": "acos", "arcsin": "asin", "arctan": "atan", "percent": "%", "lnot": "neg", "prime": "'"},
 }
-_DROPPED = {
-    *(
-        "left",
-        "right",
-        "big",
-        "Big",
-        "bigg",
-        "Bigg",
-        "bigl",
-        "bigr",
-        "Bigl",
-        "Bigr",
-        "biggl",
-        "biggr",
-        "Biggl",
-        "Biggr",
-    ),
-    *("displaystyle", "textstyle", "scriptstyle", "limits", "nolimits", "mathstrut", "tiny", "small", "normalsize"),
-    *("large", "Large", "LARGE", "huge", "Huge", "bf", "rm", "it", "sf", "tt", "bfseries", "centering", "mathopen"),
-    *("quad", "qquad", "thinspace", "medspace", "enspace", "space", "hfill", "mathclose", "hline", "therefore"),
-}
+_DROPPED = names("""
+    left right big Big bigg Bigg bigl bigr Bigl Bigr biggl biggr Biggl Biggr displaystyle textstyle scriptstyle limits
+    nolimits mathstrut tiny small normalsize large Large LARGE huge Huge bf rm it sf tt bfseries centering mathopen
+    quad qquad thinspace medspace enspace space hfill mathclose hline therefore
+""")
 _COMMAND = re.compile(r"\\([a-zA-Z]+)\*?")
 _OPEN_SYSTEM = re.compile(
     r"\\left\s*\\(?:\{|lbrace)\s*\\begin\{(array|aligned|matrix|gathered|split)\}(?:\{[lcr| ]*\})?"
@@ -50,7 +39,9 @@ _ALIGNED_SIGN = re.compile(r"\s*&\s*=\s*&?|\s*=\s*&")
 _DELIMITERS = re.compile(r"(?<!\\)\\[()\[\]]")
 _CHOICE = re.compile(r"\{([^{}]*?)\\choose\b([^{}]*?)\}")
 _SPACES = re.compile(r"\\[,;: >]|~|\s+")
-_WRAPPERS = "boxed|fbox|underline|mathbf|boldsymbol|bm|mathit|mathsf|mathnormal|pmb|mbox|ensuremath|mathord|phantom"
+_WRAPPERS = (
+    "boxed|fbox|underline|mathbf|boldsymbol|bm|mathit|mathsf|mathnormal|pmb|mathtt|mbox|ensuremath|mathord|phantom"
+)
 _WRAPPED = re.compile(rf"\\(?:{_WRAPPERS})\s*\{{")
 _COLOUR = re.compile(
     r"\\(?:textcolor|colorbox)\s*(?:\[[^\]]*\])?\{[^{}]*\}\s*\{|\\color\s*(?:\[[^\]]*\])?\{[^{}]*\}\s*"
@@ -64,7 +55,17 @@ _LEAD_IN = re.compile(
     r"\s*(?:is|are|equals|=|:)[: ]\s*",
     re.IGNORECASE,
 )
-_GROUPED_DIGITS = re.compile(r"(?<![\d.,])\d{1,3}(?:(?:\{,\}|,?\\!|\\,)\d{3})+(?!\d)")
+_GROUPED_DIGITS = re.compile(
+    r"(?<![\d.,])\d{1,3}(?:(?:\{,\}(?:\\!)?|,?\\!|\\,) ?\d{3})+(?!\d)|^[1-9]\d{0,2}(?:(?:,\\,|, ?)0\d\d)+$"
+)
+"""Thousands separators that cannot be the commas of a list."""
+_ORDINAL = re.compile(
+    r"(?<=\d) ?(?:\^\{ ?(?:\\text\{ ?)?(?:st|nd|rd|th) ?\}\}?|\^?\\text\{ ?-?(?:st|nd|rd|th) ?\}"
+    r"|(?:(?<=1)st|(?<=2)nd|(?<=3)rd|(?<=\d)-?th)\b)(?=$| ?\\text| [a-z]{3})"
+)
+_BRACED_SIGN = re.compile(r"(?<![\^_])\{([,:.=])\}")
+_INTERVAL = re.compile(r"(^|\\cup|\\cap|\\in|=) ?([\[\]])([^\[\],;]+[,;][^\[\],;]+)([\[\]])(?= ?(?:$|\\c[ua]p))")
+"""An interval in square brackets. In French, one that is turned outwards is open."""
 _DECIMAL_COMMA = re.compile(r"(?<![\d.,])(?P<whole>\d{1,3}(?:(?:\.|\\,)\d{3})+|\d+)\{,\}(?P<after>\d+)(?![\d{])")
 """A decimal comma, as in `3{,}5` and `1.234{,}5`. `_with_point` leaves out `10{,}000`, which is ten thousand."""
 _TIGHT = re.compile(r"(?<![0-9A-Za-z]) | (?![0-9A-Za-z])")
@@ -97,7 +98,7 @@ def normalise(text: str) -> str:
         text = _ALIGNED_SIGN.sub("=", _OPEN_SYSTEM.sub(r"\\begin{cases}\2\\end{cases}", text))
     text = _DECIMAL_COMMA.sub(_with_point, text)
     text = _GROUPED_DIGITS.sub(lambda match: re.sub(r"\D", "", match[0]), text)
-    text = text.replace("\\!", "").replace("{,}", ",").replace("\\$", "\\dollar ").replace("$", " ")
+    text = _BRACED_SIGN.sub(r"\1", text).replace("\\!", "").replace("\\$", "\\dollar ").replace("$", " ")
     text = _CHOICE.sub(r"\\binom{\1}{\2}", _DELIMITERS.sub(" ", text)).replace("...", "\\ldots ")
     text = text.replace("\\%", "%").replace("\\|", "|").replace("\\#", "#")
     text = _unwrap(text)
@@ -108,7 +109,11 @@ def normalise(text: str) -> str:
     text = _PER_CENT.sub("%", text).strip(" *").lstrip("= ").replace("**", "^")
     text = text.rstrip(" .,;:")
     text = _LEAD_IN.sub("", _bare_words(text)).strip()
-    return _outer_brackets(text)
+    return _outer_brackets(_INTERVAL.sub(_interval, _ORDINAL.sub("", text)))
+
+
+def _interval(match: re.Match[str]) -> str:
+    return match[1] + match[2].replace("]", "(") + match[3] + match[4].replace("[", ")")
 
 
 def _with_point(match: re.Match[str]) -> str:
@@ -142,16 +147,7 @@ def _words(match: re.Match[str]) -> str:
         return " "
     if not re.search(r"[^\W\d_]", words) or (command == "mathrm" and len(words) == 1):
         return f" {words} "
-    if command in ("operatorname", "mathrm", "text") and words in (
-        "lcm",
-        "gcd",
-        "sgn",
-        "exp",
-        "ln",
-        "log",
-        "sin",
-        "cos",
-    ):
+    if command in ("operatorname", "mathrm", "text") and words in names("lcm gcd sgn exp ln log sin cos"):
         return f"\\{words} "
     return rf"\text{{{match[1]}}}"
 
