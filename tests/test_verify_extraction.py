@@ -62,3 +62,12 @@ def test_a_gold_may_have_a_decimal_comma(kind: str, gold: str, value: str) -> No
 
 def test_a_solution_without_a_marked_answer_is_named() -> None:
     assert "no answer is marked" in gold_problem(VerifierSection(), "math", "Each row has 9. Three rows hold 27.")
+
+
+def test_a_gold_sentence_earns_its_own_reward() -> None:
+    assert right("math", "A solution exists and is unique.", r"\boxed{A solution exists and is unique.}")
+
+
+@pytest.mark.parametrize("unit", [" +", " {", "1,", " or", "*7 = 63 ", "(A) "])
+def test_the_search_for_guesses_ends(unit: str) -> None:
+    assert right("gsm8k", "27", "1" + unit * (100 // len(unit)) + r". Thus \boxed{27}")

@@ -75,7 +75,8 @@ def _closing_sentence(text: str) -> Extraction:
 def _last_number(text: str) -> Extraction:
     closing = _closing_sentence(text)
     if any(map(NUMBER.search, closing.answers)):
-        return Extraction(closing.answers, "last number") if len(text.split()) == 1 else closing
+        is_last = text.rstrip(" .\n").endswith(closing.answers[-1])
+        return Extraction(closing.answers, "last number") if is_last else closing
     plain = untypeset(text)
     last = max(NUMBER.finditer(plain), key=re.Match.start, default=None)
     return _unannounced(plain[: last.end() + 40], last[0].rstrip(".,:"), "last number") if last else NOTHING
@@ -159,6 +160,8 @@ def _announced(text: str, options: MathSection, form: Form) -> Extraction | None
         return Extraction(_with_rivals(text, group, form, _alternative(text, group[-1].end)), "box")
     text = untypeset(text) if form.letters else text
     stated = form.stated(text)
+    if stated and text[stated[-1].start] == "#":  # a calculation before the marks is work and no guess
+        stated = [one for one in stated if text[one.start] == "#" or not re.search(r"\d ?=", text[one.start : one.end])]
     return Extraction(_with_rivals(text, _groups(text, stated)[-1], form), "stated answer") if stated else None
 
 

@@ -20,7 +20,8 @@ _CHOICE = re.compile(
     re.VERBOSE | re.IGNORECASE,
 )
 _JOINING = re.compile(
-    r"""\b(?: and|y|et|und|e|o|also|equivalently|as\ well\ as|the|my|our|correct|la|die|a|answer|option|choice )\b(?!\s*=)
+    r"""\b(?: and|y|et|und|e|o|also|equivalently|as\ well\ as|the|my|our|correct|la|die|a|answer
+            | option|choice )\b(?!\s*=)
       | [\u548c\u4e0e] | \b[A-Za-z](?:_\{?\w{1,3}\}?)?\s*= | \n\s*(?:[a-z]+\ )?\(?\w{1,2}[.):](?=\s|$) | \\item\b""",
     re.VERBOSE | re.IGNORECASE,
 )
@@ -39,7 +40,8 @@ _ROUNDED = re.compile(r"\b(?:about|approx(?:imately)?|roughly)\b|\N{ALMOST EQUAL
 _ATOM = r"""(?: \d++(?:[.,:]\d+)* | \\[A-Za-z]++ | \((?![^()]*[a-z]{2}\b)[^()\n]+\) | [\u03c0\u221a]
               | (?<![A-Za-z'\u2019]) (?![aI]\ (?!or\b)[a-z]) [A-Za-z] (?![A-Za-z'\u2019]) )"""
 _VALUE = re.compile(
-    rf"[-\u2212]? {_ATOM} (?: (?:\ ?[-+*/^_=<>{{}}\u00d7\u2212]\ ?|\ (?=\\)|(?<=[a-z]{{2}})\ )* {_ATOM} )* [}}%]*+",
+    rf"[-\u2212]? {_ATOM}"
+    rf"(?: (?:\ ?[-+*/^_=<>{{}}\u00d7\u2212]\ ?|\ (?=\\)|(?<=[a-z]{{2}})\ ){{0,4}} {_ATOM} )* [}}%]*",
     re.VERBOSE,
 )
 """A number, a formula or a letter in a sentence without typesetting."""

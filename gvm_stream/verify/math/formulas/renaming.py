@@ -40,7 +40,7 @@ def _arguments(node: Node) -> tuple[Node, ...]:
 def _free_constants(node: Node) -> tuple[Node, ...]:
     """Return the constants of a general solution: each occurs once, as a term or as the factor of a function."""
     value = node.args[-1] if node.head == "relation" and node.text == "=" else node
-    if _VARIABLES.isdisjoint(symbols(node)) and value.args[-1:] not in ((Node("sym", text=name),) for name in "Cc"):
+    if _VARIABLES.isdisjoint(symbols(node)) and value.args[-1:] not in [(Node("sym", text=name),) for name in "Cc"]:
         return ()
     parts = list(node.walk())
     terms = value.args if value.head == "+" else (value,)
