@@ -31,7 +31,8 @@ MOST_VALUES = 64
 """Largest number of different values side by side that are read as an answer. More are an enumeration."""
 _LABEL = re.compile(r"([A-Za-z](?:_\{?\w{1,3}\}?)?)\s*=\s*$")
 _ALTERNATIVE = re.compile(
-    r"(?:[\s$.,;(]|\\[)\],;! ]){0,20}(?:\\text\s*\{\s*)?\bor\b(?:\s*\})?,?\s*(?P<same>(?:equivalently|simply)\b,?)?",
+    r"(?:[\s$.,;(]|\\[)\],;! ]|\\q?quad){0,20}"
+    r"(?:\\text\s*\{\s*)?\bor\b(?:\s*\})?,?\s*(?P<same>(?:equivalently|simply)\b,?)?",
     re.IGNORECASE,
 )
 _ROUNDED = re.compile(r"\s*(?:about|approximately|roughly|\\approx|\N{ALMOST EQUAL TO})", re.IGNORECASE)

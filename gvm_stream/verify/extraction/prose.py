@@ -102,7 +102,7 @@ _SUPPOSITION = re.compile(
     r"(?:suppose|let|assume|if|consider|try|when|say|maybe|perhaps|given|recall|note|check|the case)\b",
     re.IGNORECASE,
 )
-_EXPLANATION = re.compile(r",?\s(?:which|because|since|as(?! \W*\d))\b.*", re.DOTALL)
+_EXPLANATION = re.compile(r",?\s(?:which|because|since|as(?! \W*\d| an? ))\b.*", re.DOTALL)
 _COURTESY = re.compile(
     r"(?:(?:we|we're|i|i'm|and|that|that's|this|is|are|am)\s+)*(?:done|q\.?e\.?d|hope|let me know|good luck|the end)\b",
     re.IGNORECASE,
