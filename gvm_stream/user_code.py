@@ -1,10 +1,15 @@
-"""Import of objects that users name by their import path, "module:name"."""
+"""Import of objects that users name by their import path, "module:name" or "path/file.py:name"."""
 
 from __future__ import annotations
 
+import functools
 import importlib
+import importlib.util
 import os
 import sys
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import ModuleType
 
 
 class NotImportable(Exception):
@@ -14,13 +19,35 @@ class NotImportable(Exception):
 def import_path(path: str) -> object:
     """Return the object at `module:name` (or `module:name.attribute`). The current folder is searched after the import
     path. Raise NotImportable for every error, including those of the user's code."""
-    module, _, name = path.partition(":")
+    module, _, name = path.rpartition(":") if ":" in path else (path, "", "")
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
     try:
-        found: object = importlib.import_module(module)
+        found: object = (
+            _import_file(Path(module).resolve()) if module.endswith(".py") else importlib.import_module(module)
+        )
         for attribute in name.split("."):
             found = getattr(found, attribute)
     except Exception as error:  # importing runs the user's code, which may raise anything
         raise NotImportable(f"{type(error).__name__}: {error}") from error
     return found
+
+
+@functools.cache
+def _import_file(file: Path) -> ModuleType:
+    """Import a file, which may import those beside it. It hides no installed module of its name, such as math."""
+    if not file.is_file():
+        raise FileNotFoundError(f"there is no file {file}")
+    if str(file.parent) not in sys.path:
+        sys.path.append(str(file.parent))
+    known = PathFinder.find_spec(file.stem) if file.stem.isidentifier() else None
+    if known and known.origin == str(file):
+        module = importlib.import_module(file.stem)  # by name, so that processes which it spawns find it, too
+        if getattr(module, "__file__", None) == str(file):
+            return module
+    spec = importlib.util.spec_from_file_location(f"_user_file_{len(sys.modules)}", file)
+    assert spec is not None
+    assert spec.loader is not None
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

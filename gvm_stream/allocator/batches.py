@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED, down_sample
 from gvm_stream.allocator.learned.estimates import population_of
@@ -25,7 +25,6 @@ from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.selector import Selection
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import PromptId
-from gvm_stream.rewards import SUCCESS_REWARD
 
 STATE_FORMAT = 1
 RECENT = 512
@@ -155,9 +154,11 @@ class BatchAllocator:
         *,
         energies: ArrayLike | None = None,
         version: int | None = None,
+        successes: ArrayLike | None = None,
     ) -> Settled:
         """Learn from N finished rollouts: the prompt of each, its reward (NaN for no verdict), its number of generated
         tokens and, if known, its squared gradient norm. All rollouts of a prompt must come in one call.
+        `successes` says which are right, if `Settings.success_threshold` does not.
 
         `version` is the policy version that they were sampled from. Without it, every call counts as a new version.
         Raise ValueError for arrays of other lengths and for values out of range. Nothing has changed then.
@@ -165,6 +166,7 @@ class BatchAllocator:
         reward, length = np.asarray(rewards, np.float64), np.asarray(tokens)
         energy = None if energies is None else np.asarray(energies, np.float64)
         self._check(prompts, reward, length, energy)
+        succeeded = self.settings.succeeded(reward, successes)
         advantages, weights = np.zeros(len(reward)), np.zeros(len(reward))
         with self._lock:
             sampled = self.version if version is None else version
@@ -175,10 +177,11 @@ class BatchAllocator:
             groups = np.split(order, starts)[1:]
             for position, weight, rows in zip(different.tolist(), factors.tolist(), groups, strict=True):
                 scored = rows[~np.isnan(reward[rows])]
+                won = succeeded[scored]
                 if len(scored):
-                    advantages[scored] = mean * weight * self._coefficients(reward[scored])
+                    advantages[scored] = mean * weight * self._coefficients(reward[scored], won)
                     weights[scored] = mean * weight / len(scored)
-                won = reward[scored] >= SUCCESS_REWARD
+                self._estimates.rewards.observe(position, reward[scored].tolist(), won.tolist())
                 self._estimates.observe(
                     position,
                     successes=int(won.sum()),
@@ -250,9 +253,9 @@ class BatchAllocator:
         self._prompts.add([prompt for prompt in dict.fromkeys(prompts) if prompt not in known])
         return [known[prompt] for prompt in prompts]
 
-    def _coefficients(self, rewards: Floats) -> Floats:
-        chosen = FIXED[self.settings.coefficient](rewards)
-        return chosen if self.settings.keep is None else down_sample(chosen, rewards, self.settings.keep)
+    def _coefficients(self, rewards: Floats, won: Bools) -> Floats:
+        chosen = FIXED[self.settings.coefficient](rewards, won)
+        return chosen if self.settings.keep is None else down_sample(chosen, rewards, self.settings.keep, won)
 
     def _check(self, prompts: Sequence[PromptId], rewards: Floats, tokens: Ints, energies: Floats | None) -> None:
         shape = (len(prompts),)

@@ -1,8 +1,8 @@
 """Coefficients c_j of the rollouts of a prompt. The estimate of its gradient is sum_j c_j grad log pi(y_j).
 
 Rewards and coefficients are [n], the rollouts of one visit in *launch* order. The order matters if some rollouts are
-left out: short responses finish first, and they are not right as often as long ones. A success is a reward of at least
-0.5.
+left out: short responses finish first, and they are not right as often as long ones. `successes` [n] says which are
+right; without it, those with a reward of at least 0.5.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.stopping import StoppingRule, balanced
 from gvm_stream.rewards import SUCCESS_REWARD
 
@@ -20,7 +20,11 @@ SAME_REWARD = 1e-9
 equal numbers may differ from them."""
 
 
-def rloo(rewards: Floats) -> Floats:
+def success_mask(rewards: Floats, successes: Bools | None) -> Bools:
+    return rewards >= SUCCESS_REWARD if successes is None else successes
+
+
+def rloo(rewards: Floats, successes: Bools | None = None) -> Floats:
     """Return (r_j - mean of the others) / n, or 0 if the rewards do not differ. The expectation of the estimate is the
     gradient of the expected reward if n was fixed beforehand. Source: RLOO, arXiv 2402.14740."""
     r: list[float] = rewards.tolist()  # visits are small, so plain numbers are faster than arrays
@@ -31,63 +35,74 @@ def rloo(rewards: Floats) -> Floats:
     return np.array([(x - mean) / (n - 1) for x in r])
 
 
-def raft(rewards: Floats) -> Floats:
+def raft(rewards: Floats, successes: Bools | None = None) -> Floats:
     """Return 1/s on each of s successes, or 0 if there is none. The expectation of the estimate is 1 - (1-p)^n times
     the gradient of log p. Source: GVM, arXiv 2505.02391, after RAFT, arXiv 2304.06767."""
-    won = rewards >= SUCCESS_REWARD
+    won = success_mask(rewards, successes)
     return won / max(int(won.sum()), 1)
 
 
-def reinforce(rewards: Floats) -> Floats:
+def reinforce(rewards: Floats, successes: Bools | None = None) -> Floats:
     """Return 1/n on each success and 0 on the others. The expectation of the estimate is the gradient of p for any
     n >= 1 that was fixed beforehand. Source: REINFORCE, Williams 1992, for rewards of 0 and 1 and without a
     baseline."""
-    return np.where(rewards >= SUCCESS_REWARD, 1 / len(rewards), 0.0)
+    return np.where(success_mask(rewards, successes), 1 / len(rewards), 0.0)
 
 
-FIXED: dict[str, Callable[[Floats], Floats]] = {"rloo": rloo, "raft": raft, "reinforce": reinforce}
+FIXED: dict[str, Callable[..., Floats]] = {"rloo": rloo, "raft": raft, "reinforce": reinforce}
 """Estimators by the names in `Settings.coefficient`, for visits whose number of rollouts was fixed beforehand."""
 
 
-def accepted(rewards: Floats, rule: StoppingRule) -> Floats:
+def accepted(rewards: Floats, rule: StoppingRule, successes: Bools | None = None) -> Floats:
     """Return p/s on each of s successes, where p = `rule.p_hat((s, f))`. The expectation of the estimate is the
     gradient of p under every `StoppingRule`. Raise the errors of `p_hat`."""
-    won = rewards >= SUCCESS_REWARD
+    won = success_mask(rewards, successes)
     s = int(won.sum())
     return np.where(won, rule.p_hat((s, len(won) - s)) / max(s, 1), 0.0)
 
 
-def class_conditional(rewards: Floats, rule: StoppingRule) -> Floats:
-    """Return +q/s on each of s successes and -q/f on each of f failures, where q = `rule.q_hat((s, f))`, or 0 if a
-    class is empty. The expectation of the estimate is the gradient of p under every `StoppingRule`. Raise the errors of
-    `q_hat`."""
-    won = rewards >= SUCCESS_REWARD
+def class_conditional(rewards: Floats, rule: StoppingRule, successes: Bools | None = None) -> Floats:
+    """Return the leave-one-out estimator of the first two rollouts, averaged over all orders in which the rule would
+    have ended with these rollouts. Its expectation is the gradient of the expected reward under every `StoppingRule`.
+
+    For rewards of 0 and 1 it is +q/s on each of s successes and -q/f on each of f failures, where q = `rule.q_hat((s,
+    f))`. Raise the errors of `q_hat`.
+    """
+    won = success_mask(rewards, successes)
     s = int(won.sum())
-    f = len(won) - s
-    q = rule.q_hat((s, f))
-    return np.where(won, q / max(s, 1), -q / max(f, 1))
+    counts = s, len(won) - s
+    q = rule.q_hat(counts)
+    coefficients = np.zeros(len(won))
+    for members in (won, ~won):
+        own, others = rewards[members], rewards[~members]
+        if len(own) and len(others):
+            coefficients[members] = q * (own - others.sum() / len(others)) / len(own)
+        if (within := rloo(own)).any():
+            p = rule.p_hat(counts)
+            coefficients[members] += ((p if members is won else 1 - p) - q) * within
+    return coefficients
 
 
-def pool_baseline(rewards: Floats, keep: int) -> Floats:
+def pool_baseline(rewards: Floats, keep: int, successes: Bools | None = None) -> Floats:
     """Return (r_j - mean of the whole pool) / keep on the first `balanced(keep, ...)` rollouts of each class, and 0 on
     the others. `stopping.implied_objective` computes what this does to the objective. Source: the released code of
     Reinforce-Ada, arXiv 2510.04996."""
     advantages: Floats = rewards - rewards.mean()
-    return np.where(_class_weights(rewards, keep) > 0, advantages / keep, 0.0)
+    return np.where(_class_weights(rewards, keep, successes) > 0, advantages / keep, 0.0)
 
 
-def down_sample(coefficients: Floats, rewards: Floats, keep: int) -> Floats:
+def down_sample(coefficients: Floats, rewards: Floats, keep: int, successes: Bools | None = None) -> Floats:
     """Return coefficients with the same expectation of which at most `keep` differ from 0: those of the first
     `balanced(keep, ...)` rollouts of each class, times class size / number kept (Horvitz and Thompson, JASA 1952).
     Raise ValueError if `keep` < 2, which would leave out a class."""
     if keep < 2:
         raise ValueError(f"keep = {keep} must be at least 2, one rollout of each class")
-    return coefficients * _class_weights(rewards, keep)
+    return coefficients * _class_weights(rewards, keep, successes)
 
 
-def _class_weights(rewards: Floats, keep: int) -> Floats:
+def _class_weights(rewards: Floats, keep: int, successes: Bools | None = None) -> Floats:
     """Return class size / number kept on the kept rollouts, and 0 on the others."""
-    won = rewards >= SUCCESS_REWARD
+    won = success_mask(rewards, successes)
     s = int(won.sum())
     f = len(won) - s
     kept_s, kept_f = balanced(keep, (s, f))

@@ -64,7 +64,7 @@ def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: Visits
         visits=int(view.visits[0]),
         acceptance=float(view.posterior.mean()[0]),
         acceptance_interval=interval(*planner.estimates.evidence(position), 0.05),
-        reward_variance=float(view.posterior.reward_variance()[0]),
+        reward_variance=float(view.reward_variance()[0]),
         energy_success=float(view.energy_success[0]),
         energy_failure=float(view.energy_failure[0]),
         tokens=float(view.cost[0]),

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
+from numpy.typing import ArrayLike
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
@@ -105,10 +106,13 @@ class FixedGroups:
         self._sampling.append((version, items))
         return [item.prompt for item in items[:: self.n]]
 
-    def finish(self, rewards: Floats, tokens: Ints, *, entropies: Floats | None = None) -> Finished:
+    def finish(
+        self, rewards: Floats, tokens: Ints, *, entropies: Floats | None = None, successes: ArrayLike | None = None
+    ) -> Finished:
         """Take the rewards [B, n], NaN where there is no verdict, and the response tokens [B, n] of the oldest
         unfinished step. Return its advantages and weights. `entropies` [B, n] are the means of -log pi over the tokens
-        of a response, for the policies that choose prompts by them.
+        of a response, for the policies that choose prompts by them. `successes` [B, n] says which are right, if
+        `Settings.success_threshold` does not.
 
         Raise ValueError if there is no such step, for another shape, and for values that `OnlineAllocator.tell` does
         not take. Nothing has changed then.
@@ -130,16 +134,19 @@ class FixedGroups:
             raise ValueError(f"entropies must be finite numbers of at least 0, of the shape {shape}")
         else:
             known = entropies.astype(np.float64).ravel().tolist()
+        won = allocator.settings.succeeded(rewards, successes).ravel().tolist()
         version, items = self._sampling.popleft()
-        for item, reward, length, entropy in zip(
-            items, rewards.astype(np.float64).ravel().tolist(), tokens.ravel().tolist(), known, strict=True
+        for item, reward, length, entropy, success in zip(
+            items, rewards.astype(np.float64).ravel().tolist(), tokens.ravel().tolist(), known, won, strict=True
         ):
             allocator.tell(
                 item.work,
                 item.attempt,
                 Unscorable(reason="no reward", tokens=length, seconds=0.0)
                 if np.isnan(reward)
-                else Scored(reward=reward, tokens=length, seconds=0.0, oldest_version=version, entropy=entropy),
+                else Scored(
+                    reward=reward, tokens=length, seconds=0.0, oldest_version=version, entropy=entropy, success=success
+                ),
             )
         step = items[0].step
         closed = allocator.batch(step)

@@ -45,6 +45,7 @@ from gvm_stream.allocator.types import (
     Fate,
     Outcome,
     PromptId,
+    Scored,
     WorkItem,
 )
 from gvm_stream.allocator.visits import UNMADE, Visits
@@ -229,6 +230,9 @@ class OnlineAllocator:
             self._visits.attempt_failed(item, outcome)
             heappush(self._retry, (item.step, item.work, item))
             return Told(reception)
+        threshold = self.settings.success_threshold
+        if threshold is not None and isinstance(outcome, Scored) and outcome.success is None:
+            outcome = msgspec.structs.replace(outcome, success=bool(outcome.reward >= threshold))
         return Told(reception, *self._visits.record(item, outcome))
 
     def observe_energy(self, work: int, energy: float) -> bool:

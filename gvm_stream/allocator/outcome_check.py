@@ -28,6 +28,8 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
         return f"reward {outcome.reward} is not a finite number"
     if rewards is not None and not rewards[0] <= outcome.reward <= rewards[1]:
         return f"reward {outcome.reward:g}, expected {rewards[0]:g} to {rewards[1]:g}"
+    if outcome.success is not None and type(outcome.success) is not bool:
+        return f"success {_typed(outcome.success)}, expected a bool"
     if outcome.energy is not None and energy_problem(outcome.energy):
         return energy_problem(outcome.energy)
     if outcome.entropy is not None and (problem := _quantity_problem("entropy", outcome.entropy)):

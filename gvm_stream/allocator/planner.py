@@ -20,6 +20,7 @@ from gvm_stream.allocator.policies.planned import Uniform
 from gvm_stream.allocator.selection.selector import Selection, Selector
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.estimates import Estimates
+from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.stopping import StoppingRule
 
 PRICE_RATE = 0.3
@@ -205,7 +206,11 @@ class Planner:
             entropy=e.entropies(prompts),
             step=step,
             steps=s.steps,
+            grades=self.grades(prompts),
         )
+
+    def grades(self, prompts: Ints) -> Grades | None:
+        return self.estimates.rewards.grades(prompts) if self.settings.coefficient == "rloo" else None
 
     def _target(self, view: View, rollouts: Ints) -> float:
         """Return the variance that the budget asks for, or else the one that it is expected to buy."""

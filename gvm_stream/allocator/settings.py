@@ -7,8 +7,10 @@ from typing import Any, Literal
 
 import msgspec
 import numpy as np
+from numpy.typing import ArrayLike
 
 from gvm_stream.allocator import budget as budgets
+from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
 from gvm_stream.allocator.learned.estimates import LearnedEstimates
 from gvm_stream.allocator.objectives import Objective, Own
@@ -16,6 +18,7 @@ from gvm_stream.allocator.policies import Coefficient, Design, Policy, View, mak
 from gvm_stream.allocator.policies.elimination import Elimination
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
+from gvm_stream.rewards import SUCCESS_REWARD
 
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
@@ -80,6 +83,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Number of attempts at a rollout before it counts as failed."""
     steps: int | None = None
     """Total number of training batches; None for no end."""
+    success_threshold: float | None = None
+    """Least reward of a success, for rollouts whose success is not stated; None for 0.5."""
+    truncated_last: bool = False
+    """True to lower the reward of a truncated rollout that is stated to be a failure to the lowest of the complete
+    ones of its visit."""
 
     def __post_init__(self) -> None:
         self.check()
@@ -120,6 +128,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"prior = {self.prior} must be finite numbers above 0")
         if self.reward_range is not None and not self.reward_range[0] < self.reward_range[1]:
             raise ValueError(f"reward_range = {self.reward_range} must rise")
+        if self.success_threshold is not None and not math.isfinite(self.success_threshold):
+            raise ValueError(f"success_threshold = {self.success_threshold} must be a finite number")
         if self.estimates not in ("auto", "counts", "learned"):
             raise ValueError(f"estimates = {self.estimates!r} must be auto, counts or learned")
         if self.estimates == "learned" and (name := self._setting_of_counts()):
@@ -160,6 +170,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             rng=np.random.default_rng(0),
         )
         (policy.plan if design == "planned" else policy.plan_rounds)(view, self.budget)
+
+    def succeeded(self, rewards: Floats, successes: ArrayLike | None = None) -> Bools:
+        """Return `successes` if they are given, or else which rewards reach the threshold. Raise ValueError unless
+        there is a truth value for each reward."""
+        if successes is None:
+            return rewards >= (SUCCESS_REWARD if self.success_threshold is None else self.success_threshold)
+        stated = np.asarray(successes)
+        if stated.shape != rewards.shape or not np.all(np.isin(stated, (0, 1)) | np.isnan(rewards)):
+            raise ValueError(f"successes must be true or false, of the shape {rewards.shape}: one for each reward")
+        return stated.astype(bool)
 
     def make_policy(self) -> Policy:
         return make_policy(self.policy, self.options)

@@ -10,6 +10,8 @@ from typing import Literal
 
 import msgspec
 
+from gvm_stream.rewards import is_success
+
 PromptId = str
 """Stable identity of a prompt: a row id, never the text of the prompt."""
 
@@ -58,6 +60,12 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
     entropy: float | None = None
     """Mean of -log pi over its tokens, in nats, which estimates the mean entropy of the policy at these tokens; None if
     it is not known."""
+    success: bool | None = None
+    """Whether the response is right. None leaves it to `Settings.success_threshold`."""
+
+    @property
+    def accepted(self) -> bool:
+        return is_success(self.reward, self.success)
 
 
 class Unscorable(Struct, tag="unscorable", frozen=True, kw_only=True, gc=False):
@@ -130,6 +138,11 @@ class Member(Struct, frozen=True, kw_only=True, gc=False):
     coefficient: float
     """Coefficient c_j of the rollout. The estimate of the prompt's gradient is the sum of c_j grad log pi(y_j) over the
     members of the group."""
+    success: bool | None = None
+
+    @property
+    def accepted(self) -> bool:
+        return is_success(self.reward, self.success)
 
 
 class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):

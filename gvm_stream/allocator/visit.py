@@ -18,7 +18,6 @@ from gvm_stream.allocator.policies import Outcomes
 from gvm_stream.allocator.statistics.risk import RiskRule
 from gvm_stream.allocator.stopping import AcceptedRule, PosteriorRule, Rule
 from gvm_stream.allocator.types import Scored
-from gvm_stream.rewards import SUCCESS_REWARD
 
 AnyRule = Rule | PosteriorRule | AcceptedRule | RiskRule
 
@@ -147,7 +146,7 @@ class Visit:
             if isinstance(entry, Missing):
                 self.missing += 1
                 continue
-            if entry.reward >= SUCCESS_REWARD:
+            if entry.accepted:
                 self.successes += 1
             else:
                 self.failures += 1
@@ -210,7 +209,10 @@ class Visit:
         """Return the scored rollouts from launch index `first` on, as arrays."""
         scored = [e for e in self.entries[first : self.read if self.rule else None] if isinstance(e, Scored)]
         return Outcomes(
-            np.array([e.reward for e in scored], np.float64), np.array([e.tokens for e in scored], np.int64), self.rule
+            np.array([e.reward for e in scored], np.float64),
+            np.array([e.tokens for e in scored], np.int64),
+            self.rule,
+            np.array([e.accepted for e in scored], bool),
         )
 
     @property

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
+
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import FIXED, accepted, class_conditional, down_sample
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
@@ -12,7 +15,6 @@ from gvm_stream.allocator.statistics.confidence import excludes
 from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.allocator.types import ClosedGroup, Exit, Member, PromptId, Scored
 from gvm_stream.allocator.visit import Visit
-from gvm_stream.rewards import SUCCESS_REWARD
 
 
 def close_visit(
@@ -21,20 +23,22 @@ def close_visit(
     """Return the group of a visit that has ended. It has no members if nothing was scored."""
     counted = visit.counted()
     scored = [outcome for _, _, outcome in counted]
-    successes = sum([outcome.reward >= SUCCESS_REWARD for outcome in scored])
+    rewards, won = _rewards(scored, planner), [outcome.accepted for outcome in scored]
+    successes = sum(won)
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
-    coefficients = _coefficients(visit, scored, planner) if scored else []
+    coefficients = _coefficients(visit, np.array(rewards, float), np.array(won), planner) if scored else []
     members = tuple(
         Member(
             work=work,
             index=index,
-            reward=outcome.reward,
+            reward=reward,
             tokens=outcome.tokens,
             oldest_version=outcome.oldest_version,
             coefficient=coefficient,
+            success=outcome.success,
         )
-        for (index, work, outcome), coefficient in zip(counted, coefficients, strict=True)
+        for (index, work, outcome), reward, coefficient in zip(counted, rewards, coefficients, strict=True)
     )
     return ClosedGroup(
         group=visit.number,
@@ -56,24 +60,30 @@ def close_visit(
     )
 
 
-def _coefficients(visit: Visit, scored: list[Scored], planner: Planner) -> list[float]:
-    rewards = np.array([outcome.reward for outcome in scored])
+def _rewards(scored: list[Scored], planner: Planner) -> list[float]:
+    if not planner.settings.truncated_last:
+        return [outcome.reward for outcome in scored]
+    lowest = min([outcome.reward for outcome in scored if not outcome.truncated], default=math.inf)
+    return [min(o.reward, lowest) if o.truncated and o.success is False else o.reward for o in scored]
+
+
+def _coefficients(visit: Visit, rewards: Floats, won: Bools, planner: Planner) -> list[float]:
     chosen: Floats | None = None
     if planner.design == "reference" and not visit.shadow:
-        chosen = planner.policy.coefficients(visit.outcomes(visit.pilot))
+        chosen = planner.policy.coefficients(replace(visit.outcomes(visit.pilot), rewards=rewards))
     if chosen is None:
-        chosen = _of_design(rewards, visit.rule, planner)
+        chosen = _of_design(rewards, won, visit.rule, planner)
     if planner.settings.keep is not None:
-        chosen = down_sample(chosen, rewards, planner.settings.keep)
+        chosen = down_sample(chosen, rewards, planner.settings.keep, won)
     coefficients: list[float] = chosen.tolist()
     return coefficients
 
 
-def _of_design(rewards: Floats, rule: StoppingRule | None, planner: Planner) -> Floats:
+def _of_design(rewards: Floats, won: Bools, rule: StoppingRule | None, planner: Planner) -> Floats:
     coefficient = planner.settings.coefficient
     if rule is None or coefficient == "raft":
-        return FIXED[coefficient](rewards)
-    return accepted(rewards, rule) if coefficient == "reinforce" else class_conditional(rewards, rule)
+        return FIXED[coefficient](rewards, won)
+    return accepted(rewards, rule, won) if coefficient == "reinforce" else class_conditional(rewards, rule, won)
 
 
 def learn(visit: Visit, planner: Planner, prompts: Prompts, version: int) -> None:
@@ -84,7 +94,10 @@ def learn(visit: Visit, planner: Planner, prompts: Prompts, version: int) -> Non
         return
     estimates = planner.estimates
     judged = [] if visit.assisted else known
-    successes = sum([outcome.reward >= SUCCESS_REWARD for outcome in judged])
+    won = [outcome.accepted for outcome in judged]
+    successes = sum(won)
+    if planner.settings.coefficient == "rloo":
+        estimates.rewards.observe(visit.prompt, _rewards(judged, planner), won)
     estimates.observe(
         visit.prompt,
         successes=successes,
@@ -94,7 +107,7 @@ def learn(visit: Visit, planner: Planner, prompts: Prompts, version: int) -> Non
         version=max([outcome.oldest_version for outcome in known]),
         entropies=[outcome.entropy for outcome in known if outcome.entropy is not None],
     )
-    energies = [(o.reward >= SUCCESS_REWARD, o.tokens, o.energy) for o in known if o.energy is not None]
+    energies = [(o.accepted, o.tokens, o.energy) for o in known if o.energy is not None]
     if energies:
         estimates.observe_energies(visit.prompt, energies)
     if judged and planner.settings.retire_alpha and visit.prompt not in prompts.retired:

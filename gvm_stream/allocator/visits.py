@@ -37,7 +37,6 @@ from gvm_stream.allocator.types import (
 )
 from gvm_stream.allocator.visit import State, Step, Visit
 from gvm_stream.allocator.visit_end import close_visit, learn
-from gvm_stream.rewards import SUCCESS_REWARD
 
 FATE_OF: dict[type[Outcome], Fate] = {
     Scored: Fate.PENDING,
@@ -148,7 +147,7 @@ class Visits:
         if known is not None or not isinstance(entry, Scored) or entry.energy is not None:
             return False
         self._pending[work] = (number, energy)
-        self._planner.estimates.observe_energies(visit.prompt, [(entry.reward >= SUCCESS_REWARD, entry.tokens, energy)])
+        self._planner.estimates.observe_energies(visit.prompt, [(entry.accepted, entry.tokens, energy)])
         return True
 
     def drop(self, number: int, reason: str) -> tuple[ClosedGroup, ...]:
@@ -367,7 +366,7 @@ class Visits:
                 error = self._error(visit, self._closed[number].members)
                 variance += error
                 if self._planner.measures_signal:
-                    self.signal.observe(self._closed[number], visit.chance)
+                    self.signal.observe(self._closed[number], visit.chance, graded=self._settings.coefficient == "rloo")
                 self.gain.observe(visit.shadow, error + visit.spread, visit.tokens + self._visit_cost(visit))
                 self.by_acceptance.observe(self._closed[number], visit.tokens)
                 if not visit.assisted:
@@ -395,4 +394,4 @@ class Visits:
             if energy is None:
                 energy = self._pending[member.work][1]
             error += member.coefficient**2 * (member.tokens if energy is None else energy)
-        return visit.weight**2 * error
+        return visit.weight**2 * error / (self._planner.estimates.rewards.unit or 1)

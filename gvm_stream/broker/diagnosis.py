@@ -50,6 +50,8 @@ def evaluation_diagnosis(result: EvalRound, max_tokens: int) -> str:
         return ""
     if result.cut >= CUT_SHARE * len(result.rewards):
         return _all_cut(max_tokens)
+    if len(set(result.rewards)) > 1:  # there is something to learn from
+        return ""
     return {0.0: NONE_ACCEPTED, 1.0: ALL_ACCEPTED}.get(result.accuracy, "")
 
 

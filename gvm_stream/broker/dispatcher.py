@@ -7,6 +7,7 @@ Payloads (tokens and log-probs) are not part of the state and go to the spool se
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 
@@ -180,7 +181,8 @@ class Dispatcher:
                 )
             elif type(outcome) is Cancelled and stopping:
                 outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens)
-            results.append(Result(work, rollout.attempt, outcome, digest, rollout.rejected[: m.MAX_ANSWER_CHARACTERS]))
+            rejected = rollout.rejected[: m.MAX_ANSWER_CHARACTERS]
+            results.append(Result(work, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed))
             peer.returned(work, rollout.attempt)
         extra_tokens = sum([rollout.extra_tokens for rollout in rollouts])
         entry = Reported(peer.key, peer.heard, tuple(results), seconds, extra_tokens)
@@ -282,6 +284,7 @@ class Dispatcher:
                 log.warning("prompt %s: none of its %d rollouts has a verdict", group.prompt, group.planned)
         for row in effects.evaluated:
             self._metrics.set("gvm_heldout_accuracy", row.accuracy)
+            self._metrics.set("gvm_heldout_reward", math.nan if row.reward is None else row.reward)
             for name, part in row.sets.items():
                 self._metrics.set("gvm_heldout_set_accuracy", part.accuracy, name)
             parts = ", ".join(f"{name} {part.accuracy:.3f}" for name, part in row.sets.items())
@@ -326,6 +329,7 @@ class Dispatcher:
                 m.TrainRollout(
                     work=member.work,
                     reward=member.reward,
+                    success=member.success,
                     tokens=b"",
                     logprobs=b"",
                     spans=(),

@@ -7,6 +7,7 @@ import math
 import statistics
 from collections import Counter, deque
 from collections.abc import Iterable
+from itertools import compress
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from gvm_stream.allocator.ledger import Ledger, Reception
 from gvm_stream.allocator.types import Cancelled, Expired, Failed, Fate, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.data.prompts import set_of
 from gvm_stream.rewards import SUCCESS_REWARD
+from gvm_stream.verify.reward.history import PartMeans
 
 
 def pass_at_k(counts: Iterable[tuple[int, int]]) -> dict[str, float]:
@@ -60,22 +62,39 @@ class EvalRound(msgspec.Struct):
     """The prompt of each reward in `rewards`. Rounds saved by an older version of the program may have fewer."""
     cut: int = 0
     """Number of scored responses that were cut off at the length cap."""
+    successes: list[bool] = []
+    """Of the last rewards. Any before them are a success from 0.5 on."""
+    parts: PartMeans = msgspec.field(default_factory=PartMeans)
+
+    def add(self, prompt: PromptId, reward: float, *, success: bool) -> None:
+        self.prompts.append(prompt)
+        self.rewards.append(reward)
+        self.successes.append(success)
+
+    @property
+    def accepted(self) -> list[bool]:
+        unstated = self.rewards[: len(self.rewards) - len(self.successes)]
+        return [reward >= SUCCESS_REWARD for reward in unstated] + self.successes
+
+    @property
+    def reward(self) -> float:
+        """Mean reward of the scored rollouts; NaN if there are none."""
+        return statistics.fmean(self.rewards or [math.nan])
 
     @property
     def accuracy(self) -> float:
-        """Mean reward of the scored rollouts; NaN if there are none."""
-        return sum(self.rewards) / len(self.rewards) if self.rewards else math.nan
+        """Share of successes among the scored rollouts; NaN if there are none."""
+        return statistics.fmean(self.accepted or [math.nan])
 
     @property
     def standard_error(self) -> float:
-        """Standard error of `accuracy` over all n samples, std / sqrt(n), which is the binomial formula for 0/1
-        rewards; NaN if there are none."""
-        return statistics.pstdev(self.rewards) / math.sqrt(len(self.rewards)) if self.rewards else math.nan
+        """Binomial standard error of `accuracy` over all samples; NaN if there are none."""
+        return math.sqrt(self.accuracy * (1 - self.accuracy) / max(len(self.rewards), 1))
 
     @property
     def pass_at_k(self) -> dict[str, float]:
-        """Maps k to pass@k; empty if the prompt of some reward is not known. With 0/1 rewards and equally many scored
-        samples of every prompt, pass@1 equals `accuracy`."""
+        """Maps k to pass@k; empty if the prompt of some reward is not known. With equally many scored samples of every
+        prompt, pass@1 equals `accuracy`."""
         return pass_at_k(self._counts())
 
     @property
@@ -87,17 +106,16 @@ class EvalRound(msgspec.Struct):
         if len(self.prompts) < len(self.rewards):
             return []
         samples = Counter(self.prompts)
-        successes = Counter(p for p, reward in zip(self.prompts, self.rewards, strict=True) if reward >= SUCCESS_REWARD)
+        successes = Counter(compress(self.prompts, self.accepted))
         return [(n, successes[prompt]) for prompt, n in samples.items()]
 
     def by_set(self) -> dict[str, EvalRound]:
         """Return the results of each held-out set by its name. There are none if there is only one set."""
         found: dict[str, EvalRound] = {}
-        for prompt, reward in zip(self.prompts, self.rewards, strict=False):
+        for prompt, reward, success in zip(self.prompts, self.rewards, self.accepted, strict=False):
             if name := set_of(prompt):
                 part = found.setdefault(name, EvalRound(self.step, self.version, 0, 0, []))
-                part.prompts.append(prompt)
-                part.rewards.append(reward)
+                part.add(prompt, reward, success=success)
         return found
 
 
@@ -161,8 +179,7 @@ class Evaluation:
         assert current is not None, "work of a round is issued and settled while the round is current"
         match outcome:
             case Scored(reward=reward):
-                current.rewards.append(reward)
-                current.prompts.append(item.prompt)
+                current.add(item.prompt, reward, success=outcome.accepted)
                 current.cut += outcome.tokens >= self._max_tokens
                 self._account.add(Fate.EVALUATION, tokens)
             case Cancelled():

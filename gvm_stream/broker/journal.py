@@ -37,7 +37,9 @@ class Result(_Entry, frozen=True, array_like=True, gc=False):
     digest: int = 0
     """64-bit hash of the response's token ids; 0 unless the rollout is scored."""
     rejected: str = ""
-    """As in `Rollout.rejected`."""
+    parts: dict[str, float] = {}
+    guessed: bool = False
+    """These three as in `Rollout`."""
 
 
 class Reported(_Entry, tag="report", frozen=True, array_like=True, gc=False):

@@ -17,6 +17,7 @@ from gvm_stream.allocator.types import Fate
 from gvm_stream.broker.diagnosis import SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.broker.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
 
 MOST_REASONS = 20
@@ -40,6 +41,8 @@ class StepRow(msgspec.Struct, frozen=True):
     """Number of training rollouts that the learner had finished with by then."""
     stats: StepStats
     census: Census | None = None
+    parts: dict[str, float] = {}
+    """Means of the parts of the reward."""
 
 
 class SetRow(msgspec.Struct, frozen=True):
@@ -78,6 +81,9 @@ class EvalRow(msgspec.Struct, frozen=True):
     """Maps k to the standard error of pass@k."""
     sets: dict[str, SetRow] = {}
     """The results of each held-out set by its name, if there are several."""
+    reward: float | None = None
+    """Mean reward; None in rows whose `accuracy` is the mean reward."""
+    parts: dict[str, float] = {}
 
 
 class Record(msgspec.Struct):
@@ -99,6 +105,7 @@ class Record(msgspec.Struct):
     """Maps each reason for a missing verdict to the number of responses. The first `MOST_REASONS` reasons are kept."""
     before_restart: tuple[int, int] = (0, 0)
     """Number of responses judged, and of those without a verdict, when the allocator was last started again."""
+    rewards: RewardHistory = msgspec.field(default_factory=RewardHistory)
 
     def restarted(self) -> None:
         """Count a restart of the allocator. The verifier may have been repaired meanwhile."""
@@ -130,8 +137,11 @@ class Record(msgspec.Struct):
     ) -> EntropyTrend | None:
         """Add a batch to the history. Return the trend of the entropy if it collapses with this batch for the first
         time, and None otherwise."""
+        parts = self.rewards.parts.pop(done.step, PartMeans()).means()
         self.steps.append(
-            StepRow(done.step, done.version, done.trained, round(seconds, 3), generated, rollouts, done.stats, census)
+            StepRow(
+                done.step, done.version, done.trained, round(seconds, 3), generated, rollouts, done.stats, census, parts
+            )
         )
         if self.collapsed:
             return None
@@ -139,18 +149,18 @@ class Record(msgspec.Struct):
         self.collapsed = trend is not None and trend.collapsed
         return trend if self.collapsed else None
 
-    def diagnose(self, max_tokens: int) -> str:
+    def diagnose(self, max_tokens: int, of_rewards: str = "") -> str:
         """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
-        empty text otherwise. `max_tokens` is the length cap of responses."""
-        found = diagnosis([row.stats for row in self.steps[-SEVERAL:]], max_tokens)
+        empty text otherwise. `max_tokens` is the length cap of responses, and `of_rewards` a problem with the rewards."""
+        found = _both(of_rewards, diagnosis([row.stats for row in self.steps[-SEVERAL:]], max_tokens))
         if len(self.steps) >= SEVERAL or found:  # until then, the first evaluation says more
             self.diagnosis = found
         return self._news()
 
-    def diagnose_evaluation(self, result: EvalRound, max_tokens: int) -> str:
+    def diagnose_evaluation(self, result: EvalRound, max_tokens: int, of_rewards: str = "") -> str:
         """Do the same with the responses of the evaluation before training."""
         if result.step == 0:
-            self.diagnosis = evaluation_diagnosis(result, max_tokens)
+            self.diagnosis = _both(of_rewards, evaluation_diagnosis(result, max_tokens))
         return self._news()
 
     def _news(self) -> str:
@@ -174,6 +184,8 @@ class Record(msgspec.Struct):
             result.planned,
             result.pass_at_k_errors,
             {name: set_row(part) for name, part in result.by_set().items()},
+            result.reward,
+            result.parts.means(),
         )
         self.evaluations.append(row)
         return row
@@ -183,7 +195,12 @@ class Record(msgspec.Struct):
         rows = [row for row in self.evaluations if row.step and not math.isnan(row.accuracy)]
         if not rows:
             return None
-        return Evaluated(newest=rows[-1].step, best=max(rows, key=lambda row: (row.accuracy, row.step)).step)
+
+        def rank(row: EvalRow) -> tuple[float, float, int]:
+            reward = row.accuracy if row.reward is None else row.reward
+            return reward if self.rewards.guessed else row.accuracy, reward, row.step
+
+        return Evaluated(newest=rows[-1].step, best=max(rows, key=rank).step)
 
     def accuracy_at(self, step: int) -> EvalRow | None:
         """Return the first evaluation after `step` batches that has an accuracy, or None."""
@@ -211,7 +228,7 @@ def build_report(
     environment: dict[str, Any],
     config: dict[str, Any],
 ) -> dict[str, Any]:
-    """Return the content of report.json. Accuracies are mean rewards on held-out prompts at the sampling
+    """Return the content of report.json. Accuracies are shares of successes on held-out prompts at the sampling
     temperature."""
     before, after = record.accuracy_at(0), record.accuracy_at(steps)
     wait = sum(row.stats.wait_seconds for row in record.steps)
@@ -221,6 +238,7 @@ def build_report(
         "reason": reason,
         "heldout_before": before and before.accuracy,
         "heldout_after": after and after.accuracy,
+        "heldout_reward": [row and row.reward for row in (before, after)],
         "heldout_standard_error": [row and row.standard_error for row in (before, after)],
         "heldout_samples": [row and [row.samples, row.planned] for row in (before, after)],
         "heldout_pass_at_k": [row and row.pass_at_k for row in (before, after)],
@@ -254,6 +272,10 @@ def build_report(
         "environment": environment,
         "config": config,
     }
+
+
+def _both(first: str, second: str) -> str:
+    return "; ".join(filter(None, (first, second)))
 
 
 def _mean(values: list[float]) -> float | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -30,6 +31,7 @@ FIXED = (
     "verifier.weights",
     "verifier.answer_marker",
     "verifier.function",
+    "verifier.success",
     "verifier.numeric.",
     "verifier.math.",
     "verifier.patterns.",
@@ -161,9 +163,11 @@ def _text(value: Any) -> str:  # noqa: ANN401
 
 def _moved(old: Any, new: Any) -> bool:  # noqa: ANN401
     """Return whether both are paths of the same name, and the old one is not there any more."""
+    if isinstance(old, dict) and isinstance(new, dict):  # functions with their weights
+        return [*old.values()] == [*new.values()] and all(a == b or _moved(a, b) for a, b in zip(old, new, strict=True))
     if not (isinstance(old, str) and isinstance(new, str) and Path(old).is_absolute()):
         return False
-    return Path(old).name == Path(new).name and not Path(old).exists()
+    return Path(old).name == Path(new).name and not Path(re.sub(r"(?<=\.py):.*", "", old)).exists()
 
 
 def _finished(folder: Path, steps: int) -> bool:

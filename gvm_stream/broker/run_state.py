@@ -48,9 +48,9 @@ from gvm_stream.config.data import visit_frequencies
 from gvm_stream.data.prompts import set_of
 from gvm_stream.data.starts import Starts
 from gvm_stream.errors import StreamError
-from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.verify.flaky import FlakyPrompts
 from gvm_stream.verify.rejected import RejectedAnswers
+from gvm_stream.verify.reward.history import PartMeans
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +86,8 @@ class RunState:
         """`prompt_tokens` gives the length of each training prompt in tokens, if it is known."""
         self._config = config
         settings = allocator_settings(config.allocation, max_tokens=config.most_cost, steps=config.run.steps)
+        ranks_last = config.verifier.overlong.mode != "score" and not config.environment.id
+        settings = msgspec.structs.replace(settings, truncated_last=ranks_last)
         self.allocator = OnlineAllocator(settings, seed=config.run.seed)
         cost = config.allocation.prompt_token_cost
         train = list(train)
@@ -216,7 +218,7 @@ class RunState:
         if collapse is not None and not again:
             fall = f"from {collapse.first:.2g} to {collapse.last:.2g} nats per token"
             log.warning("the policy's entropy has collapsed, %s. %s %s", fall, MEANING, ADVICE)
-        problem = self.record.diagnose(self._config.sampling.max_tokens)
+        problem = self.record.diagnose(self._config.sampling.max_tokens, self.record.rewards.problem(self._config))
         if problem and not again:
             log.warning("likely wrong: %s", problem)
         self._evaluate_if_due(allocator.settled_steps, done.version)
@@ -316,16 +318,20 @@ class RunState:
         work, attempt, outcome = result.work, result.attempt, result.outcome
         ledger = self.evaluation.ledger if work < 0 else self.allocator.ledger
         item, kept = ledger.item(work), False
+        if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
+            self._watch_reward(item, outcome, result)
         if work < 0:
             reception, finished = self.evaluation.tell(work, attempt, outcome)
             if finished is not None:
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
-                effects.problem = self.record.diagnose_evaluation(finished, self._config.sampling.max_tokens)
+                effects.problem = self.record.diagnose_evaluation(
+                    finished, self._config.sampling.max_tokens, self.record.rewards.problem(self._config)
+                )
         else:
             told = self.allocator.take(work, attempt, outcome)
             reception, kept = told.reception, told.kept
             if kept and item is not None and isinstance(outcome, Scored):
-                self.starts.observe(item.step, item.group, outcome.reward >= SUCCESS_REWARD)
+                self.starts.observe(item.step, item.group, outcome.accepted)
                 if result.rejected:
                     self.rejected.observe(item.prompt, result.rejected)
             for group in told.closed:
@@ -343,6 +349,19 @@ class RunState:
                 log.warning("a response got no verdict: %s", reason)
             self._watch_verdict(item, result)
         return item.step if kept else None
+
+    def _watch_reward(self, item: WorkItem, outcome: Scored, result: Result) -> None:
+        # Journals that state no success were planned by acceptance rates alone, and must be repeated so.
+        self.allocator.estimates.rewards.paused = outcome.success is None
+        rewards = self.record.rewards
+        if not (outcome.truncated and self.allocator.settings.truncated_last):
+            rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
+        if not result.parts:
+            return
+        if item.work < 0 and self.evaluation.current:
+            self.evaluation.current.parts.add(result.parts)
+        elif item.step >= self.allocator.settled_steps:
+            rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
 
     def _watch_verdict(self, item: WorkItem, result: Result) -> None:
         """Look for prompts whose verdicts cannot be trusted, and quarantine them if the configuration says so."""

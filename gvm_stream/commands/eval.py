@@ -21,6 +21,7 @@ from gvm_stream.config import Config
 from gvm_stream.config.model_content import token_ids
 from gvm_stream.config.rules import check_template
 from gvm_stream.data.prompts import Prompt, measured
+from gvm_stream.errors import plain
 from gvm_stream.models.files import is_adapter
 from gvm_stream.process import run_process
 from gvm_stream.producers.engine import Completion, Engine, Request
@@ -29,6 +30,7 @@ from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.episodes import run_environments
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.verify.blocking import BlockingVerifier
+from gvm_stream.verify.reward.history import GUESSED
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 
 NOT_ENDED = VerdictUnscorable("the rollout did not end", "environment")
@@ -37,7 +39,7 @@ NEARLY_ALL = 0.9
 
 
 def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool) -> str:
-    """Return the mean reward over `eval.prompts` held-out prompts with `eval.samples` samples each, as a sentence or as
+    """Return the accuracy over `eval.prompts` held-out prompts with `eval.samples` samples each, as a sentence or as
     JSON."""
     check_template(config)
     if config.producer.engine == "vllm":
@@ -77,14 +79,18 @@ def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: 
     found = EvalRound(0, 0, planned=len(asked), left=0, queue=[])
     for prompt, verdict in zip(asked, verdicts, strict=True):
         if isinstance(verdict, VerdictScored):
-            found.prompts.append(prompt.id)
-            found.rewards.append(verdict.reward)
+            found.add(prompt.id, verdict.reward, success=verdict.accepted)
+            found.parts.add(verdict.parts)
+    if any(isinstance(verdict, VerdictScored) and verdict.guessed for verdict in verdicts):
+        sys.stderr.write(f"warning: {GUESSED}\n")
     accuracy, error = found.accuracy, found.standard_error
     truncated = sum(completion.finish == "length" for completion in completions)
     result = {
         "model": name,
         "accuracy": accuracy,
         "standard_error": error,
+        "reward": found.reward,
+        "parts": found.parts.means(),
         "prompts": len(heldout),
         "samples": len(found.rewards),
         "unscorable": len(verdicts) - len(found.rewards),
@@ -105,6 +111,9 @@ def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: 
         f"\n  {name}: {part.accuracy:.3f} (standard error {part.standard_error:.3f})"
         for name, part in found.by_set().items()
     )
+    if found.rewards != found.accepted or found.parts.sums:
+        parts = "".join(f", {plain(name)} {mean:.3f}" for name, mean in found.parts.means().items())
+        sets += f"\nmean reward {found.reward:.3f}{parts}"
     return (
         f"held-out accuracy {accuracy:.3f} (standard error {error:.3f}) of {name}: "
         f"{len(heldout)} prompts, {len(found.rewards)} scored samples, {result['unscorable']} unscorable, "
@@ -126,6 +135,7 @@ def judge(
             kind=prompt.verifier,
             prompt=prompt.id,
             tokens=len(completion.tokens),
+            token_ids=completion.tokens.tolist() if prompt.columns else (),
             max_tokens=config.sampling.max_tokens,
         )
         for prompt, completion in zip(prompts, completions, strict=True)

@@ -75,6 +75,8 @@ class Progress:
         table.add_row(*_pass_at_k(report["heldout_pass_at_k"]))
         for name, text in _by_set(report["history"]["evaluations"]):
             table.add_row(f"  {name}", text)
+        if (rewards := report.get("heldout_reward")) and rewards != [report["heldout_before"], report["heldout_after"]]:
+            table.add_row("mean reward", "{} before, {} after".format(*map(terminal.share, rewards)))
         table.add_row("entropy", _entropy(report["history"]["steps"]))
         if missing := terminal.without_verdict(report["without_verdict"]):
             table.add_row("no verdict", missing)

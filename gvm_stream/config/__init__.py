@@ -29,7 +29,7 @@ from gvm_stream.config.verifier import OverlongSection as OverlongSection
 from gvm_stream.config.verifier import PatternSection as PatternSection
 from gvm_stream.config.verifier import VerifierKind as VerifierKind
 from gvm_stream.config.verifier import VerifierSection as VerifierSection
-from gvm_stream.config.verifier import used_kinds, verifier_problem
+from gvm_stream.config.verifier import reward_problem, used_kinds, verifier_problem
 from gvm_stream.models.files import with_revision
 
 if TYPE_CHECKING:
@@ -286,6 +286,10 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
         elif problem := data_problem(self.data):
             raise ValueError(problem)
         if problem := verifier_problem(self.verifier, used_kinds(self.verifier)):
+            raise ValueError(problem)
+        sets = (*self.data.train_sets.values(), *self.data.heldout_sets.values())
+        other_parts = bool(self.environment.id or self.data.verifier_column or any(one.verifier for one in sets))
+        if problem := reward_problem(self.verifier, other_parts=other_parts):
             raise ValueError(problem)
         if "code" in used_kinds(self.verifier) and self.verifier.code.wall_s >= self.verifier.timeout_s:
             raise ValueError(

@@ -15,6 +15,7 @@ import msgspec
 
 from gvm_stream.config import Config
 from gvm_stream.config.model_content import model_content
+from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError, plain
 from gvm_stream.models.tokens import read_template
 
@@ -28,6 +29,10 @@ AGREED = (
     "verifier.weights",
     "verifier.answer_marker",
     "verifier.function",
+    "verifier.functions",
+    "verifier.function_kwargs",
+    "verifier.success",
+    "verifier.success_threshold",
     "verifier.numeric",
     "verifier.math",
     "verifier.patterns",
@@ -153,6 +158,7 @@ def agreed_values(config: Config) -> dict[str, str]:
     """Return the values of the keys in `AGREED`, and the content of the model under names that begin with `MODEL`, as
     text. A hub model is looked up, which may take seconds."""
     built = msgspec.to_builtins(config)
+    built["verifier"] = msgspec.to_builtins(with_function_files(config.verifier, os.path.basename))
     values = {}
     for key in AGREED:
         section, name = key.split(".")
@@ -322,4 +328,5 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
     environment = replace(config.environment, folder=resolve(config.environment.folder))
     model = replace(config.model, path=resolve(config.model.path))
     learner = replace(config.learner, teacher=resolve(config.learner.teacher))
+    config = replace(config, verifier=with_function_files(config.verifier, resolve))
     return replace(config, data=data, environment=environment, learner=learner, model=model, stream=stream)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable
-from typing import Annotated, Literal, get_args
+from collections.abc import Callable, Iterable
+from pathlib import PurePath
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 from msgspec import Meta
@@ -77,7 +79,7 @@ class OverlongSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     mode: Annotated[
         Literal["wrong", "score", "penalty"],
         Meta(
-            description="What happens to responses that are cut off at the length cap. `wrong`: they get reward 0; "
+            description="What happens to responses that are cut off at the length cap. `wrong`: they rank last; "
             "`score`: they are scored like others; `penalty`: responses longer than max_tokens - buffer_tokens get a "
             "penalty that grows linearly and has its full size at the cap (DAPO)."
         ),
@@ -107,11 +109,31 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     function: Annotated[
         str,
         Meta(
-            description="`python`: function as module:function, which returns a reward. Its parameters may be named "
-            "`prompt`, `response` (or `completion`), `answer` and like columns of the data; two parameters with other "
-            "names get the gold answer and the response."
+            description="`python`: function that returns a reward, as module:function or path/file.py:function. Its "
+            "parameters may be named `prompt`, `response`, `answer` and like columns of the data, or as in TRL or verl."
         ),
     ] = ""
+    functions: Annotated[
+        dict[str, float],
+        Meta(description="Several such functions with their weights. They add to `weights`, in place of `kind`."),
+    ] = {}
+    function_kwargs: Annotated[
+        dict[str, Any], Meta(description="Further keyword arguments, for those of the functions that take them.")
+    ] = {}
+    success: Annotated[
+        str,
+        Meta(
+            description="Part of the reward that decides success: a verifier of `weights`, a function's name, a key of "
+            "the dict that it returns, or a part of an environment's reward. Empty: it is inferred."
+        ),
+    ] = ""
+    success_threshold: Annotated[
+        float | Literal["auto"],
+        Meta(
+            description="Least value of a success: of the part `success` if that is given, otherwise of the whole "
+            "reward. `auto`: 0.5, with a warning if the values are graded."
+        ),
+    ] = "auto"
     numeric: NumericSection = NumericSection()
     math: MathSection = MathSection()
     patterns: PatternSection = PatternSection()
@@ -148,12 +170,75 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 VERIFIER_KINDS: tuple[VerifierKind, ...] = get_args(VerifierKind)
 
-_FUNCTION = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*:[^\W\d]\w*(\.[^\W\d]\w*)*")
+ANSWER_KINDS = frozenset(VERIFIER_KINDS) - {"python", "http", "format"}
+"""Verifiers that give 1 for a right answer and 0 for a wrong one."""
+
+_NAME = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
+_FUNCTION = re.compile(rf"({_NAME}|.+\.py):{_NAME}")
 
 
 def used_kinds(verifier: VerifierSection) -> tuple[VerifierKind, ...]:
     """Return the verifiers of rows that do not name a verifier of their own."""
-    return tuple(verifier.weights) or (verifier.kind,)
+    return (*verifier.weights, "python") if verifier.functions else tuple(verifier.weights) or (verifier.kind,)
+
+
+def functions_of(verifier: VerifierSection) -> dict[str, tuple[str, float]]:
+    """Return path and weight of each function by the name of its part. That is the function's own name, after that of
+    its module if another part is called the same."""
+    functions = verifier.functions or ({verifier.function: 1.0} if verifier.function else {})
+    names = [*(path.rpartition(":")[2] for path in functions), *verifier.weights]
+    return {
+        name if names.count(name) == 1 else PurePath(path).name: (path, weight)
+        for name, (path, weight) in zip(names, functions.items(), strict=False)
+    }
+
+
+def with_function_files(verifier: VerifierSection, change: Callable[[str], str]) -> VerifierSection:
+    """Return the section with `change` applied to the path of each file that holds a function."""
+
+    def changed(path: str) -> str:
+        file, _, name = path.rpartition(":")
+        return f"{change(file)}:{name}" if file.endswith(".py") else path
+
+    functions = {changed(path): weight for path, weight in verifier.functions.items()}
+    return msgspec.structs.replace(verifier, function=changed(verifier.function), functions=functions)
+
+
+def reward_problem(verifier: VerifierSection, *, other_parts: bool) -> str:
+    """Return a sentence about keys that do not add up to a reward with a success, or an empty string. `other_parts` is
+    true if an environment or the rows decide how responses are judged."""
+    weights, functions, threshold = verifier.weights, verifier.functions, verifier.success_threshold
+    numbers = {"weights": weights.values(), "functions": functions.values(), "success_threshold": [threshold]}
+    for key, values in numbers.items():
+        if any(isinstance(value, float) and not math.isfinite(value) for value in values):
+            return f"verifier.{key} = {getattr(verifier, key)} must be finite"
+    if functions and (verifier.function or "python" in weights):
+        other = f'verifier.function = "{verifier.function}"' if verifier.function else "verifier.weights.python"
+        return f"{other} has no effect beside verifier.functions: give each function its weight there"
+    if functions and not weights and verifier.kind not in ("exact", "python"):
+        return (
+            f'verifier.kind = "{verifier.kind}" has no effect beside verifier.functions: add it to them with '
+            f'verifier.weights = {{ {verifier.kind} = 1.0 }}, or set it to "python"'
+        )
+    if len(functions_of(verifier)) < len(functions):
+        return f"verifier.functions = {functions} has two functions with the same names of file and function"
+    if verifier.function_kwargs and not functions_of(verifier):
+        return f"verifier.function_kwargs = {verifier.function_kwargs} has no effect without verifier.function"
+    return "" if other_parts else _success_problem(verifier)
+
+
+def _success_problem(verifier: VerifierSection) -> str:
+    kinds, threshold = used_kinds(verifier), verifier.success_threshold
+    built_in = {"python", "http"}.isdisjoint(kinds)
+    summands = [*verifier.weights, *functions_of(verifier)]
+    parts = summands if verifier.weights or len(summands) > 1 else [*kinds] if built_in else []
+    if parts and verifier.success and not any(f"{verifier.success}.".startswith(f"{part}.") for part in parts):
+        return f'verifier.success = "{verifier.success}" must be a part of the reward: {", ".join(parts)}'
+    weights = [1.0] if verifier.success or not verifier.weights else verifier.weights.values()
+    low, high = sum(min(weight, 0) for weight in weights), sum(max(weight, 0) for weight in weights)
+    if built_in and threshold != "auto" and not low < threshold <= high:
+        return f"verifier.success_threshold = {threshold:g} must be above {low:g} and at most {high:g}, as rewards are"
+    return ""
 
 
 def verifier_problem(verifier: VerifierSection, kinds: Iterable[str]) -> str:
@@ -164,8 +249,11 @@ def verifier_problem(verifier: VerifierSection, kinds: Iterable[str]) -> str:
             key = "answer" if kind == "regex" else "format"
             if problem := _pattern_problem(f"verifier.patterns.{key}", getattr(verifier.patterns, key), kind):
                 return problem
-        elif kind == "python" and not _FUNCTION.fullmatch(verifier.function):
-            return f'verifier.function = "{verifier.function}" must be module:function for the verifier "python"'
+        elif kind == "python":
+            for path in verifier.functions or [verifier.function]:
+                if not _FUNCTION.fullmatch(path):
+                    key = "verifier.functions:" if verifier.functions else "verifier.function ="
+                    return f'{key} "{path}" must be module:function for the verifier "python", or path/file.py:function'
         elif kind == "http" and not re.match(r"https?://[^/\s]", verifier.http.url):
             return (
                 f'verifier.http.url = "{verifier.http.url}" must be http://... or https://... for the verifier "http"'

@@ -18,19 +18,18 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from msgspec import Meta
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.errors import TrainingError
 from gvm_stream.estimators.base import ADVANTAGES as ADVANTAGES
 from gvm_stream.estimators.base import Advantage as Advantage
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import same
-from gvm_stream.rewards import SUCCESS_REWARD
 
 LEAST_ENERGY = 1e-200
 """Least energy that is computed with. A response of which the policy is certain has an energy of 0, up to rounding."""
@@ -48,7 +47,7 @@ class Allocated(Advantage, frozen=True):
 
 @ADVANTAGES.register("raft")
 class Raft(Advantage, frozen=True):
-    """1 for an accepted rollout (reward >= 0.5), otherwise -`failed`, which is 0 as published. Source: RAFT, arXiv
+    """1 for an accepted rollout, otherwise -`failed`, which is 0 as published. Source: RAFT, arXiv
     2304.06767.
 
     A small weight on failed rollouts keeps the entropy up. Failed rollouts are then trained on, too.
@@ -60,7 +59,7 @@ class Raft(Advantage, frozen=True):
     failed: Annotated[float, Meta(ge=0)] = 0.0
 
     def of_group(self, group: Group) -> Floats:
-        return np.where(group.rewards >= SUCCESS_REWARD, 1.0, -self.failed)
+        return np.where(group.accepted, 1.0, -self.failed)
 
 
 @ADVANTAGES.register("grpo")
@@ -164,8 +163,9 @@ class Shrunken(Advantage, frozen=True):
     visits.
 
     The baseline is the posterior mean given all rollouts except j. So the advantage is unbiased whatever the prior, and
-    gives a signal even if n = 1 or all rewards are equal. It is for rewards of 0 and 1. Source: empirical Bayes (Efron
-    and Morris 1975); the strength a + b of the prior is the ratio of the variances within and between prompts.
+    gives a signal even if n = 1 or all rewards are equal. The rewards of a batch are scaled to the range from 0 to 1.
+    Source: empirical Bayes (Efron and Morris 1975); the strength a + b of the prior is the ratio of the variances
+    within and between prompts.
     """
 
     single: ClassVar[bool] = True
@@ -173,6 +173,9 @@ class Shrunken(Advantage, frozen=True):
     def of_group(self, group: Group) -> Floats:
         r, (a, b) = group.rewards, group.prior
         return np.asarray(r - (a + r.sum() - r) / (a + b + len(r) - 1))
+
+    def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
+        return super().of_batch(_in_unit_range(groups))
 
 
 @ADVANTAGES.register("order_stat")
@@ -206,18 +209,16 @@ class OrderStat(Advantage, frozen=True):
 class Bnpo(Advantage, frozen=True):
     """(r - p) / f(p), where p is the group's mean reward and f the density of Beta(1 + a/3, 1 + b/3), with both
     parameters at least 1. (a, b) is fitted to the means of the batch by their moments, and 1/f is at most 1e6. Rewards
-    must be in [0, 1].
+    of a batch are scaled to the range from 0 to 1.
 
     Source: BNPO, arXiv 2506.02864, whose fit treats the binomial noise of the means as differences between prompts. If
-    the means cannot be fitted (fewer than two, or all equal), f is 1. Raise TrainingError for other rewards.
+    the means cannot be fitted (fewer than two, or all equal), f is 1.
     """
 
     compares: ClassVar[bool] = True
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
-        for r in (g.rewards for g in groups):
-            if r.min() < 0 or r.max() > 1:
-                raise TrainingError(f'learner.advantage = "bnpo" takes rewards from 0 to 1, got {r.tolist()}')
+        groups = _in_unit_range(groups)
         means = np.array([g.rewards.mean() for g in groups])
         a, b = _beta_by_moments(means)
         alpha, beta = max(1.0, 1 + a / 3), max(1.0, 1 + b / 3)
@@ -267,3 +268,12 @@ def _beta_by_moments(means: Floats) -> tuple[float, float]:
     mean = float(means.mean())
     strength = mean * (1 - mean) / float(means.var(ddof=1)) - 1
     return strength * mean, strength * (1 - mean)
+
+
+def _in_unit_range(groups: Sequence[Group]) -> list[Group]:
+    """Return the groups with the lowest reward at 0 and the highest at 1. If all are equal, success decides."""
+    rewards = np.concatenate([g.rewards for g in groups] or [np.zeros(1)])
+    if same(rewards):
+        return [replace(g, rewards=g.accepted.astype(float)) for g in groups]
+    low, span = rewards.min(), np.ptp(rewards)
+    return [replace(g, rewards=(g.rewards - low) / span) for g in groups]

@@ -9,8 +9,8 @@ from typing import ClassVar, Literal
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.coefficients import SAME_REWARD
+from gvm_stream.allocator.arrays import Bools, Floats
+from gvm_stream.allocator.coefficients import SAME_REWARD, success_mask
 from gvm_stream.estimators.registry import Registry
 
 
@@ -35,6 +35,12 @@ class Group:
     verdict and those that were not made."""
     max_tokens: int = 0
     """Length cap of responses, `sampling.max_tokens`."""
+    successes: Bools | None = None
+
+    @property
+    def accepted(self) -> Bools:
+        """Which rollouts are right: `successes`, or without them those with a reward of at least 0.5."""
+        return success_mask(self.rewards, self.successes)
 
 
 class ExtraAnswers(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,7 +24,6 @@ from msgspec import Meta
 from gvm_stream.estimators.advantages import Group
 from gvm_stream.estimators.losses import Responses
 from gvm_stream.estimators.registry import Registry
-from gvm_stream.rewards import SUCCESS_REWARD
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -116,4 +115,4 @@ class Egspo(Demonstrations, frozen=True):
 
 
 def _successes(group: Group) -> int:
-    return int((group.rewards >= SUCCESS_REWARD).sum())
+    return int(group.accepted.sum())

@@ -125,6 +125,7 @@ class _Sample:
     spans: tuple[Span, ...]
     answers: tuple[float | None, ...] = ()
     """Rewards of its extra answers."""
+    success: bool = True
 
     def rows(self, group: int, prompt: Int32, advantage: float | Floats, coefficient: float) -> Iterator[Row]:
         """Yield the rows of the rollout, one for each context."""
@@ -175,6 +176,7 @@ def plan_batch(groups: Sequence[TrainGroup], objective: Objective, max_lag: int,
     lags: list[int] = []
     kept: list[tuple[TrainGroup, list[_Sample]]] = []
     compared: list[Group] = []
+    best = _best_reward(groups)
     for group in groups:
         _check_group(group)
         usable: list[_Sample] = []
@@ -189,7 +191,7 @@ def plan_batch(groups: Sequence[TrainGroup], objective: Objective, max_lag: int,
                 usable.append(sample)
         if usable:
             members = _members(group, usable, objective)
-            usable += _demonstration(group, members, objective, step)
+            usable += _demonstration(group, members, objective, step, best)
             kept.append((group, usable))
             compared.append(_members(group, usable, objective) if objective.demonstrations.compared else members)
 
@@ -316,6 +318,7 @@ def _members(group: TrainGroup, samples: Sequence[_Sample], objective: Objective
         size=len(group.rollouts),
         prior=group.prior,
         answers=answers,
+        successes=np.array([s.success for s in samples]),
         max_tokens=objective.max_tokens,
     )
 
@@ -324,15 +327,23 @@ def _lengths(samples: Sequence[_Sample]) -> Floats:
     return np.array([float(s.logprobs.size) for s in samples])
 
 
-def _demonstration(group: TrainGroup, members: Group, objective: Objective, step: int) -> list[_Sample]:
+def _best_reward(groups: Sequence[TrainGroup]) -> float:
+    """Return the highest reward of a success in the batch, or else one above all of its rewards."""
+    success, reward = max(((r.accepted, r.reward) for group in groups for r in group.rollouts), default=(False, 0.0))
+    return reward if success else reward + 1
+
+
+def _demonstration(group: TrainGroup, members: Group, objective: Objective, step: int, best: float) -> list[_Sample]:
     """Return the worked solution of the prompt as a sample whose reward is its weight, or an empty list if it is not
-    trained on. The advantage `allocated` is equal to that reward."""
+    trained on. The advantage `allocated` is equal to that weight. If it is compared with rollouts, a weight of 1 stands
+    for the reward `best`."""
     tokens = np.frombuffer(group.solution, "<i4")
     if not 0 < tokens.size <= objective.max_tokens:
         return []
     weight = objective.demonstrations.weight(members, step, Random(group.group))
     unknown = np.full(tokens.size, np.nan, np.float32)
-    return [_Sample(-1 - group.group, weight, weight / members.size, tokens, unknown, 0, ())] if weight else []
+    reward = best - 1 + weight if objective.demonstrations.compared else weight
+    return [_Sample(-1 - group.group, reward, weight / members.size, tokens, unknown, 0, ())] if weight else []
 
 
 def _advantages(advantage: Advantage, groups: Sequence[Group]) -> list[list[float | Floats]]:
@@ -398,4 +409,5 @@ def _decode(group: TrainGroup, rollout: TrainRollout) -> _Sample:
         rollout.lag,
         rollout.spans,
         rollout.answers,
+        rollout.accepted,
     )

@@ -27,7 +27,6 @@ from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_ave
 from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.precision import fast_products
-from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
 
 log = logging.getLogger(__name__)
@@ -136,7 +135,7 @@ class Trainer:
             kl=figures.kl,
             response_tokens=_mean([sum(stop - start for v, start, stop in r.spans if v >= 0) for r in rollouts]),
             cut_share=_mean([r.truncated for r in rollouts]),
-            unsolved_groups=sum(all(r.reward < SUCCESS_REWARD for r in group.rollouts) for group in groups),
+            unsolved_groups=sum(not any(r.accepted for r in group.rollouts) for group in groups),
             copies=sum(copies(group) for group in groups),
         )
         energies = {}

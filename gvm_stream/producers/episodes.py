@@ -19,6 +19,7 @@ from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.environment import EnvironmentProcess, ProcessEnded, Told
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.transcript import Transcript, joined
+from gvm_stream.verify.reward.success import with_success
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 ANSWER_S = 5.0
@@ -45,7 +46,7 @@ class Episodes(Relay):
         self, config: Config, engine: EngineThread, processes: list[EnvironmentProcess], nursery: trio.Nursery
     ) -> None:
         super().__init__(engine, nursery)
-        self._processes = processes
+        self._processes, self._verifier = processes, config.verifier
         self._max_tokens, self._max_prompt_tokens = config.sampling.max_tokens, config.data.max_prompt_tokens
         self._patience_s = config.environment.timeout_s
         self._turn_cost, self._second_cost = config.environment.turn_cost, config.environment.second_cost
@@ -116,7 +117,8 @@ class Episodes(Relay):
                     )
                     return "", "", VerdictUnscorable(reason, "environment"), ()
                 case m.Ended(problem=""):
-                    return "", "", VerdictScored(told.reward, rule=_shown(told.parts)), told.speakers
+                    verdict = VerdictScored(told.reward, rule=_shown(told.parts), parts=told.parts)
+                    return "", "", with_success(self._verifier, verdict), told.speakers
                 case m.Ended():
                     return "", "", VerdictUnscorable(f"environment: {told.problem}", "environment"), ()
                 case ProcessEnded():

@@ -179,12 +179,14 @@ class WithAnswers(Relay):
         answers.tokens = sum(completion.tokens.size for completion in found)
         rewards: list[float | None] = [None] * len(found)
         complete = [number for number, completion in enumerate(found) if completion.finish in COMPLETE]
+        ids = {number: [*starts[number].tolist(), *found[number].tokens.tolist()] for number in complete}
         items = [
             replace(
                 request.judged,
-                response=self._decode([*starts[number].tolist(), *found[number].tokens.tolist()]),
+                response=self._decode(ids[number]),
+                token_ids=ids[number] if request.judged.columns else (),
                 truncated=found[number].finish == "length",
-                tokens=starts[number].size + found[number].tokens.size,
+                tokens=len(ids[number]),
             )
             for number in complete
         ]

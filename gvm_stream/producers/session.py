@@ -28,7 +28,6 @@ from gvm_stream.producers.engine import Completion, Request
 from gvm_stream.producers.engine_thread import Completed, EngineDied, EngineThread, Event, WeightsFailed, WeightsLoaded
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.weight_updates import WeightUpdates
-from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource
@@ -203,6 +202,8 @@ class Session:
                 max_tokens=sampling.max_tokens,
                 question=order.question,
                 columns=order.columns,
+                step=self._updates.version,
+                max_steps=self._config.run.steps,
             )
             self._orders[order.work] = Order(work=order.work, attempt=order.attempt, judged=judged, since=now)
             requests.append(
@@ -275,6 +276,7 @@ class Session:
             response=self._decode(completion.tokens.tolist()),
             truncated=completion.finish == "length",
             tokens=len(completion.tokens),
+            token_ids=completion.tokens.tolist() if order.judged.columns else (),
         )
 
     def _judged(self, order: Order, completion: Completion, verdict: Verdict) -> m.Rollout:
@@ -299,12 +301,13 @@ class Session:
         versions = [version for version, _, _ in completion.spans if version >= 0] or [self._updates.version]
         self._metrics.observe("gvm_response_tokens", tokens)
         self._metrics.count("gvm_rollouts_truncated", cut)
-        self._metrics.count("gvm_verdicts", label="right" if verdict.reward >= SUCCESS_REWARD else "wrong")
+        self._metrics.count("gvm_verdicts", label="right" if verdict.accepted else "wrong")
         return m.Rollout(
             work=order.work,
             attempt=order.attempt,
             outcome=Scored(
                 reward=verdict.reward,
+                success=verdict.accepted,
                 tokens=tokens,
                 seconds=seconds,
                 oldest_version=min(versions),
@@ -315,7 +318,9 @@ class Session:
             ),
             payload=payload,
             extra_tokens=extra,
-            rejected="" if verdict.reward >= SUCCESS_REWARD else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
+            parts=verdict.parts,
+            guessed=verdict.guessed,
+            rejected="" if verdict.accepted else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
         )
 
     def _ended(self, order: Order, completion: Completion) -> m.Rollout:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import http.client
-import math
-import numbers
 import random
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
+from pathlib import PurePath
 
 import msgspec
+from msgspec.structs import replace
 
 from gvm_stream.config import HttpSection, VerifierSection
+from gvm_stream.config.verifier import functions_of
+from gvm_stream.verify.reward.result import figures, read_result
+from gvm_stream.verify.reward.sums import weighted_sum
 from gvm_stream.verify.reward_function import call
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem, failed
 
 RETRIED = frozenset({408, 429})
 """Status codes after which a request is repeated, besides all from 500 on."""
@@ -27,12 +31,35 @@ LONGEST_REPLY = 1 << 20
 
 
 def python(settings: VerifierSection, item: VerifyItem) -> Verdict:
-    """Return the reward that the user's function returns. If this is not a finite number, the response is
-    unscorable."""
-    value, source = call(settings.function, item), f"verifier.function {settings.function} returned"
+    """Return the reward of the user's function, or the weighted sum of those of several."""
+    summands = list(function_verdicts(settings, item))
+    _, weight, verdict = summands[0]
+    if len(summands) > 1:
+        return weighted_sum(summands)
+    if verdict is None:
+        source = f"verifier.function {settings.function or next(iter(settings.functions))}"
+        return VerdictUnscorable(f"{source} returned None, which means that the response cannot be judged", "external")
+    if weight != 1 and isinstance(verdict, VerdictScored):
+        return replace(verdict, reward=weight * verdict.reward, parts={summands[0][0]: verdict.reward} | verdict.parts)
+    return verdict
+
+
+def function_verdicts(settings: VerifierSection, item: VerifyItem) -> Iterator[tuple[str, float, Verdict | None]]:
+    """Yield what `weighted_sum` takes."""
+    for name, (path, weight) in functions_of(settings).items():
+        yield name, weight, _function_verdict(path, settings, item)
+
+
+def _function_verdict(path: str, settings: VerifierSection, item: VerifyItem) -> Verdict | None:
+    logged: dict[object, object] = {}
+    try:
+        value = call(path, item, settings.function_kwargs, logged)
+    except Exception as error:  # users' code may raise anything; no response is wrong for it
+        return failed("python", error)
     if value is None:
-        return VerdictUnscorable(f"{source} None, which means that the response cannot be judged", "external")
-    return _reward(value, source)
+        return None
+    verdict = read_result(value, f"verifier.function {PurePath(path).name} returned")
+    return replace(verdict, parts=verdict.parts | figures(logged)) if isinstance(verdict, VerdictScored) else verdict
 
 
 def http_service(settings: VerifierSection, item: VerifyItem) -> Verdict:
@@ -87,18 +114,8 @@ class _Reply(msgspec.Struct):
 
 def _read_reply(url: str, reply: bytes) -> Verdict:
     try:
-        return _reward(msgspec.json.decode(reply, type=_Reply).reward, f"{url} replied")
+        reward = msgspec.json.decode(reply, type=_Reply).reward
+        others = {key: value for key, value in msgspec.json.decode(reply).items() if key != "reward"}
+        return read_result(others | {"score": reward}, f"{url} replied")
     except msgspec.DecodeError as error:
         return VerdictUnscorable(f'{url}: the reply is not JSON with a number "reward": {error}', "external")
-
-
-def _reward(value: object, source: str) -> Verdict:
-    """Return a verdict with a finite real number as its reward. Any other value is unscorable."""
-    if callable(scalar := getattr(value, "item", None)):  # a scalar of numpy or torch
-        value = scalar()
-    if not isinstance(value, numbers.Real) or not math.isfinite(value):
-        # Other values may differ from call to call, as those of async functions do, and the reason should not.
-        plain = value is None or isinstance(value, numbers.Real | str)
-        given = repr(value)[:60] if plain else f"a value of type {type(value).__name__}"
-        return VerdictUnscorable(f"{source} {given}, expected a finite number", "external")
-    return VerdictScored(float(value), rule=f"{source} {float(value):g}")

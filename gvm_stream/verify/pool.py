@@ -22,6 +22,7 @@ import anyio.abc
 import msgspec
 
 from gvm_stream.config import VerifierSection
+from gvm_stream.config.verifier import functions_of, used_kinds
 from gvm_stream.verify.verdict import Verdict, VerdictUnscorable, VerifyItem
 from gvm_stream.verify.workers import LOST, Template, Worker
 
@@ -103,11 +104,14 @@ class VerifierPool:
         self._slow = anyio.Semaphore(settings.workers)
         self._idle: list[Worker] = []
         self._mean_s = CHUNK_S
+        self._keeps_slow = bool(functions_of(settings))
+        """Users' functions may load a model or start a process with their first item, so a new worker would be slow
+        again. Such workers get one item at a time, keep their priority, and are used again."""
 
     async def __aenter__(self) -> VerifierPool:
         """Start the workers, so that the first responses do not wait for them."""
         try:
-            await self._template.prepare(set(self._settings.weights) or {self._settings.kind})
+            await self._template.prepare(set(used_kinds(self._settings)))
             for _ in range(self._settings.workers):
                 self._idle.append(await self._template.fork())
         except BaseException:
@@ -176,7 +180,7 @@ class VerifierPool:
             self.stats.killed += 1
             self._settle_lost(turn.call, turn.indices, anyio.current_time() - started)
             return False
-        return not turn.slow
+        return self._keeps_slow or not turn.slow
 
     async def _next_verdicts(self, turn: _Turn) -> list[Verdict]:
         while True:
@@ -187,7 +191,7 @@ class VerifierPool:
     def _set_aside(self, turn: _Turn) -> None:
         """Handle a turn whose first item is slow. Its other items go back to the queue. If there are fewer slow
         processes than allowed, another worker takes over its slot."""
-        if turn.slow:  # for the second time at least
+        if turn.slow and not self._keeps_slow:  # for the second time at least
             turn.worker.give_way()
         turn.slow = True
         while len(turn.indices) > 1:
@@ -204,7 +208,7 @@ class VerifierPool:
         """Take the next items from the queue. They are few if items take long, so that all workers are busy until the
         end."""
         share = math.ceil(len(call.queue) / (2 * self._settings.workers))
-        size = min(share, most, max(1, min(CHUNK, int(CHUNK_S / self._mean_s))))
+        size = min(share, 1 if self._keeps_slow else most, max(1, min(CHUNK, int(CHUNK_S / self._mean_s))))
         self.stats.waiting -= size
         self.stats.running += size
         return deque(call.queue.popleft() for _ in range(size))
@@ -244,7 +248,8 @@ class VerifierPool:
         return await self._template.fork()
 
     async def _give_back(self, worker: Worker, *, keep: bool) -> None:
-        if keep and worker.judged < self._settings.recycle_after and len(self._idle) < self._settings.workers:
+        room = self._settings.workers * (2 if self._keeps_slow else 1)
+        if keep and worker.judged < self._settings.recycle_after and len(self._idle) < room:
             self._idle.append(worker)
             return
         self.stats.recycled += keep

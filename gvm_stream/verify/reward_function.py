@@ -1,33 +1,28 @@
-"""The user's function of the verifier `python`, and what it is called with.
-
-It gets by name what its parameters name: `prompt`, `response` (also as `completion`), `answer`, and the columns of the
-data row. A function of two other names is called as function(answer, response).
-"""
+"""Loads the user's reward functions and calls them, in this project's convention or in that of TRL or verl."""
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import functools
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from types import SimpleNamespace
+from typing import Any
 
+from gvm_stream.config.verifier import VerifierSection, functions_of, used_kinds
 from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import NotImportable, import_path
+from gvm_stream.verify.reward.signature import BY_POSITION, TRL_OBJECTS, VERL_GOLD, Binding, Given, Source, bind
 from gvm_stream.verify.verdict import VerifyItem
 
-RESPONSE = frozenset({"response", "completion"})
-GIVEN = ("prompt", "response", "completion", "answer")
-"""Names that mean the same for every row, whatever its columns are called."""
-
-NEVER_BY_POSITION = frozenset({"prompt", "prompts", "completions"})
-"""Parameters of functions that expect names. The last two are lists in TRL, whose functions judge many responses."""
+MESSAGES = "prompts"
+"""Key in `VerifyItem.columns` of the prompt, if it is a conversation and a function takes it as one."""
 
 
 @functools.cache
 def load_function(path: str) -> Callable[..., object]:
-    """Import and return the function `module:function`. The current folder is searched after the import path. Raise
-    ConfigError if there is no such function, or if calling it returns no reward because it is async or a generator."""
+    """Import and return a function. Raise ConfigError if there is none, or if it is a generator."""
     try:
         function = import_path(path)
     except NotImportable as error:
@@ -35,52 +30,159 @@ def load_function(path: str) -> Callable[..., object]:
     if not callable(function):
         raise ConfigError(f"verifier.function = {path!r} is of type {type(function).__name__}, expected a function")
     for code in (function, function.__call__):
-        if inspect.iscoroutinefunction(code) or inspect.isasyncgenfunction(code) or inspect.isgeneratorfunction(code):
+        if inspect.isasyncgenfunction(code) or inspect.isgeneratorfunction(code):
             raise ConfigError(
-                f"verifier.function = {path!r} is an async function or a generator, which returns a coroutine or the "
-                "like; expected a plain function that returns a finite number"
+                f"verifier.function = {path!r} is a generator; expected a function that returns a finite number"
             )
     return function
 
 
-def call(path: str, item: VerifyItem) -> object:
-    """Return what the function returns for a response."""
-    row = {**json.loads(item.columns or "{}"), "response": item.response, "answer": item.answer}
-    row["completion"] = item.response
-    if item.question:
-        row["prompt"] = item.question
-    names = _taken(path, tuple(row))
-    function = load_function(path)
-    return function(**{name: row[name] for name in names}) if names else function(item.answer, item.response)
+def load_functions(settings: VerifierSection) -> None:
+    """Import all functions. Raise ConfigError like `load_function`, and for an option that none of them takes."""
+    taken = {name for path in _paths(settings) for name in _options_taken(path, tuple(settings.function_kwargs))}
+    for name in settings.function_kwargs.keys() - taken:
+        raise ConfigError(
+            f"verifier.function_kwargs has {name!r}, expected a parameter of {' or '.join(_paths(settings))}"
+        )
+
+
+def needs_gold(settings: VerifierSection, kind: str, row: Mapping[str, object] | None = None) -> bool:
+    """Return whether the verifier `kind` (empty: the configured ones) needs a gold answer. Functions may find it in a
+    column, so they are known to need one only given the row."""
+    kinds = {kind} if kind else set(used_kinds(settings))
+    if kinds - {"python", "format", "http"}:
+        return True
+    if row is None:
+        return False
+    if "http" in kinds and "answer" in row:
+        return True
+    for path in _paths(settings) if "python" in kinds else ():
+        binding = _binding(path, tuple(_flat(row)), tuple(settings.function_kwargs))
+        signature = _signature(path)
+        parameters = signature.parameters if signature else {}
+        required = [name for name, p in parameters.items() if p.default is p.empty]
+        asked = [of for name, of in binding.kwargs.items() if name in required or "answer" in row]
+        if Given.ANSWER in (*binding.args, *asked):
+            return True
+    return False
+
+
+def row_context(settings: VerifierSection, row: Mapping[str, object], prompt: object) -> str:
+    """Return `VerifyItem.columns` for a row whose prompt is a text or a list of messages. Raise ConfigError if a
+    function cannot be called with what there is."""
+    row, options = _flat(row), tuple(settings.function_kwargs)
+    sources = {source for path in _paths(settings) for source in _binding(path, tuple(row), options).sources}
+    columns = {column: value for column, value in row.items() if column in sources}
+    if not isinstance(prompt, str) and sources & {Given.CONVERSATION, Given.COMPLETION}:
+        columns[MESSAGES] = prompt
+    return json.dumps(columns, default=str) if sources - {Given.RESPONSE, Given.ANSWER} else ""
 
 
 def needed_columns(path: str, row: Mapping[str, object]) -> str:
-    """Return the columns of a row that the function takes as a JSON object, or an empty string if it takes neither
-    columns nor the prompt. Raise ConfigError if it cannot be called with what there is."""
-    names = set(_taken(path, (*GIVEN, *(column for column in row if column not in GIVEN))))
-    columns = {column: value for column, value in row.items() if column in names.difference(GIVEN)}
-    return json.dumps(columns, default=str) if columns or "prompt" in names else ""
+    """Return `row_context` for one function."""
+    return row_context(VerifierSection(function=path), row, "")
+
+
+def call(
+    path: str, item: VerifyItem, options: Mapping[str, object] | None = None, logged: dict[object, object] | None = None
+) -> object:
+    """Return what the function returns for a response. What it passes to TRL's `log_metric` is put into `logged`."""
+    row, options = _flat(json.loads(item.columns or "{}")), options or {}
+    binding = _binding(path, tuple(row), tuple(options))
+    if Given.PROMPT in binding.sources and not item.question:
+        binding = binding._replace(kwargs={name: of for name, of in binding.kwargs.items() if of is not Given.PROMPT})
+    taken = {name: options[name] for name in _options_taken(path, tuple(options))}
+    function = functools.partial(load_function(path), **taken)
+    values = functools.partial(_values, item, row, {} if logged is None else logged)
+    try:
+        return _invoke(function, binding, values(as_messages=MESSAGES in row))
+    except (TypeError, AttributeError) as error:
+        # Here a text, too, goes through the chat template, so the data do not say which form the function expects.
+        if not {Given.CONVERSATION, Given.COMPLETION}.intersection(binding.sources):
+            raise
+        try:
+            return _invoke(function, binding, values(as_messages=MESSAGES not in row))
+        except (TypeError, AttributeError) as other:
+            raise TypeError(f"{error}; with {'texts' if MESSAGES in row else 'conversations'}: {other}") from other
+
+
+def _values(
+    item: VerifyItem, row: Mapping[str, object], logged: dict[object, object], *, as_messages: bool
+) -> dict[Source, object]:
+    messages = row.get(MESSAGES) or [{"role": "user", "content": item.question}]
+    values: dict[Source, object] = {
+        Given.RESPONSE: item.response,
+        Given.ANSWER: item.answer,
+        Given.PROMPT: item.question,
+        Given.COMPLETION: [{"role": "assistant", "content": item.response}] if as_messages else item.response,
+        Given.CONVERSATION: messages if as_messages else item.question,
+        Given.TOKEN_IDS: list(item.token_ids),
+        Given.TRAINER_STATE: SimpleNamespace(global_step=item.step, max_steps=item.max_steps),
+        Given.LOG_METRIC: lambda name, value: logged.update({name: value}),
+        Given.LOG_EXTRA: lambda *_, **__: None,
+        Given.NO_DATA_SOURCE: "",
+        Given.NO_EXTRA_INFO: {},
+    }
+    values.update(row.items())
+    return values
+
+
+def _invoke(function: Callable[..., object], binding: Binding, values: Mapping[Source, object]) -> object:
+    def argument(source: Source) -> object:
+        return [values[source]] if binding.batched and source not in TRL_OBJECTS.values() else values[source]
+
+    result: Any = function(*map(argument, binding.args), **{name: argument(of) for name, of in binding.kwargs.items()})
+    if inspect.isawaitable(result):
+        result = _event_loop().run_until_complete(result)
+    if not binding.batched:
+        return result
+    if isinstance(result, str | Mapping) or not hasattr(result, "__len__") or len(result) != 1:
+        raise ValueError(
+            f"it takes lists and returned a {type(result).__name__}, expected one reward for each completion"
+        )
+    return result[0]
+
+
+@functools.cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """One loop for all calls, because clients and locks that a function keeps belong to the loop of their first use."""
+    return asyncio.new_event_loop()
+
+
+def _paths(settings: VerifierSection) -> list[str]:
+    return [path for path, _ in functions_of(settings).values()]
+
+
+def _flat(row: Mapping[str, object]) -> Mapping[str, object]:
+    """Return the row with verl's gold answer as a column."""
+    column, member = VERL_GOLD.split(".")
+    nested = row.get(column)
+    return {**row, VERL_GOLD: nested[member]} if isinstance(nested, Mapping) and member in nested else row
+
+
+@functools.cache
+def _signature(path: str) -> inspect.Signature | None:
+    function = load_function(path)
+    try:
+        return inspect.signature(function)
+    except ValueError:  # some functions written in C have none
+        return None
+
+
+def _options_taken(path: str, options: Collection[str]) -> list[str]:
+    signature = _signature(path)
+    parameters = signature.parameters.values() if signature else ()
+    return [name for name in options if any(p.name == name or p.kind is p.VAR_KEYWORD for p in parameters)]
 
 
 @functools.lru_cache(maxsize=1024)
-def _taken(path: str, names: tuple[str, ...]) -> tuple[str, ...]:
-    """Return which of `names` the function gets, or none if it is called as function(answer, response)."""
+def _binding(path: str, columns: tuple[str, ...], options: tuple[str, ...]) -> Binding:
+    signature = _signature(path)
+    if signature is None:
+        return BY_POSITION
+    left = [p for p in signature.parameters.values() if p.name not in options]
     try:
-        signature = inspect.signature(load_function(path))
-    except ValueError:  # some functions written in C have none
-        return ()
-    parameters = signature.parameters.values()
-    kinds = {parameter.kind for parameter in parameters}
-    named = {p.name: p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
-    unknown = [name for name, p in named.items() if p.default is p.empty and name not in names]
-    if not unknown and inspect.Parameter.POSITIONAL_ONLY not in kinds:
-        if inspect.Parameter.VAR_KEYWORD in kinds and inspect.Parameter.VAR_POSITIONAL not in kinds:
-            return names
-        if named.keys() & RESPONSE:
-            return tuple(name for name in named if name in names)
-    with contextlib.suppress(TypeError):
-        signature.bind("answer", "response")
-        if not named.keys() & NEVER_BY_POSITION and next(iter(named), "") not in RESPONSE:
-            return ()
-    problem = f"the parameter {unknown[0]!r}, which nothing provides" if unknown else "no parameter for the response"
-    raise ConfigError(f"verifier.function = {path!r} has {problem}; there is {', '.join(names)}")
+        binding = bind(signature.replace(parameters=left), columns)
+    except LookupError as error:
+        raise ConfigError(f"verifier.function = {path!r} has {error}") from None
+    return binding._replace(kwargs={name: of for name, of in binding.kwargs.items() if name not in options})

@@ -7,22 +7,24 @@ unscorable, because this says nothing about it.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 
-import msgspec
+from msgspec.structs import replace
 
 from gvm_stream.config import OverlongSection, VerifierSection
-from gvm_stream.config.verifier import VerifierKind, used_kinds, verifier_problem
-from gvm_stream.rewards import SUCCESS_REWARD
+from gvm_stream.config.verifier import ANSWER_KINDS, used_kinds, verifier_problem
 from gvm_stream.verify.answers import NO_MARKER, UnreadableGold, answer_text, exact, regex, response_format, unreadable
 from gvm_stream.verify.choice import choice
 from gvm_stream.verify.code import verify_code
-from gvm_stream.verify.external import http_service, python
+from gvm_stream.verify.external import function_verdicts, http_service, python
 from gvm_stream.verify.golds import alternatives, says_nothing
 from gvm_stream.verify.gym import reasoning_gym
 from gvm_stream.verify.json_answer import json_answer
 from gvm_stream.verify.math import verify_math
 from gvm_stream.verify.numeric import gsm8k, numeric
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
+from gvm_stream.verify.reward.success import rescored, with_success
+from gvm_stream.verify.reward.sums import weighted_sum
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem, failed
 
 CUT_OFF = VerdictScored(0.0, rule="cut off at the length cap")
 
@@ -33,27 +35,55 @@ def judge(settings: VerifierSection, item: VerifyItem) -> Verdict:
 
     This may take forever or run out of memory, so call it in a process that can be killed.
     """
-    if item.truncated and settings.overlong.mode == "wrong":
-        return CUT_OFF
-    golds = alternatives((item.kind,) if item.kind else used_kinds(settings), item.answer)
-    verdict = _best([_judge(settings, msgspec.structs.replace(item, answer=gold)) for gold in golds])
-    if settings.overlong.mode == "penalty" and isinstance(verdict, VerdictScored):
-        return _penalised(verdict, overlong_penalty(settings.overlong, item))
+    mode = settings.overlong.mode
+    if item.truncated and mode == "wrong":
+        return _cut_off(settings, item)
+    verdict = _by_best_gold(settings, item)
+    if mode != "penalty" or not isinstance(verdict, VerdictScored):
+        return verdict
+    verdict = _penalised(verdict, overlong_penalty(settings.overlong, item))
+    if item.truncated:
+        return rescored(verdict, min(verdict.reward, _cut_off(settings, item).reward), success=False)
     return verdict
 
 
+def _kinds(settings: VerifierSection, item: VerifyItem) -> Sequence[str]:
+    return (item.kind,) if item.kind else used_kinds(settings)
+
+
+def _by_best_gold(settings: VerifierSection, item: VerifyItem) -> Verdict:
+    golds = alternatives(_kinds(settings, item), item.answer)
+    return _best([_judge(settings, replace(item, answer=gold)) for gold in golds])
+
+
 def _judge(settings: VerifierSection, item: VerifyItem) -> Verdict:
+    if item.kind in ANSWER_KINDS:  # the keys about success describe another reward
+        return judge_by(item.kind, settings, item)
     if item.kind or not settings.weights:
-        return judge_by(item.kind or settings.kind, settings, item)
-    return _weighted_sum(settings.weights, settings, item)
+        return with_success(settings, judge_by(_kinds(settings, item)[0], settings, item))
+    verifiers = ((kind, weight, judge_by(kind, settings, item)) for kind, weight in settings.weights.items())
+    functions = function_verdicts(settings, item) if settings.functions else ()
+    return with_success(settings, weighted_sum(chain(verifiers, functions)))
+
+
+def _cut_off(settings: VerifierSection, item: VerifyItem) -> VerdictScored:
+    """Return a failure with the lowest reward. That of a function or a service is not known, so they are asked about
+    the response and about an empty one. The allocator lowers it further if another of its group has less."""
+    lowest = 0.0 if item.kind else sum((min(weight, 0.0) for weight in settings.weights.values()), 0.0)
+    if {"python", "http"}.intersection(_kinds(settings, item)):
+        verdicts = [_by_best_gold(settings, one) for one in (item, replace(item, response=""))]
+        scored = [verdict for verdict in verdicts if isinstance(verdict, VerdictScored)]
+        rewards = [verdict.reward for verdict in scored]
+        lowest = min([lowest, *rewards] if all(verdict.accepted for verdict in scored) else rewards)
+    return rescored(CUT_OFF, lowest, success=False)
 
 
 def _best(verdicts: Sequence[Verdict]) -> Verdict:
     """Return the verdict with the highest reward. If it is no success and another gold answer could not be used, the
     response is unscorable, because it may be right."""
     scored = [verdict for verdict in verdicts if isinstance(verdict, VerdictScored)]
-    best = max(scored, key=lambda verdict: verdict.reward, default=None)
-    if best and (best.reward >= SUCCESS_REWARD or len(scored) == len(verdicts)):
+    best = max(scored, key=lambda verdict: (verdict.accepted, verdict.reward), default=None)
+    if best and (best.accepted or len(scored) == len(verdicts)):
         return best
     return next(verdict for verdict in verdicts if isinstance(verdict, VerdictUnscorable))
 
@@ -65,30 +95,14 @@ def judge_by(kind: str, settings: VerifierSection, item: VerifyItem) -> Verdict:
         return VerdictUnscorable(f"there is no verifier {kind!r}")
     if problem := verifier_problem(settings, (kind,)):
         return VerdictUnscorable(problem)
-    if problem := says_nothing(kind, item.answer):
+    if kind in ANSWER_KINDS and (problem := says_nothing(kind, item.answer)):
         return unreadable(problem)
     try:
         return verify(settings, item)
     except UnreadableGold as error:
         return unreadable(error)
     except Exception as error:  # computer algebra and users' code may raise anything; no response is wrong for it
-        return VerdictUnscorable(f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}")
-
-
-def _weighted_sum(weights: Mapping[VerifierKind, float], settings: VerifierSection, item: VerifyItem) -> Verdict:
-    """Return the weighted sum of the rewards of several verifiers. It is unscorable if one of them is."""
-    parts: list[tuple[str, float, VerdictScored]] = []
-    for kind, weight in weights.items():
-        verdict = judge_by(kind, settings, item)
-        if isinstance(verdict, VerdictUnscorable):
-            return VerdictUnscorable(f"{kind}: {verdict.reason}", verdict.cause)
-        parts.append((kind, weight, verdict))
-    return VerdictScored(
-        sum(weight * part.reward for _, weight, part in parts),
-        next((part.extracted for _, _, part in parts if part.extracted), ""),
-        next((part.expected for _, _, part in parts if part.expected), ""),
-        "; ".join(f"{kind} {weight:g} x {part.reward:g} ({part.rule})" for kind, weight, part in parts),
-    )
+        return failed(kind, error)
 
 
 def overlong_penalty(overlong: OverlongSection, item: VerifyItem) -> float:
@@ -106,7 +120,7 @@ def _penalised(verdict: VerdictScored, penalty: float) -> VerdictScored:
     if not penalty:
         return verdict
     rule = f"{verdict.rule}; overlong: - {penalty:g}"
-    return msgspec.structs.replace(verdict, reward=verdict.reward - penalty, rule=rule)
+    return rescored(replace(verdict, rule=rule), verdict.reward - penalty, success=verdict.accepted)
 
 
 def _math(settings: VerifierSection, item: VerifyItem) -> Verdict:

@@ -3,9 +3,12 @@ of verdicts."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
+
+from gvm_stream.rewards import is_success
 
 
 class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,18 +32,32 @@ class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
     """The prompt as people read it, for the user's functions that take it."""
     columns: str = ""
     """The columns of the data row that the user's function takes, as a JSON object."""
+    token_ids: Sequence[int] = ()
+    """Of the response; given only with `columns`."""
+    step: int = 0
+    """Number of policy updates so far."""
+    max_steps: int = 1
 
 
 class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):
     reward: float
-    """The reward, 1 if right and 0 if wrong. Weights and penalties give other values. At least 0.5 counts as a
-    success."""
+    """The reward, 1 if right and 0 if wrong. Weights and penalties give other values."""
     extracted: str = ""
     """The text that was taken for the answer, or an empty string if there was none."""
     expected: str = ""
     """The text with which it was compared, as read from the gold answer."""
     rule: str = ""
     """The rule that decided, in a few words."""
+    success: bool | None = None
+    """None leaves it to the size of the reward; see `accepted`."""
+    guessed: bool = False
+    """True if neither the configuration nor the values say what success means."""
+    parts: dict[str, float] = {}
+    """Summands of the reward before their weights, and further figures that a function returned."""
+
+    @property
+    def accepted(self) -> bool:
+        return is_success(self.reward, self.success)
 
 
 Cause = Literal["timeout", "crashed", "unreadable_gold", "sandbox", "external", "environment", "other"]
@@ -56,3 +73,7 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
 
 
 Verdict = VerdictScored | VerdictUnscorable
+
+
+def failed(kind: str, error: Exception) -> VerdictUnscorable:
+    return VerdictUnscorable(f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}")

@@ -29,10 +29,11 @@ from pathlib import Path
 import msgspec
 
 from gvm_stream.config import VerifierSection
+from gvm_stream.config.verifier import functions_of
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import rules
 from gvm_stream.verify.frames import READY, frame, read_frame
-from gvm_stream.verify.reward_function import load_function
+from gvm_stream.verify.reward_function import load_functions
 from gvm_stream.verify.verdict import VerifyItem
 
 REAP_S = 0.5
@@ -92,7 +93,7 @@ def prepare_template(settings: VerifierSection, kind: str) -> None:
         from math_verify import parse
 
         parse("$\\frac{1}{2}$", parsing_timeout=None)  # only some answers use it
-        settings = msgspec.structs.replace(settings, kind="math", weights={}, answer_marker="")
+        settings = msgspec.structs.replace(settings, kind="math", weights={}, functions={}, answer_marker="")
         for answer, response in _WARM_UP:
             rules.judge(settings, VerifyItem(answer=answer, response=response))
     elif kind == "reasoning_gym":
@@ -103,17 +104,19 @@ def prepare_worker(settings: VerifierSection, kinds: set[str]) -> None:
     """Import the user's own modules. This must happen after the fork, because they may have threads and connections."""
     if "python" in kinds:
         with contextlib.suppress(ConfigError):  # the verdicts will say so
-            load_function(settings.function)
+            load_functions(settings)
 
 
 def judge_for(settings: VerifierSection, connection: socket.socket) -> None:
     """Judge the items that arrive on a connection until it ends. The first frame that is sent holds the process id."""
+    has_functions = bool(functions_of(settings))
     with open(os.devnull, "w") as nowhere, connection.makefile("rwb") as stream:
         stream.write(frame(os.getpid()))
         stream.flush()
         while (content := read_frame(stream)) is not None:
             for item in msgspec.msgpack.decode(content, type=list[VerifyItem]):
-                _limit_cpu(settings.timeout_s)
+                if not has_functions:  # processes that they start and keep would inherit the limit
+                    _limit_cpu(settings.timeout_s)
                 faulthandler.dump_traceback_later(settings.timeout_s, exit=True, file=nowhere)
                 verdict = rules.judge(settings, item)
                 faulthandler.cancel_dump_traceback_later()

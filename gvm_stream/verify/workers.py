@@ -143,8 +143,8 @@ class Template:
                 await process.stdin.aclose()
                 with anyio.move_on_after(STOP_S):
                     await process.wait()
-                if process.returncode is None:
-                    process.kill()
+                with contextlib.suppress(ProcessLookupError):  # with the processes that users' functions have started
+                    os.killpg(process.pid, signal.SIGKILL)
                 await process.aclose()
         if self._folder is not None:
             self._folder.cleanup()

@@ -10,6 +10,7 @@ import numpy as np
 
 from gvm_stream.allocator.outcome_check import outcome_problem
 from gvm_stream.allocator.types import Scored
+from gvm_stream.rewards import MAX_PART_NAME
 from gvm_stream.wire.messages import Rollout
 from gvm_stream.wire.payload import CONTEXT, Payload, unpack
 
@@ -40,6 +41,8 @@ def _open(rollout: Rollout) -> tuple[Payload | None, str]:
         return None, problem
     if type(outcome) is not Scored:
         return None, ""
+    if rollout.parts and not all(len(name) <= MAX_PART_NAME and isfinite(part) for name, part in rollout.parts.items()):
+        return None, f"the parts of its reward must be finite, with names of at most {MAX_PART_NAME} characters"
     try:
         payload = unpack(rollout.payload)
     except (msgspec.MsgspecError, RecursionError) as error:

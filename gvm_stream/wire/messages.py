@@ -14,6 +14,7 @@ import msgspec
 
 from gvm_stream.allocator.selection.census import Census
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
+from gvm_stream.rewards import is_success
 
 PROTOCOL = 4
 MAX_ANSWER_CHARACTERS = 80
@@ -101,6 +102,9 @@ class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
     """Number of tokens of extra answers that were generated for this rollout, beside those of its outcome."""
     rejected: str = ""
     """If the response was rejected, the beginning of what the verifier took for its answer."""
+    parts: dict[str, float] = {}
+    guessed: bool = False
+    """Both as in `VerdictScored`."""
 
 
 class Rollouts(Message, tag="rollouts", frozen=True, kw_only=True):
@@ -352,6 +356,11 @@ class TrainRollout(Message, frozen=True, kw_only=True):
     group."""
     answers: tuple[float | None, ...] = ()
     """Rewards of the extra answers that the advantage needs; None for those without a verdict."""
+    success: bool | None = None
+
+    @property
+    def accepted(self) -> bool:
+        return is_success(self.reward, self.success)
 
 
 class TrainGroup(Message, frozen=True, kw_only=True):

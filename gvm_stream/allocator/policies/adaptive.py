@@ -53,7 +53,7 @@ class ReinforceAda(Policy, frozen=True, kw_only=True):
         return Plan(np.full(prompts, self.round_size), np.nan, (self._rule(),) * prompts)
 
     def coefficients(self, outcomes: Outcomes) -> Floats:
-        return pool_baseline(outcomes.rewards, self.keep)
+        return pool_baseline(outcomes.rewards, self.keep, outcomes.successes)
 
     def _rule(self) -> Rule:
         return Rule(self.round_size, self.max_rounds, *self.exit())

@@ -23,9 +23,11 @@ from typing import Any, ClassVar, Literal, TypeVar
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
+from gvm_stream.allocator.coefficients import success_mask
 from gvm_stream.allocator.planning import Plan, allocate
+from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
 from gvm_stream.allocator.stopping import StoppingRule
@@ -75,6 +77,13 @@ class View:
     """Number of the training batch, from 0."""
     steps: int | None = None
     """Number of training batches of the run; None if it has no end."""
+    grades: Grades | None = None
+    """None if success alone decides the coefficients: rewards have two values, or the estimator has no baseline."""
+
+    def reward_variance(self) -> Floats:
+        """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""
+        between = self.posterior.reward_variance()
+        return between if self.grades is None else self.grades.gap * between + self.grades.within
 
     def variance(self, alpha: float = 1e-3) -> Floats:
         """Return w^2 E[V], the posterior mean of the variance per rollout of the estimator in use. `alpha` damps that
@@ -85,6 +94,9 @@ class View:
             v = reinforce_variance(self.posterior, self.energy_success)
         else:
             v = rloo_variance(self.posterior, self.energy_success, self.energy_failure)
+            if self.grades is not None:
+                p = self.posterior.mean()
+                v = self.grades.gap * v + self.grades.within * (p * self.energy_success + (1 - p) * self.energy_failure)
         return self.weight**2 * v
 
     def take(self, indices: Ints) -> View:
@@ -93,7 +105,8 @@ class View:
         taken = {name: getattr(self, name)[indices] for name in rows}
         for name in ("visit_cost", "entropy"):
             taken[name] = np.broadcast_to(getattr(self, name), len(self.prompts))[indices]
-        return replace(self, posterior=self.posterior.take(indices), **taken)
+        grades = self.grades and Grades(self.grades.gap[indices], self.grades.within[indices])
+        return replace(self, posterior=self.posterior.take(indices), grades=grades, **taken)
 
     def charged(self, budget: AnyBudget) -> Floats:
         """Return the tokens that a rollout counts for. With a budget in rollouts, all rollouts cost the same."""
@@ -114,6 +127,11 @@ class Outcomes:
     tokens: Ints
     rule: StoppingRule | None
     """The stopping rule of the visit, if it has one."""
+    successes: Bools | None = None
+
+    @property
+    def accepted(self) -> Bools:
+        return success_mask(self.rewards, self.successes)
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -70,7 +70,10 @@ class Cochran(Neyman, frozen=True, kw_only=True):
 
     def between_prompts(self, view: View) -> Floats:
         # The gradient of p is p(1-p) times the difference of the mean scores of accepted and other rollouts.
-        return view.weight**2 * self.signal_share * view.posterior.moment(2, 2) * view.energy_success
+        signal = view.posterior.moment(2, 2)
+        if view.grades is not None:
+            signal = view.grades.gap * signal + view.grades.within / 4
+        return view.weight**2 * self.signal_share * signal * view.energy_success
 
     def prompts_of_step(self, view: View, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
         best = self._best(view)

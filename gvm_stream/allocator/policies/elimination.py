@@ -12,6 +12,7 @@ from gvm_stream.allocator.planning import Plan, allocate
 from gvm_stream.allocator.policies.base import View, register
 from gvm_stream.allocator.policies.cochran import accepted_rounds
 from gvm_stream.allocator.policies.planned import Neyman
+from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 STATES = ("active", "solved", "hopeless")
@@ -67,14 +68,15 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             if (value := getattr(self, name)) != getattr(Elimination(), name):
                 raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
 
-    def states(self, posterior: Posterior, visits: Ints) -> Ints:
-        """Return the index into `STATES` for each prompt."""
+    def states(self, posterior: Posterior, visits: Ints, grades: Grades | None = None) -> Ints:
+        """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""
         p, margin = posterior.mean(), self.margin * np.where(visits < self.min_visits, EARLY_MARGIN, 1)
-        return np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
+        states = np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
+        return states if grades is None else np.where(grades.within > margin * (1 - margin), ACTIVE, states)
 
     def chances(self, view: View) -> Floats:
         """Return q for each of these prompts, above 0 and at most 1."""
-        active = self.states(view.posterior, view.visits) == ACTIVE
+        active = self.states(view.posterior, view.visits, view.grades) == ACTIVE
         if self.unbiased or not active.any():
             active[:] = True
         if self.unbiased:
@@ -83,7 +85,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             # Hopeless prompts have the largest gradients, so a norm counts only as far as it is below the median.
             energy = view.energy_success / view.cost
             energy = np.minimum(energy, np.median(energy[active]))
-            value = view.weight * view.posterior.reward_variance() * energy / view.cost**self.cost_power
+            value = view.weight * view.reward_variance() * energy / view.cost**self.cost_power
             power, least = self.focus, self.probe
         relative = np.minimum(value / np.quantile(value[active], self.quantile), 1)
         return np.where(active, np.maximum(relative**power, least), least)

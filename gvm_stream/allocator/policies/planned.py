@@ -15,7 +15,6 @@ from gvm_stream.allocator.planning import Plan, allocate, round_to_sum
 from gvm_stream.allocator.policies.base import Outcomes, Policy, View, register
 from gvm_stream.allocator.statistics.values import gvm_value
 from gvm_stream.allocator.stopping import PosteriorRule
-from gvm_stream.rewards import SUCCESS_REWARD
 
 
 def _total(view: View, budget: AnyBudget) -> int:
@@ -217,10 +216,8 @@ class ReinforceAdaEst(Policy, frozen=True, kw_only=True):
         return _shares(view, budget, 1 / np.sqrt(view.posterior.mean() + self.eps))
 
     def coefficients(self, outcomes: Outcomes) -> Floats:
-        accepted = (outcomes.rewards >= SUCCESS_REWARD).astype(np.float64)
-        n = max(len(accepted), 1)
-        mean = float(accepted.sum()) / n
-        return (accepted - mean) / (math.sqrt(mean + self.eps) * n)
+        rewards, n = outcomes.rewards, max(len(outcomes.rewards), 1)
+        return np.asarray((rewards - rewards.sum() / n) / (math.sqrt(outcomes.accepted.sum() / n + self.eps) * n))
 
 
 def gvm_sample_sizes(
@@ -278,7 +275,7 @@ class GvmTwoStage(Policy, frozen=True, kw_only=True):
         return Plan(np.full(len(view.prompts), self.pilot, np.int64), math.nan)
 
     def second_stage(self, view: View, pilot: tuple[Outcomes, ...], budget: AnyBudget) -> Ints:
-        accepted = np.array([np.count_nonzero(outcomes.rewards >= SUCCESS_REWARD) for outcomes in pilot])
+        accepted = np.array([np.count_nonzero(outcomes.accepted) for outcomes in pilot])
         scored = np.array([len(outcomes.rewards) for outcomes in pilot])
         total = _total(view, budget) - self.pilot * len(pilot)
         return gvm_sample_sizes(

@@ -87,7 +87,7 @@ class Cures(Neyman, frozen=True, kw_only=True):
             raise ValueError(f"temperature = {self.temperature} must be a finite number of at least 0.001")
 
     def select(self, view: View, count: int) -> Ints:
-        chances = np.exp(np.sqrt(view.posterior.reward_variance()) / self.temperature)
+        chances = np.exp(np.sqrt(view.reward_variance()) / self.temperature)
         chosen: Ints = view.rng.choice(view.prompts, count, replace=False, p=chances / chances.sum())
         return chosen
 
@@ -118,7 +118,7 @@ class Mmr1(Uniform, frozen=True, kw_only=True):
     def scores(self, view: View) -> Floats:
         """Return the scores [B] that the weighted share is drawn by."""
         diversity: Floats = -np.expm1(-_entropies(view))
-        return self.alpha * view.posterior.reward_variance() + self.beta * diversity
+        return self.alpha * view.reward_variance() + self.beta * diversity
 
     def select(self, view: View, count: int) -> Ints:
         scores = self.scores(view)

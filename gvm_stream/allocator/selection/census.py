@@ -30,7 +30,9 @@ class Census(msgspec.Struct, frozen=True, kw_only=True):
 def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:
     """Return the index into `STATES` of each prompt. Under another policy, it is what `elimination` would say."""
     policy = planner.selector.policy if planner.selector else Elimination()
-    return policy.states(planner.estimates.posterior(prompts, version), planner.estimates.visits(prompts))
+    return policy.states(
+        planner.estimates.posterior(prompts, version), planner.estimates.visits(prompts), planner.grades(prompts)
+    )
 
 
 def count_states(planner: Planner, size: int, version: int) -> dict[str, int]:

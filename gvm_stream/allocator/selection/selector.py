@@ -86,7 +86,7 @@ class Selector:
         drawn = order[systematic_sample(inclusion[order], view.rng.random())]
         indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
         states, costs = (
-            np.delete(self.policy.states(view.posterior, view.visits), indices),
+            np.delete(self.policy.states(view.posterior, view.visits, view.grades), indices),
             np.delete(view.cost, indices),
         )
         for state, tokens in zip(STATES, np.bincount(states, costs, len(STATES)).tolist(), strict=True):

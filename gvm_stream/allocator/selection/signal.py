@@ -1,6 +1,8 @@
 """Measures during a run how much more signal a token buys because prompts are selected.
 
-The signal of a prompt is p(1-p). Shadow visits have two rollouts or more, so they estimate it without bias, and without
+The signal of a prompt is p(1-p) or, for an estimator that uses graded rewards, their variance.
+
+Shadow visits have two rollouts or more, so they estimate it without bias, and without
 the allocator's own estimates. Let x be that estimate, t the tokens of a rollout, and q the chance that the policy gave
 the prompt, relative to a uniform draw. Half of the shadow visits are drawn uniformly and half by q, so each has the
 weight w = 1 / (1 + q) (the balance heuristic of Veach and Guibas, SIGGRAPH 1995):
@@ -29,12 +31,14 @@ class SignalMeter(msgspec.Struct):
     sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 4)
     products: list[float] = msgspec.field(default_factory=lambda: [0.0] * 16)
 
-    def observe(self, group: ClosedGroup, chance: float) -> None:
+    def observe(self, group: ClosedGroup, chance: float, *, graded: bool = False) -> None:
         n = group.successes + group.failures
         if not group.shadow:
             self.others += 1
         elif n > 1:
             x, t = group.successes * group.failures / (n * (n - 1)), sum(m.tokens for m in group.members) / n
+            if graded:
+                x = float(np.var([member.reward - group.members[0].reward for member in group.members], ddof=1))
             terms = np.array([chance * x, chance * t, x, t]) / (1 + chance)
             self.shadows += 1
             self.mixed += x > 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from gvm_stream.allocator.types import ClosedGroup
-from gvm_stream.rewards import SUCCESS_REWARD
 
 BINS = 10
 
@@ -26,7 +25,7 @@ class Calibration(msgspec.Struct):
         rate = group.prior[0] / sum(group.prior)
         i = min(int(rate * BINS), BINS - 1)
         n = min(len(group.members), first_round)
-        accepted = group.successes - sum([member.reward >= SUCCESS_REWARD for member in group.members[n:]])
+        accepted = group.successes - sum([member.accepted for member in group.members[n:]])
         self.rollouts[i] += n
         self.expected[i] += n * rate
         self.accepted[i] += accepted

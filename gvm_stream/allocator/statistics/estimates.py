@@ -16,6 +16,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.statistics.energy import Energy, EnergyModel
+from gvm_stream.allocator.statistics.grades import RewardModel
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.prior import OnlinePrior, log_marginal
 
@@ -71,6 +72,7 @@ class Estimates:
         """Discounted number of tokens over all prompts; `_completed` is that of completed rollouts."""
         self._completed = 0.0
         self._energy = EnergyModel()
+        self.rewards = RewardModel()
         self.prior = OnlinePrior(*prior)
         self.change_points = 0
 
@@ -90,6 +92,7 @@ class Estimates:
         """Forget a prompt, so that its row can be used for another one."""
         self._table[prompt] = UNSEEN
         self._visit_costs[prompt] = 0
+        self.rewards.reset(prompt)
 
     def set_visit_costs(self, first: int, costs: Floats) -> None:
         """Set the visit costs of prompt `first` and those after it."""
@@ -247,6 +250,7 @@ class Estimates:
             "mean_cost": [self._tokens, self._completed],
             "energy": self._energy.state_dict(),
             "prior": self.prior.state_dict(),
+            "rewards": self.rewards.state_dict(),
             "change_points": self.change_points,
             "visit_costs": self._visit_costs[: self._size].astype("<f8").tobytes(),
         }
@@ -262,6 +266,7 @@ class Estimates:
         self._tokens, self._completed = state["mean_cost"]
         self._energy.load_state_dict(state["energy"])
         self.prior.load_state_dict(state["prior"])
+        self.rewards.load_state_dict(state.get("rewards") or RewardModel().state_dict())
         self.change_points = state["change_points"]
         costs = state.get("visit_costs", self._visit_costs[: self._size].astype("<f8").tobytes())
         self._visit_costs = np.frombuffer(costs, "<f8").astype(np.float64)

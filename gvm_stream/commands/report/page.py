@@ -112,6 +112,7 @@ def _curves(report: dict[str, Any]) -> list[Chart]:
         _pass_at_k(evaluations),
         *(_pass_at_k(evaluations, name) for name in _sets(evaluations)),
         curve("Training reward", ("mean reward", "reward_mean")),
+        *_reward_parts(batch, steps),
         _entropy(batch, steps),
         _responses(batch, steps, "Response length", "tokens", "response_tokens", "Mean over the batch."),
         _responses(batch, steps, "Cut off", "share", "cut_share", "Responses cut off at the length cap."),
@@ -134,6 +135,21 @@ def _curves(report: dict[str, Any]) -> list[Chart]:
         ),
         curve("Time of a batch", ("training", "seconds"), ("waiting for rollouts", "wait_seconds"), note="Seconds."),
     ]  # fmt: skip
+
+
+def _reward_parts(batch: list[float], steps: list[dict[str, Any]]) -> list[Chart]:
+    """Return a chart for each part of the reward, because their scales differ."""
+    parts = [row.get("parts", {}) for row in steps]
+    return [
+        charts.line_chart(
+            f"Reward: {name}",
+            "batches",
+            batch,
+            [Series("mean", [float(of.get(name, math.nan)) for of in parts])],
+            note="Before its weight.",
+        )
+        for name in dict.fromkeys(name for of in parts for name in of)
+    ]
 
 
 def _sets(evaluations: list[dict[str, Any]]) -> list[str]:

@@ -23,7 +23,6 @@ import numpy.typing as npt
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.commands.simulate.drive import Step
 from gvm_stream.commands.simulate.world import World
-from gvm_stream.rewards import SUCCESS_REWARD
 
 Bools = npt.NDArray[np.bool_]
 BINS = (0.0, 0.05, 0.1, 0.25, 0.5, 1.0)
@@ -126,7 +125,7 @@ def _measure_step(world: World, step: Step) -> _Row:
     prompts = np.array([i for i, _, _ in members], np.int64)
     weights = count / step.prompts * np.array([weight * member.coefficient for _, weight, member in members])
     correct = np.array([step.correct[member.work] for _, _, member in members], np.bool_)
-    accepted = np.array([member.reward >= SUCCESS_REWARD for _, _, member in members], np.float64)
+    accepted = np.array([member.accepted for _, _, member in members], np.float64)
     versions = np.array([member.oldest_version for _, _, member in members], np.int64)
 
     noise, mean = np.zeros(count), np.zeros(count)

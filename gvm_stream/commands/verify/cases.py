@@ -33,8 +33,8 @@ class Judged(msgspec.Struct, frozen=True):
 
     @property
     def accepted(self) -> bool:
-        """Whether the reward is at least 0.5. A response without a verdict is not accepted."""
-        return isinstance(self.verdict, VerdictScored) and self.verdict.reward >= 0.5
+        """Whether the response is a success. A response without a verdict is not accepted."""
+        return isinstance(self.verdict, VerdictScored) and self.verdict.accepted
 
     @property
     def right(self) -> bool:

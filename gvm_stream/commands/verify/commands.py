@@ -115,7 +115,11 @@ def _config(file: Path | None, overrides: Sequence[str], standard: Sequence[str]
 
 def _kind(kind: str | None) -> dict[str, object]:
     """Return the keys that select the verifier `kind` alone, or no keys if it is None."""
-    return {} if kind is None else {"verifier.kind": kind, "verifier.weights": {}}
+    return (
+        {}
+        if kind is None
+        else {"verifier.kind": kind, "verifier.weights": {}} | ({} if kind == "python" else {"verifier.functions": {}})
+    )
 
 
 def _given(keys: Mapping[str, object]) -> list[str]:
@@ -214,6 +218,9 @@ def _one(options: argparse.Namespace, overrides: list[str]) -> int:
     else:
         texts = (("extracted", verdict.extracted), ("compared with", verdict.expected), ("rule", verdict.rule))
         sys.stdout.write(f"reward         {verdict.reward:g}\n")
+        if verdict.reward != verdict.accepted:
+            guess = " (guessed: set verifier.success or verifier.success_threshold)" * verdict.guessed
+            sys.stdout.write(f"success        {'yes' if verdict.accepted else 'no'}{guess}\n")
         sys.stdout.writelines(f"{name:<15}{plain(text) or '-'}\n" for name, text in texts)
     return 0
 

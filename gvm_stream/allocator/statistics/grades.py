@@ -1,0 +1,108 @@
+"""The variance of graded rewards, beyond what the acceptance rate p says: Var(r) = gap p(1-p) + within.
+
+Both terms are measured within visits, so neither a prompt's own level of rewards nor the progress of training counts as
+variance. Their unit is taken from the rewards, so shifting and scaling those changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats, Ints, pack, unpack, with_room
+
+DECAY = 0.9
+"""Factor on a prompt's sums at each of its visits."""
+GLOBAL_DECAY = 1 - 1 / 1024
+PRIOR_COUNT = 0.5
+"""Number of observations that the mean over prompts counts for."""
+MIN_GAP = 1e-6
+
+
+class Grades(NamedTuple):
+    """[B] each."""
+
+    gap: Floats
+    """Squared difference between the mean rewards of successes and of failures."""
+    within: Floats
+    """Variance of the reward among successes and among failures."""
+
+
+class RewardModel:
+    """Keeps nothing for a prompt as long as all successes have one reward and all failures another."""
+
+    def __init__(self) -> None:
+        self.paused = False
+        """True while visits are not to be counted."""
+        self.graded = False
+        self._first: list[float | None] = [None, None]
+        """First reward of a failure and of a success."""
+        self._sums: Floats = np.zeros((0, 4))
+        """For each prompt: squared gaps and their number, squares within classes and their degrees of freedom."""
+        self._totals: Floats = np.zeros(4)
+
+    def observe(self, prompt: int, rewards: Sequence[float], successes: Sequence[bool]) -> None:
+        """Count the rollouts of one visit."""
+        if self.paused or not (self.graded or self._shows_grades(rewards, successes)):
+            return
+        self.graded = True
+        classes: tuple[list[float], list[float]] = ([], [])
+        for reward, success in zip(rewards, successes, strict=True):
+            classes[success].append(reward - rewards[0])
+        means = [(sum(members) / len(members), members) for members in classes if members]
+        if means:
+            squares = sum((reward - mean) ** 2 for mean, members in means for reward in members)
+            sums = np.array([(means[0][0] - means[-1][0]) ** 2, len(means) - 1, squares, len(rewards) - len(means)])
+            self._sums = with_room(self._sums, prompt + 1)
+            self._sums[prompt] = DECAY * self._sums[prompt] + sums
+            self._totals = GLOBAL_DECAY * self._totals + sums
+
+    @property
+    def unit(self) -> float:
+        """The squared reward that counts as 1; 0 while no two rewards have differed."""
+        if self.graded:
+            gap, within = self._means()
+            return max(gap, 4 * within)
+        failure, success = self._first
+        return 0.0 if failure is None or success is None else (success - failure) ** 2
+
+    def grades(self, prompts: Ints) -> Grades | None:
+        if not self.graded or not (unit := self.unit):
+            return None
+        self._sums = with_room(self._sums, int(prompts.max(initial=0)) + 1)
+        sums, (gap, within) = self._sums[prompts], self._means()
+        shrunk = (sums[:, ::2] + PRIOR_COUNT * np.array([gap or unit, within])) / (sums[:, 1::2] + PRIOR_COUNT)
+        rounded = (shrunk / unit).round(9)  # rounding errors of a shift must not break ties
+        return Grades(np.maximum(rounded[:, 0], MIN_GAP), rounded[:, 1])
+
+    def reset(self, prompt: int) -> None:
+        self._sums[prompt : prompt + 1] = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        used = self._sums[: np.flatnonzero(self._sums.any(axis=1)).max(initial=-1) + 1]
+        return {
+            "paused": self.paused,
+            "graded": self.graded,
+            "first": list(self._first),
+            "sums": pack(used),
+            "totals": self._totals.tolist(),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.paused, self.graded, self._first = state["paused"], state["graded"], list(state["first"])
+        self._sums, self._totals = unpack(state["sums"]), np.array(state["totals"])
+
+    def _means(self) -> tuple[float, float]:
+        gaps, mixed, squares, freedom = self._totals.tolist()
+        return gaps / (mixed or 1), squares / (freedom or 1)
+
+    def _shows_grades(self, rewards: Sequence[float], successes: Sequence[bool]) -> bool:
+        first = self._first
+        for reward, success in zip(rewards, successes, strict=True):
+            if first[success] != reward:
+                if first[success] is not None:
+                    return True
+                first[success] = reward
+        return False

@@ -1,0 +1,56 @@
+"""What a run remembers of its rewards: the means of their parts, and whether they are used as the user may expect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from gvm_stream.config import Config
+from gvm_stream.rewards import MAX_PARTS
+
+GUESSED = (
+    "the rewards are graded, and it is not clear which of them mean success, so at least 0.5 counts as one: name the "
+    "part that decides in verifier.success, or set verifier.success_threshold"
+)
+
+
+class PartMeans(msgspec.Struct):
+    sums: dict[str, tuple[float, int]] = {}
+
+    def add(self, parts: Mapping[str, float]) -> None:
+        for name, value in parts.items():
+            if name in self.sums or len(self.sums) < MAX_PARTS:
+                total, count = self.sums.get(name, (0.0, 0))
+                self.sums[name] = total + value, count + 1
+
+    def means(self) -> dict[str, float]:
+        return {name: total / count for name, (total, count) in self.sums.items()}
+
+
+class RewardHistory(msgspec.Struct):
+    parts: dict[int, PartMeans] = {}
+    """For each batch that is not settled."""
+    guessed: bool = False
+    graded: bool = False
+    """True if two successes or two failures had different rewards."""
+    first: list[float | None] = msgspec.field(default_factory=lambda: [None, None])
+    """First reward of a failure and of a success."""
+
+    def observe(self, reward: float, *, success: bool, guessed: bool) -> None:
+        self.guessed |= guessed
+        if self.first[success] is None:
+            self.first[success] = reward
+        self.graded |= self.first[success] != reward
+
+    def problem(self, config: Config) -> str:
+        """Return what the user should know, as a sentence without its full stop, or an empty string."""
+        advantage, coefficient = config.learner.advantage, config.allocation.coefficient
+        problems = [GUESSED] if self.guessed else []
+        if self.graded and (advantage == "raft" or (advantage == "allocated" and coefficient != "rloo")):
+            key = 'learner.advantage = "raft"' if advantage == "raft" else f'allocation.coefficient = "{coefficient}"'
+            problems.append(
+                f"{key} trains on all successes alike and ignores the size of graded rewards: to learn from it, use "
+                '"rloo" with groups (allocation.rollouts_per_prompt = 4, allocation.min_rollouts = 2)'
+            )
+        return "; ".join(problems)

@@ -1,0 +1,61 @@
+"""Decides whether a scored response is a success, which the size of its reward alone does not say."""
+
+from __future__ import annotations
+
+import math
+import re
+from itertools import islice
+
+from msgspec.structs import replace
+
+from gvm_stream.config.verifier import ANSWER_KINDS, VerifierSection, functions_of
+from gvm_stream.rewards import MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
+
+_CORRECTNESS = re.compile(r"(?<![a-z])(acc|accuracy|correct|correctness|success)(?![a-z])", re.IGNORECASE)
+_SHAPING = re.compile(r"(?<![a-z])(format|length|overlong|penalty|repetition)", re.IGNORECASE)
+_UNAMBIGUOUS = (-1, 0, 1)
+
+
+def with_success(settings: VerifierSection, verdict: Verdict) -> Verdict:
+    """Return the verdict with `accepted` decided. Parts that are NaN do not apply, and are taken out."""
+    if not isinstance(verdict, VerdictScored):
+        return verdict
+    parts = {name: value for name, value in verdict.parts.items() if math.isfinite(value)}
+    names = _deciding(settings, list(verdict.parts))
+    values = [parts[name] for name in names if name in parts]
+    if names and not values:
+        return VerdictUnscorable(
+            f"there is no value for {' or '.join(names)}, which decides success (verifier.success); the parts of the "
+            f"reward are: {', '.join(parts)[:200] or 'none'}",
+            "external",
+        )
+    value = values[0] if len(values) == 1 else verdict.reward
+    threshold = settings.success_threshold
+    success = value >= (SUCCESS_REWARD if threshold == "auto" else threshold)
+    return replace(
+        rescored(verdict, verdict.reward, success=success),
+        guessed=threshold == "auto" and (len(values) > 1 or value not in _UNAMBIGUOUS),
+        parts={name[:MAX_PART_NAME]: part for name, part in islice(parts.items(), MAX_PARTS)},
+    )
+
+
+def rescored(verdict: VerdictScored, reward: float, *, success: bool) -> VerdictScored:
+    """Return the verdict with this reward and success. The success is stated only if the reward does not imply it."""
+    return replace(verdict, reward=reward, success=None if success == (reward >= SUCCESS_REWARD) else success)
+
+
+def _deciding(settings: VerifierSection, parts: list[str]) -> list[str]:
+    """Return the parts that may mean success, or none if the whole reward does."""
+    summands = [*settings.weights, *functions_of(settings)]
+    if settings.success:
+        is_whole = settings.success not in parts and settings.success in (*summands, settings.kind)
+        return [] if is_whole else [settings.success]
+    if settings.success_threshold != "auto" or not parts:
+        return []
+    weights = {kind: weight for kind, weight in settings.weights.items() if kind in ANSWER_KINDS and kind in parts}
+    if weights and max(weights.values()) >= 0:
+        return [max(weights, key=weights.__getitem__)]
+    parts = [name for name in parts if not _SHAPING.search(name)]
+    telling = [name for name in parts if _CORRECTNESS.search(name.rpartition(".")[2])]
+    return telling or [name for name in parts if name in summands]
