@@ -35,6 +35,7 @@ HISTORY_S = 5.0
 EXAMPLES = ROOT / "examples"
 RUN = (
     *("run", str(EXAMPLES / "arithmetic.toml"), "--plain", "--run.steps=100000", "--eval.prompts=20"),
+    "--verifier.weights={exact=1.0}",  # the parts of a reward have a metric
     "--data.heldout=",  # several held-out sets have metrics of their own
     f"--data.heldout_sets.chains.path={EXAMPLES / 'arithmetic' / 'heldout.jsonl'}",
     f"--data.heldout_sets.sums.path={EXAMPLES / 'smollm2' / 'heldout.jsonl'}",

@@ -66,7 +66,7 @@ def test_names_are_unique_and_say_their_unit() -> None:
 
 
 def test_labels_come_from_closed_sets() -> None:
-    configured = {"gvm_heldout_set_accuracy"}  # the names of the sets
+    configured = {"gvm_heldout_set_accuracy", "gvm_reward_part_mean"}  # the names of the sets and parts
     assert all(bool(spec.label) == bool(spec.values) for spec in TABLE if spec.name not in configured)
     assert all(bool(spec.buckets) == (spec.kind == "histogram") for spec in TABLE)
     assert all(not spec.label for spec in TABLE if spec.kind == "histogram")
@@ -287,3 +287,12 @@ def test_no_endpoint_is_no_reason_to_stop(caplog: pytest.LogCaptureFixture) -> N
     with Metrics("learner").serve(MetricsSection(host="203.0.113.1"), Health(60)) as port:
         assert port == 0
     assert "metrics.host = '203.0.113.1' cannot be used" in caplog.messages[-1]
+
+
+def test_parts_of_the_reward_are_those_of_the_last_batch_and_their_names_stay_text() -> None:
+    metrics, odd = Metrics("allocator"), 'a"}\n\\'
+    metrics.set_all("gvm_reward_part_mean", {"gone": 1.0})
+    metrics.set_all("gvm_reward_part_mean", {odd: -2.0})
+    found = {labels: value for (name, labels), value in samples(metrics).items() if name == "gvm_reward_part_mean"}
+    assert found == {(("part", odd),): -2.0}
+    assert "gvm_reward_part_mean/gone" not in metrics.scalars()

@@ -179,24 +179,8 @@ def no_response(prompt, level):
     return 1
 
 
-def batched(prompts, completions, **kwargs):
-    return [1 for _ in completions]
-
-
 def one_parameter(answer):
     return 1
-
-
-async def asynchronous(answer, response):
-    return 1
-
-
-class Judge:
-    async def __call__(self, answer, response):
-        return 1
-
-
-asynchronous_object = Judge()
 
 
 def generator(answer, response):
@@ -208,11 +192,8 @@ def generator(answer, response):
     [
         ("unknown_column", "'difficulty', .*; there is prompt, response, completion, answer, question, level$"),
         ("no_response", "no parameter for the response"),
-        ("batched", "the parameter 'prompts', which nothing provides"),
         ("one_parameter", "no parameter for the response"),
-        ("asynchronous", "is an async function"),
-        ("asynchronous_object", "is an async function"),
-        ("generator", "or a generator"),
+        ("generator", "is a generator"),
     ],
 )
 def test_a_function_that_cannot_be_called_is_refused_with_what_there_is(function: str, message: str) -> None:
@@ -267,7 +248,7 @@ def ask(url: str, *, retries: int = 3, timeout_s: float = 10.0) -> Verdict:
 
 def test_the_service_gets_the_item_and_its_reply_is_the_reward(serve: Serve) -> None:
     url, bodies = serve([(200, b'{"reward": 0.75, "note": "extra members do no harm"}')])
-    assert ask(url) == VerdictScored(0.75, rule=f"{url} replied 0.75")
+    assert ask(url) == VerdictScored(0.75, rule=f"{url} replied 0.75", guessed=True)
     assert msgspec.json.decode(bodies[0]) == {"prompt": "train-1", "response": ITEM.response, "answer": "4"}
 
 

@@ -16,7 +16,11 @@ from unittest.mock import Mock, patch
 import numpy as np
 import pytest
 
+from gvm_stream.config import VerifierSection
 from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.verify.reward_function import row_context
+from gvm_stream.verify.rules import judge
+from gvm_stream.verify.verdict import VerifyItem
 from tests.host_rewards import SHAPES
 
 os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # on Linux, too, this keeps Ray to the loopback address
@@ -346,3 +350,23 @@ def test_a_guess_at_success_is_warned_of_once_and_a_missing_part_is_named(config
 def test_what_cannot_work_is_refused_by_name(config, options) -> None:
     with pytest.raises(ValueError, match=f"{next(iter(options))} = "):
         Trainer(config, options)
+
+
+@pytest.mark.parametrize(
+    ("function", "right", "rewards"),
+    [
+        (":default_compute_score", "#### 42", (1, 0)),
+        (".gsm8k:compute_score", "#### 42", (1, 0)),
+        (".math_reward:compute_score", "\\boxed{42}", (1, 0)),
+        (".math_batch:compute_score_batched", "\\boxed{42}", (1, 0)),
+        (".math_dapo:compute_score", "Answer: 42", (1, -1)),
+        (".prime_math:compute_score", "\\boxed{42}", (1, 0)),
+    ],
+)
+def test_the_reward_functions_that_verl_ships_run_in_the_stream(function: str, right: str, rewards) -> None:
+    settings = VerifierSection(kind="python", function=f"verl.utils.reward_score{function}")
+    row = {"data_source": "openai/gsm8k", "reward_model": {"ground_truth": "42"}, "extra_info": {"index": 0}}
+    columns = row_context(settings, row, "6*7=")
+    items = [VerifyItem(answer="42", response=text, columns=columns) for text in (right, right.replace("42", "41"))]
+    verdicts = [judge(settings, item) for item in items]
+    assert [(v.reward, v.accepted, v.guessed) for v in verdicts] == [(reward, reward > 0, False) for reward in rewards]

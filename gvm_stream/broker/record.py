@@ -151,7 +151,7 @@ class Record(msgspec.Struct):
 
     def diagnose(self, max_tokens: int, of_rewards: str = "") -> str:
         """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
-        empty text otherwise. `max_tokens` is the length cap of responses, and `of_rewards` a problem with the rewards."""
+        empty text otherwise. `max_tokens` is the length cap, and `of_rewards` a problem with the rewards."""
         found = _both(of_rewards, diagnosis([row.stats for row in self.steps[-SEVERAL:]], max_tokens))
         if len(self.steps) >= SEVERAL or found:  # until then, the first evaluation says more
             self.diagnosis = found

@@ -237,8 +237,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     for bound, value in (("estimate", gain.gain), ("low", gain.low), ("high", gain.high)):
         metrics.set("gvm_allocator_gain", math.nan if value is None else value, label=bound)
     for row in state.record.steps[-1:]:
-        for name, mean in row.parts.items():
-            metrics.set("gvm_reward_part_mean", mean, name)
+        metrics.set_all("gvm_reward_part_mean", row.parts)
     metrics.set("gvm_price", allocator.price)
     metrics.set("gvm_gradient_variance_predicted", allocator.variance)
     metrics.set("gvm_prompts_retired", len(allocator.retired))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
@@ -207,11 +206,7 @@ def with_function_files(verifier: VerifierSection, change: Callable[[str], str])
 def reward_problem(verifier: VerifierSection, *, other_parts: bool) -> str:
     """Return a sentence about keys that do not add up to a reward with a success, or an empty string. `other_parts` is
     true if an environment or the rows decide how responses are judged."""
-    weights, functions, threshold = verifier.weights, verifier.functions, verifier.success_threshold
-    numbers = {"weights": weights.values(), "functions": functions.values(), "success_threshold": [threshold]}
-    for key, values in numbers.items():
-        if any(isinstance(value, float) and not math.isfinite(value) for value in values):
-            return f"verifier.{key} = {getattr(verifier, key)} must be finite"
+    weights, functions = verifier.weights, verifier.functions
     if functions and (verifier.function or "python" in weights):
         other = f'verifier.function = "{verifier.function}"' if verifier.function else "verifier.weights.python"
         return f"{other} has no effect beside verifier.functions: give each function its weight there"

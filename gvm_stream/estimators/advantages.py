@@ -18,7 +18,6 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -29,7 +28,7 @@ from gvm_stream.estimators.base import ADVANTAGES as ADVANTAGES
 from gvm_stream.estimators.base import Advantage as Advantage
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
-from gvm_stream.estimators.base import same
+from gvm_stream.estimators.base import in_unit_range, same
 
 LEAST_ENERGY = 1e-200
 """Least energy that is computed with. A response of which the policy is certain has an energy of 0, up to rounding."""
@@ -175,7 +174,7 @@ class Shrunken(Advantage, frozen=True):
         return np.asarray(r - (a + r.sum() - r) / (a + b + len(r) - 1))
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
-        return super().of_batch(_in_unit_range(groups))
+        return super().of_batch(in_unit_range(groups))
 
 
 @ADVANTAGES.register("order_stat")
@@ -218,7 +217,7 @@ class Bnpo(Advantage, frozen=True):
     compares: ClassVar[bool] = True
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
-        groups = _in_unit_range(groups)
+        groups = in_unit_range(groups)
         means = np.array([g.rewards.mean() for g in groups])
         a, b = _beta_by_moments(means)
         alpha, beta = max(1.0, 1 + a / 3), max(1.0, 1 + b / 3)
@@ -268,12 +267,3 @@ def _beta_by_moments(means: Floats) -> tuple[float, float]:
     mean = float(means.mean())
     strength = mean * (1 - mean) / float(means.var(ddof=1)) - 1
     return strength * mean, strength * (1 - mean)
-
-
-def _in_unit_range(groups: Sequence[Group]) -> list[Group]:
-    """Return the groups with the lowest reward at 0 and the highest at 1. If all are equal, success decides."""
-    rewards = np.concatenate([g.rewards for g in groups] or [np.zeros(1)])
-    if same(rewards):
-        return [replace(g, rewards=g.accepted.astype(float)) for g in groups]
-    low, span = rewards.min(), np.ptp(rewards)
-    return [replace(g, rewards=(g.rewards - low) / span) for g in groups]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal
 
 import msgspec
@@ -124,3 +124,20 @@ def same(r: Floats) -> bool:
     """Return True if the rewards do not differ: there is only one, or they are equal up to rounding, because the
     floating-point mean of equal numbers may differ from them."""
     return bool(np.ptp(r) <= SAME_REWARD * np.abs(r).max())
+
+
+def reward_scale(groups: Sequence[Group]) -> tuple[float, float]:
+    """Return the lowest reward of a batch and the distance to the highest. They stand for the 0 and 1 of estimators
+    that are published for such rewards. If all are equal, a success stands for 1 and a failure for 0."""
+    rewards = np.concatenate([r for g in groups for r in (g.rewards, g.answers[~np.isnan(g.answers)])] or [[0.0]])
+    if same(rewards):
+        return float(rewards[0]) - any(g.accepted.any() for g in groups), 1.0
+    return float(rewards.min()), float(np.ptp(rewards))
+
+
+def in_unit_range(groups: Sequence[Group]) -> list[Group]:
+    low, span = reward_scale(groups)
+    return [
+        replace(g, rewards=(g.rewards - low) / span, answers=(g.answers - low) / span, successes=g.accepted)
+        for g in groups
+    ]

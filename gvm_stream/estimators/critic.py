@@ -31,7 +31,7 @@ class Critic(Protocol):
 
     def expected(self, states: Sequence[States]) -> Floats:
         """Return the expected reward of each rollout of a prompt, [n]. It must not depend on the rollout's own tokens,
-        since the gradient would otherwise be biased."""
+        since the gradient would otherwise be biased. NaN, while it has learnt nothing, stands for the lowest reward."""
 
     def learn(self, batch: Sequence[tuple[Floats, Sequence[States]]]) -> None:
         """Learn from the groups of a batch, given as the rewards [n] and the states of their rollouts. Expected rewards

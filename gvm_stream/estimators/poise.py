@@ -22,9 +22,10 @@ class Poise(WithCritic, frozen=True):
     gives a signal even if all rewards are equal. Source: POISE, arXiv 2605.07579, with pairs of rollouts.
 
     As published, V is a ridge regression that learns the mean reward of the other rollouts from the states of one. It
-    learns from a batch after the baselines of that batch were given; in the first batch they are 0. In place of a
-    buffer of recent rollouts it keeps sums, in which the weight of a batch is multiplied by `decay` with each later
-    one. `penalty` is the strength of the regularisation (`Ridge`). V lies between the least and the greatest reward.
+    learns from a batch after the baselines of that batch were given; the first batch has its lowest reward
+    for one. In place of a buffer of recent rollouts it keeps sums, in which the weight of a batch is multiplied by
+    `decay` with each later one. `penalty` is the strength of the regularisation (`Ridge`). V lies between the least and
+    the greatest reward.
     """
 
     single: ClassVar[bool] = True
@@ -45,11 +46,11 @@ class CrossRollout:
 
     def expected(self, states: Sequence[States]) -> Floats:
         prompts, wholes = _features(states)
-        values = self._others.predict(wholes)
+        values = self._others.predict(wholes, np.nan)
         sampled = np.isfinite(values)
         others = sampled.sum() - sampled
         total = values.sum(where=sampled) - np.where(sampled, values, 0.0)
-        return np.where(others > 0, total / np.maximum(others, 1), self._alone.predict(prompts))
+        return np.where(others > 0, total / np.maximum(others, 1), self._alone.predict(prompts, np.nan))
 
     def learn(self, batch: Sequence[tuple[Floats, Sequence[States]]]) -> None:
         features, rewards, means = [], [], []

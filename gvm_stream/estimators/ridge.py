@@ -42,10 +42,10 @@ class Ridge:
             self.bounds[:] = min(self.bounds[0], z[:, -1].min()), max(self.bounds[1], z[:, -1].max())
         self._line = None
 
-    def predict(self, features: Floats) -> Floats:
-        """Return the predictions [n] for features [n, F]; 0 before there was any example."""
+    def predict(self, features: Floats, default: float = 0.0) -> Floats:
+        """Return the predictions [n] for features [n, F]; `default` before there was any example."""
         if not self.sums[0, 0]:
-            return np.zeros(len(features))
+            return np.full(len(features), default)
         if self._line is None:
             self._line = self._fit()
         coefficients, intercept = self._line

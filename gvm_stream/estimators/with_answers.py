@@ -3,6 +3,7 @@ rollouts (`ExtraAnswers`)."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Annotated, ClassVar, Literal
 
@@ -11,7 +12,7 @@ from msgspec import Meta
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.coefficients import SAME_REWARD
-from gvm_stream.estimators.base import ADVANTAGES, Advantage, ExtraAnswers, Group
+from gvm_stream.estimators.base import ADVANTAGES, Advantage, ExtraAnswers, Group, in_unit_range
 
 PARTS = 4
 """Number of budgets if none are given."""
@@ -43,7 +44,7 @@ class Brpo(Advantage, frozen=True):
 
     V1 is the mean of the R_k before s, weighted by 2^k, times the sum of the P_k from s on. V2 is the mean of the first
     term over the other rollouts, or 0 if there are none. A rollout with an answer that has no verdict gets the
-    advantage 0 and does not count in V2.
+    advantage 0 and does not count in V2. The rewards of a batch are scaled to the range from 0 to 1.
 
     Source: BRPO in AnytimeReasoner, arXiv 2505.13438, and its released code. V2 has the leave-one-out form, which is
     unbiased (the published one includes the rollout itself). The forced answers themselves are not trained on.
@@ -91,6 +92,9 @@ class Brpo(Advantage, frozen=True):
         rounded = np.abs(advantages) <= SAME_REWARD * np.abs(rewards).max()
         advantages[rounded | ~known[:, None]] = 0.0
         return np.asarray(advantages[:, np.searchsorted(budgets, np.arange(group.lengths.max()), side="right")])
+
+    def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
+        return super().of_batch(in_unit_range(groups))
 
     def _budgets(self, max_tokens: int) -> tuple[int, ...]:
         if not self.budgets:

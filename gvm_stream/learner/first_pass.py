@@ -14,6 +14,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.estimators.advantages import Advantage, Measured
+from gvm_stream.estimators.base import reward_scale
 from gvm_stream.estimators.critic import Critic, States, WithCritic
 from gvm_stream.learner.batch import Comparison, MicroBatch
 from gvm_stream.learner.hooks.states import StateReader
@@ -66,12 +67,15 @@ class LateAdvantages:
         """Return, for every work id, its advantage [1] or those of its tokens [T]. Rollouts whose advantages were known
         before are left out."""
         found: dict[int, Floats] = {}
+        comparisons = list(comparisons)
+        lowest, _ = reward_scale([compared.group for compared in comparisons])
         for compared in comparisons:
             group, members = compared.group, [seen[work] for work in compared.works]
             if self._critic is not None and isinstance(self._advantage, WithCritic):
                 states = [s.states for s in members if s.states is not None]
                 self._batch.append((group.rewards, states))
-                advantages = self._advantage.of_expected(group, self._critic.expected(states))
+                expected = np.nan_to_num(self._critic.expected(states), nan=lowest)
+                advantages = self._advantage.of_expected(group, expected)
                 found |= zip(compared.works, advantages[:, None], strict=True)
             elif self._advantage.measured:
                 measured = Measured(log_ratios=[s.log_ratios for s in members], energies=[s.energies for s in members])

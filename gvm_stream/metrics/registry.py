@@ -77,9 +77,16 @@ class Metrics(Collector):
 
     def name_labels(self, name: str, values: Iterable[str]) -> None:
         """Let the label of a gauge have these values, which the configuration names."""
-        self._named[name] = tuple(values)
         start = next(spec.start for spec in self._specs if spec.name == name)
-        self._gauges.update({(name, value): start for value in self._named[name]})
+        self.set_all(name, dict.fromkeys(values, start))
+
+    def set_all(self, name: str, values: Mapping[str, float]) -> None:
+        """Replace the series of a gauge whose label has no fixed values."""
+        gone = set(self._named.get(name, ())) - values.keys()
+        self._gauges.update({(name, label): value for label, value in values.items()})
+        self._named[name] = tuple(values)
+        for label in gone:
+            del self._gauges[name, label]
 
     def observe(self, name: str, value: float) -> None:
         """Add a value to a histogram. A value that is not finite is ignored, because the histogram's sum would never be
@@ -161,7 +168,7 @@ class Metrics(Collector):
         else:
             made, series = GaugeMetricFamily(spec.name, spec.help, labels=labels), self._gauges
         for value in self._values(spec):
-            made.add_metric((value,) if labels else (), series[spec.name, value])
+            made.add_metric((value,) if labels else (), series.get((spec.name, value), spec.start))
         return made
 
     def _values(self, spec: Spec) -> tuple[str, ...]:

@@ -6,9 +6,11 @@ import asyncio
 import functools
 import inspect
 import json
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
+
+from msgspec.structs import replace
 
 from gvm_stream.config.verifier import VerifierSection, functions_of, used_kinds
 from gvm_stream.errors import ConfigError
@@ -87,23 +89,47 @@ def call(
     path: str, item: VerifyItem, options: Mapping[str, object] | None = None, logged: dict[object, object] | None = None
 ) -> object:
     """Return what the function returns for a response. What it passes to TRL's `log_metric` is put into `logged`."""
-    row, options = _flat(json.loads(item.columns or "{}")), options or {}
+    return _call(path, item, [item.response], options or {}, {} if logged is None else logged)[0]
+
+
+def compares_completions(path: str, item: VerifyItem, options: Mapping[str, object]) -> bool:
+    """Return whether a function that takes lists gives other rewards to responses that come together than to each
+    alone. That of a function which draws at random is not compared."""
+    if not _binding(path, tuple(_row(item)), tuple(options)).batched:
+        return False
+    responses = [item.response, "I do not know.", f"Let me think about it step by step. {item.response}"]
+    alone, again = ([_call(path, item, [one], options, {})[0] for one in responses] for _ in range(2))
+    return alone == again != _call(path, item, responses, options, {})
+
+
+def _call(
+    path: str, item: VerifyItem, responses: Sequence[str], options: Mapping[str, object], logged: dict[object, object]
+) -> list[object]:
+    row = _row(item)
     binding = _binding(path, tuple(row), tuple(options))
     if Given.PROMPT in binding.sources and not item.question:
         binding = binding._replace(kwargs={name: of for name, of in binding.kwargs.items() if of is not Given.PROMPT})
     taken = {name: options[name] for name in _options_taken(path, tuple(options))}
     function = functools.partial(load_function(path), **taken)
-    values = functools.partial(_values, item, row, {} if logged is None else logged)
+
+    def invoke(*, as_messages: bool) -> list[object]:
+        items = [replace(item, response=response) for response in responses]
+        return _invoke(function, binding, [_values(one, row, logged, as_messages=as_messages) for one in items])
+
     try:
-        return _invoke(function, binding, values(as_messages=MESSAGES in row))
+        return invoke(as_messages=MESSAGES in row)
     except (TypeError, AttributeError) as error:
         # Here a text, too, goes through the chat template, so the data do not say which form the function expects.
         if not {Given.CONVERSATION, Given.COMPLETION}.intersection(binding.sources):
             raise
         try:
-            return _invoke(function, binding, values(as_messages=MESSAGES not in row))
+            return invoke(as_messages=MESSAGES not in row)
         except (TypeError, AttributeError) as other:
             raise TypeError(f"{error}; with {'texts' if MESSAGES in row else 'conversations'}: {other}") from other
+
+
+def _row(item: VerifyItem) -> Mapping[str, object]:
+    return _flat(json.loads(item.columns or "{}"))
 
 
 def _values(
@@ -127,20 +153,23 @@ def _values(
     return values
 
 
-def _invoke(function: Callable[..., object], binding: Binding, values: Mapping[Source, object]) -> object:
+def _invoke(
+    function: Callable[..., object], binding: Binding, batch: Sequence[Mapping[Source, object]]
+) -> list[object]:
     def argument(source: Source) -> object:
-        return [values[source]] if binding.batched and source not in TRL_OBJECTS.values() else values[source]
+        is_list = binding.batched and source not in TRL_OBJECTS.values()
+        return [values[source] for values in batch] if is_list else batch[0][source]
 
     result: Any = function(*map(argument, binding.args), **{name: argument(of) for name, of in binding.kwargs.items()})
     if inspect.isawaitable(result):
         result = _event_loop().run_until_complete(result)
     if not binding.batched:
-        return result
-    if isinstance(result, str | Mapping) or not hasattr(result, "__len__") or len(result) != 1:
+        return [result]
+    if isinstance(result, str | Mapping) or not hasattr(result, "__len__") or len(result) != len(batch):
         raise ValueError(
             f"it takes lists and returned a {type(result).__name__}, expected one reward for each completion"
         )
-    return result[0]
+    return list(result)
 
 
 @functools.cache

@@ -50,6 +50,9 @@ def live(row: Row, folder: Path) -> None:
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)
         assert content["rollouts_by_fate"]["trained"]
+        if row.reward == "shaped":
+            assert content["heldout_reward"][1] < 0 <= content["heldout_after"]
+            assert all(batch["parts"].keys() == {"parity", "brevity"} for batch in content["history"]["steps"])
         # Without a lag, every batch shows whether the engine has computed what the learner computes.
         assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < AGREEMENT[row.dtype]
         checkpoints = sorted((run / "checkpoints").glob("[bs]*"))

@@ -41,6 +41,8 @@ class Row(NamedTuple):
     average: str = "none"
     policy: str = "uniform"
     """Not one of the pairs: the allocator sees nothing of models and optimisers. `SELECTING` has its rows."""
+    reward: str = "binary"
+    """Nor is this. `SHAPED` has its rows."""
 
     def __str__(self) -> str:
         return "-".join(map(str, self))
@@ -65,6 +67,10 @@ SELECTING = [
     Row("gpt-oss", source="environment", policy="elimination"),
     Row("Qwen3", "bfloat16", policy="prompt_gdro"),
 ]
+SHAPED = [
+    Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
+    Row("Gemma-3", ranks=2, policy="neyman", reward="shaped"),
+]
 
 
 def covering(candidates: list[Row], covered: set[tuple]) -> list[Row]:
@@ -87,12 +93,17 @@ def table() -> tuple[list[Row], list[Row]]:
     living = covering([row for row in every if not row.refusal], set())
     refused = covering([row for row in every if row.refusal], set().union(*(row.pairs for row in living)))
     triples = [Row(family, "float32", engine) for family in FAMILIES for engine in FACTORS["engine"]]
-    return living + SELECTING, refused + [row for row in triples if row.refusal]
+    return living + SELECTING + SHAPED, refused + [row for row in triples if row.refusal]
 
 
 def parity(response: str) -> float:
     """A reward that random weights earn, too."""
     return sum(response.encode()) % 2
+
+
+async def brevity(completion_ids, **kwargs):
+    """As in TRL, and so low that no sum is above 0."""
+    return [-2 - len(ids) / 40 for ids in completion_ids]
 
 
 def write_config(row: Row, folder: Path) -> Path:
@@ -129,6 +140,10 @@ def write_config(row: Row, folder: Path) -> Path:
         config["data"]["train"] = str(ROOT / "examples" / "arithmetic" / "heldout.jsonl")
         (folder / "parity.py").write_text(inspect.getsource(parity))
         config["verifier"] = {"kind": "python", "function": "parity:parity", "overlong": {"mode": "score"}}
+        if row.reward == "shaped":
+            (folder / "brevity.py").write_text(inspect.getsource(brevity))
+            functions = {f"{folder}/{name}.py:{name}": 1.0 for name in ("parity", "brevity")}
+            config["verifier"] = {"functions": functions, "success": "parity"}
     else:
         config["environment"] = {"id": "two_turns", "folder": str(ROOT / "tests" / "environments")}
     if row.teacher == "teacher":  # padded further than most models, and less far than one

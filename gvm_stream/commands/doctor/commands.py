@@ -31,7 +31,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
-    from gvm_stream.commands.doctor import content, engines, machine, memory, network
+    from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward
     from gvm_stream.config.rules import models_of
     from gvm_stream.config.verifier import used_kinds
 
@@ -66,6 +66,8 @@ def checks(config: Config | None) -> Mapping[str, Check]:
         "data": lambda: content.data(config),
         "first prompt": lambda: content.prompt(config),
     }
+    if "python" in used_kinds(config.verifier) and not config.environment.id:
+        table["reward"] = lambda: reward.reward(config)
     if teacher := models_of(config).get("learner.teacher"):
         table["teacher"] = lambda: content.model(teacher, "learner.teacher")
     if stream.weights_address:

@@ -92,13 +92,7 @@ def prompt(config: Config) -> Finding:
         return Finding("ok", "the environment writes it when a rollout begins; `gvm-stream rollouts` shows it")
     try:
         encoder = _encoder(config)
-        source = prompt_sources(config.data, "train")[0]
-        encoder = encoder and encoder.with_system(source.data.system)
-        rows = source_rows(
-            source, "train", entries="reasoning_gym" in used_kinds(config.verifier), verifier=config.verifier
-        )
-        read = (read_prompt(source.data, config.verifier, encoder, "train", row) for row in islice(rows, ROWS))
-        first = next((prompt for prompt in read if isinstance(prompt, Prompt)), None)
+        first = first_prompt(config, encoder)
     except GvmStreamError:
         first = None
     if not encoder or not first:
@@ -108,6 +102,15 @@ def prompt(config: Config) -> Finding:
     except ModelError as error:
         return Finding("fail", str(error), "take the tokenizer that the model was trained with")
     return Finding("ok", encoder.show(first))
+
+
+def first_prompt(config: Config, encoder: PromptEncoder | None) -> Prompt | None:
+    """Return the first usable prompt for training. Raise GvmStreamError if the data cannot be read."""
+    source, by_task = prompt_sources(config.data, "train")[0], "reasoning_gym" in used_kinds(config.verifier)
+    encoder = encoder and encoder.with_system(source.data.system)
+    rows = source_rows(source, "train", entries=by_task, verifier=config.verifier)
+    read = (read_prompt(source.data, config.verifier, encoder, "train", row) for row in islice(rows, ROWS))
+    return next((prompt for prompt in read if isinstance(prompt, Prompt)), None)
 
 
 def _encoder(config: Config) -> PromptEncoder | None:

@@ -22,6 +22,7 @@ from gvm_stream.commands.rollouts import Rollout, decoded, lines
 from gvm_stream.commands.terminal import count, duration, share
 from gvm_stream.config import Config
 from gvm_stream.errors import DataError, ModelError, plain
+from gvm_stream.rewards import MAX_PARTS
 
 ENDS = {
     "expired": "attempts whose process died or got stuck",
@@ -142,13 +143,13 @@ def _reward_parts(batch: list[float], steps: list[dict[str, Any]]) -> list[Chart
     parts = [row.get("parts", {}) for row in steps]
     return [
         charts.line_chart(
-            f"Reward: {name}",
+            f"Reward: {plain(name)}",
             "batches",
             batch,
             [Series("mean", [float(of.get(name, math.nan)) for of in parts])],
             note="Before its weight.",
         )
-        for name in dict.fromkeys(name for of in parts for name in of)
+        for name in list(dict.fromkeys(name for of in parts for name in of))[:MAX_PARTS]
     ]
 
 
