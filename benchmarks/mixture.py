@@ -41,7 +41,7 @@ COMMON = {
     "allocation.prompts_per_step": 48,
     "learner.advantage": "allocated",
     "learner.lora_rank": 16,
-    "learner.mini_batches": 4,
+    "learner.mini_batches": 12,
     "learner.lr": 2e-4,
     "learner.keep_checkpoints": 100,
 }

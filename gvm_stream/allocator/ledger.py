@@ -8,7 +8,9 @@ twice.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from enum import StrEnum
+from itertools import count
 from typing import Any, get_args
 
 import msgspec
@@ -62,26 +64,36 @@ class Ledger:
         """Number of tokens counted for each expired attempt, in case its owner still reports."""
 
     def issue(self, *, group: int, prompt: PromptId, index: int, step: int, min_version: int, reason: str) -> WorkItem:
-        item = WorkItem(
-            work=self._next,
-            attempt=0,
-            group=group,
-            prompt=prompt,
-            index=index,
-            step=step,
-            min_version=min_version,
-            reason=reason,
-        )
-        self._next += self._stride
-        self._start(item)
-        return item
+        return self.issue_all(group, prompt, range(index, index + 1), step, min_version, {index: reason})[0]
+
+    def issue_all(
+        self, group: int, prompt: PromptId, indices: range, step: int, min_version: int, reasons: Mapping[int, str]
+    ) -> list[WorkItem]:
+        """Issue rollouts of one visit. `reasons` has the reason of each index."""
+        items = []
+        for work, index in zip(count(self._next, self._stride), indices):
+            item = self._running[work] = WorkItem(
+                work=work,
+                attempt=0,
+                group=group,
+                prompt=prompt,
+                index=index,
+                step=step,
+                min_version=min_version,
+                reason=reasons[index],
+            )
+            items.append(item)
+        self._next += self._stride * len(items)
+        self.issued += len(items)
+        return items
 
     def reissue(self, item: WorkItem) -> WorkItem:
         """Start a new attempt at work whose last attempt has ended, and return its work item."""
         if item.work in self._running:
             raise ValueError(f"work {item.work} is still running as attempt {self._running[item.work].attempt}")
         again = msgspec.structs.replace(item, attempt=item.attempt + 1, reason=f"attempt {item.attempt + 2}")
-        self._start(again)
+        self._running[again.work] = again
+        self.issued += 1
         return again
 
     def settle(self, work: int, attempt: int, outcome: Outcome) -> Settlement:
@@ -90,7 +102,7 @@ class Ledger:
         if item is not None and item.attempt == attempt:
             del self._running[work]
             self.ended[NAMES[type(outcome)]] += 1
-            if isinstance(outcome, Expired):
+            if type(outcome) is Expired:
                 self._expired[work, attempt] = outcome.tokens
                 if len(self._expired) > MOST_EXPIRED:
                     del self._expired[next(iter(self._expired))]
@@ -145,7 +157,3 @@ class Ledger:
         self.ended = Counter(state["ended"])
         self._running = {item.work: item for item in msgspec.convert(state["running"], list[WorkItem])}
         self._expired = {(work, attempt): tokens for work, attempt, tokens in state["expired"]}
-
-    def _start(self, item: WorkItem) -> None:
-        self._running[item.work] = item
-        self.issued += 1

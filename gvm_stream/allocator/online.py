@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from heapq import heappop, heappush
 from typing import Any
 
@@ -176,17 +177,11 @@ class OnlineAllocator:
                 # The rollouts of a prompt are issued together, so that samplers can share the work on the prompt.
                 prompt = self.prompts.ids[visit.prompt]
                 kind = "shadow-uniform" if visit.shadow else self.settings.policy
-                for index in range(len(visit.works), min(len(visit.works) + slots - len(items), visit.target)):
-                    item = self.ledger.issue(
-                        group=visit.number,
-                        prompt=prompt,
-                        index=index,
-                        step=visit.step,
-                        min_version=min_version,
-                        reason=f"{kind}: {index + 1} of {visit.target}",
-                    )
-                    visit.launch(item.work)
-                    items.append(item)
+                indices = range(len(visit.works), min(len(visit.works) + slots - len(items), visit.target))
+                reasons = _reasons(kind, visit.target)
+                issued = self.ledger.issue_all(visit.number, prompt, indices, visit.step, min_version, reasons)
+                visit.launch(*[item.work for item in issued])
+                items += issued
             elif not self._plan_next():
                 break
         return items
@@ -225,15 +220,18 @@ class OnlineAllocator:
         if item is None:
             self.account.extend(Fate.FAILED, settlement.tokens)
             return Told(reception)
-        again = isinstance(outcome, UNMADE) and item.attempt + 1 < self.settings.max_attempts
-        if again and self._visits.is_open(item.group):
+        if isinstance(outcome, Scored):
+            if (threshold := self.settings.success_threshold) is not None and outcome.success is None:
+                outcome = msgspec.structs.replace(outcome, success=bool(outcome.reward >= threshold))
+        elif isinstance(outcome, UNMADE) and self._may_retry(item):
             self._visits.attempt_failed(item, outcome)
             heappush(self._retry, (item.step, item.work, item))
             return Told(reception)
-        threshold = self.settings.success_threshold
-        if threshold is not None and isinstance(outcome, Scored) and outcome.success is None:
-            outcome = msgspec.structs.replace(outcome, success=bool(outcome.reward >= threshold))
-        return Told(reception, *self._visits.record(item, outcome))
+        kept, closed = self._visits.record(item, outcome)
+        return Told(reception, kept, closed)
+
+    def _may_retry(self, item: WorkItem) -> bool:
+        return item.attempt + 1 < self.settings.max_attempts and self._visits.is_open(item.group)
 
     def observe_energy(self, work: int, energy: float) -> bool:
         """Take the squared gradient norm of a scored rollout, measured later than its verdict but before its batch is
@@ -443,3 +441,8 @@ class OnlineAllocator:
         return self.prompts.next(
             count, self._versions[-1], self.settings.readmit_versions, self._visits.is_busy, exclude
         )
+
+
+@lru_cache(maxsize=256)
+def _reasons(kind: str, rollouts: int) -> dict[int, str]:
+    return {index: f"{kind}: {index + 1} of {rollouts}" for index in range(rollouts)}

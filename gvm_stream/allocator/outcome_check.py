@@ -30,8 +30,8 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
         return f"reward {outcome.reward:g}, expected {rewards[0]:g} to {rewards[1]:g}"
     if outcome.success is not None and type(outcome.success) is not bool:
         return f"success {_typed(outcome.success)}, expected a bool"
-    if outcome.energy is not None and energy_problem(outcome.energy):
-        return energy_problem(outcome.energy)
+    if outcome.energy is not None and (problem := _quantity_problem("energy", outcome.energy)):
+        return problem
     if outcome.entropy is not None and (problem := _quantity_problem("entropy", outcome.entropy)):
         return problem
     if outcome.extra_cost and not 0 <= outcome.extra_cost < math.inf:
@@ -49,7 +49,7 @@ def energy_problem(energy: float) -> str:
 def _quantity_problem(name: str, value: float) -> str:
     if type(value) not in NUMBERS:
         return f"{name} {_typed(value)}, expected a float"
-    return "" if math.isfinite(value) and value >= 0 else f"{name} {value}, expected a finite number of at least 0"
+    return "" if 0 <= value < math.inf else f"{name} {value}, expected a finite number of at least 0"
 
 
 def _typed(value: object) -> str:

@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from gvm_stream.rewards import is_success
+from gvm_stream.rewards import SUCCESS_REWARD
 
 PromptId = str
 """Stable identity of a prompt: a row id, never the text of the prompt."""
@@ -65,7 +65,7 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
 
     @property
     def accepted(self) -> bool:
-        return is_success(self.reward, self.success)
+        return self.reward >= SUCCESS_REWARD if self.success is None else self.success  # `is_success`, without a call
 
 
 class Unscorable(Struct, tag="unscorable", frozen=True, kw_only=True, gc=False):
@@ -142,7 +142,7 @@ class Member(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def accepted(self) -> bool:
-        return is_success(self.reward, self.success)
+        return self.reward >= SUCCESS_REWARD if self.success is None else self.success  # `is_success`, without a call
 
 
 class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):

@@ -121,10 +121,10 @@ class Visit:
             self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule, self.spread, self.chance
         )
 
-    def launch(self, work: int) -> None:
+    def launch(self, work: int, *more: int) -> None:
         self.state = State.SAMPLING
-        self.works.append(work)
-        self.entries.append(None)
+        self.works += work, *more
+        self.entries += [None] * (1 + len(more))
 
     def record(self, index: int, outcome: Scored | None) -> None:
         """Record the end of rollout `index`; `outcome` is None if there is no verdict."""
@@ -202,7 +202,7 @@ class Visit:
         ended and, with a rule, only those that were read unless the visit was `drained`. Which of the others have ended
         depends on their length, so they would bias the estimates."""
         entries = self.entries if drained or self.rule is None else self.entries[: self.read]
-        end = entries.index(None) if None in entries else len(entries)
+        end = entries.index(None) if self.left and None in entries else len(entries)
         return [entry for entry in entries[:end] if isinstance(entry, Scored)]
 
     def outcomes(self, first: int = 0) -> Outcomes:

@@ -126,12 +126,13 @@ class Visits:
             return False, ()
         self._account.add(FATE_OF[type(outcome)], outcome.tokens)
         visit.tokens += outcome.tokens
-        visit.failed += isinstance(outcome, UNMADE)
-        scored = outcome if isinstance(outcome, Scored) else None
-        if scored is not None:
-            self._pending[item.work] = (visit.number, None)
-        visit.record(item.index, scored)
-        return scored is not None, self._advance(visit)
+        if not isinstance(outcome, Scored):
+            visit.failed += isinstance(outcome, UNMADE)
+            visit.record(item.index, None)
+            return False, self._advance(visit)
+        self._pending[item.work] = (visit.number, None)
+        visit.record(item.index, outcome)
+        return True, () if visit.left and visit.rule is None else self._advance(visit)
 
     def attempt_failed(self, item: WorkItem, outcome: Outcome) -> None:
         """Record the end of an attempt that will be followed by another one."""
@@ -322,7 +323,7 @@ class Visits:
         step.open -= 1
         if not (drain and running):
             learn(visit, self._planner, self._prompts, self.version)
-        if visit.failed == visit.ended >= visit.first:  # with a rule, `target` may count running rollouts, too
+        if visit.failed and visit.failed == visit.ended >= visit.first:  # with a rule, `target` may count running rollouts, too
             self._prompts.quarantine(visit.prompt)
         if dropped and visit.number not in step.visits:
             self._settled(visit)

@@ -46,7 +46,7 @@ class Regression:
     def fit(self, names: Sequence[str], decay: float) -> None:
         """Update weights and prior variances, given the feature of each column. Then discount all that was observed."""
         variances = np.array([self._variances.setdefault(name, START_VARIANCE) for name in names])
-        covariance = np.linalg.inv(self._information + np.diag(1 / variances))
+        covariance = _inverse(self._information + np.diag(1 / variances))
         self.weights = covariance @ self._target
         determined, features = (1 - covariance.diagonal() / variances).clip(0, 1), np.array(names)
         for name in self._variances.keys() - {""}:
@@ -63,3 +63,18 @@ class Regression:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.weights, self._information, self._target = map(unpack, state["arrays"])
         self._variances = dict(state["variances"])
+
+
+def _inverse(matrix: Floats) -> Floats:
+    """Invert a positive definite matrix by halves. Its work is then in products, several times faster than `inv`."""
+    half = len(matrix) // 2
+    if half < 24:
+        return np.asarray(np.linalg.inv(matrix), np.float64)
+    first = _inverse(matrix[:half, :half])
+    solved = first @ matrix[:half, half:]
+    inverse = np.empty_like(matrix)
+    inverse[half:, half:] = second = _inverse(matrix[half:, half:] - matrix[half:, :half] @ solved)
+    inverse[:half, half:] = corner = -solved @ second
+    inverse[half:, :half] = corner.T
+    inverse[:half, :half] = first - corner @ solved.T
+    return inverse
