@@ -13,11 +13,9 @@ from hypothesis import strategies as st
 from gvm_stream.allocator import coefficients
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.config import LearnerSection
-from gvm_stream.errors import TrainingError
 from gvm_stream.estimators.advantages import (
     ADVANTAGES,
     Advantage,
-    Bnpo,
     DrGrpo,
     Group,
     Measured,
@@ -218,9 +216,10 @@ def test_bnpo_weighs_by_the_density_of_the_fitted_beta() -> None:
     assert advantages("bnpo", group([1, 0])) == [[0.5, -0.5]]
 
 
-def test_bnpo_refuses_rewards_it_has_no_distribution_for() -> None:
-    with pytest.raises(TrainingError, match=r'"bnpo" takes rewards from 0 to 1, got \[1\.0, -1\.0\]'):
-        Bnpo().of_batch([group([1, -1])])
+def test_bnpo_takes_signs_as_zero_and_one() -> None:
+    assert advantages("bnpo", group([1, -1, -1]), group([1, 1, -1])) == advantages(
+        "bnpo", group([1, 0, 0]), group([1, 1, 0])
+    )
 
 
 def test_reinforce_pp_knows_no_prompts_only_the_batch() -> None:

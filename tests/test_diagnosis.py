@@ -101,7 +101,8 @@ def test_the_first_evaluation_shows_a_fault_before_any_training(result, words):
 
 def test_few_or_mixed_responses_and_later_evaluations_show_none():
     assert evaluation_diagnosis(evaluation(0.0, n=LEAST_RESPONSES - 1), 80) == ""
-    assert evaluation_diagnosis(evaluation(0.5), 80) == ""
+    for rewards in ([0.0, 1.0], [0.6, 0.9]):
+        assert evaluation_diagnosis(EvalRound(0, 0, 0, 0, [], rewards=rewards * LEAST_RESPONSES), 80) == ""
     assert not Record().diagnose_evaluation(evaluation(0.0, step=10), 80)
 
 

@@ -70,15 +70,24 @@ def kinds(completion: Completion) -> list[int]:
 
 
 async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    config = configured("--environment.timeout_s=6", "--environment.turn_cost=7")
+    config = configured(
+        "--environment.timeout_s=6",
+        "--environment.turn_cost=7",
+        "--verifier.success=turns",
+        "--verifier.success_threshold=2",
+    )
     async with environments(config) as episodes:
         ways = ("one turn", "two turns", "new context", "too long", "raises", "waits")
         episodes.submit([request(number, way) for number, way in enumerate(ways)])
         done = {ways[number]: completion for number, completion in (await ended(episodes, len(ways))).items()}
 
-        assert done["one turn"].verdict == VerdictScored(0.75, rule="answered 0.5, turns 0.25")
+        assert done["one turn"].verdict == VerdictScored(
+            0.75, rule="answered 0.5, turns 0.25", success=False, parts={"answered": 1, "turns": 1}
+        )
         assert kinds(done["one turn"]) == [CONTEXT, 0]
-        assert done["two turns"].verdict == VerdictScored(1.0, rule="answered 0.5, turns 0.5")
+        assert done["two turns"].verdict == VerdictScored(
+            1.0, rule="answered 0.5, turns 0.5", parts={"answered": 1, "turns": 2}
+        )
         assert kinds(done["two turns"]) == [CONTEXT, 0, OBSERVED, 0]
         assert done["two turns"].extra_cost == 14
         assert kinds(done["new context"]) == [CONTEXT, 0, CONTEXT, 0]

@@ -52,10 +52,10 @@ def test_a_round_samples_every_prompt_and_reports_mean_and_standard_error() -> N
     assert e.current is None
 
 
-def test_rewards_outside_zero_to_one_have_a_standard_error_too() -> None:
+def test_accuracy_counts_successes_whatever_the_size_of_the_rewards() -> None:
     e = evaluation((0, 0, 1))
-    (result,) = tell_all(e, e.ask(2, 0), scored(3.0), scored(1.0))
-    assert (result.accuracy, result.standard_error) == (2.0, 1 / math.sqrt(2))
+    (result,) = tell_all(e, e.ask(2, 0), scored(3.0), scored(-1.0))
+    assert (result.reward, result.accuracy, result.standard_error) == (1, 0.5, math.sqrt(1 / 8))
 
 
 @given(st.lists(st.lists(st.booleans(), min_size=1, max_size=9), min_size=1, max_size=5))

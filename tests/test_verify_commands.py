@@ -167,7 +167,7 @@ def test_a_reward_function_gets_prompt_and_columns_from_every_command(tmp_path: 
     assert main([*one, "--prompt=a", '--columns={"level": 2}']) == 0
     assert capsys.readouterr().out.startswith("reward         1\n")
     assert main(one) == 0
-    assert "the parameter 'prompt', which nothing provides" in capsys.readouterr().out
+    assert "the parameter 'level', which nothing provides" in capsys.readouterr().out
     cases = write_lines(tmp_path / "cases.jsonl", case("a", "1", "aa", True, prompt="a", columns={"level": 2}))
     assert main(["verify", "bench", str(cases), "--json", *BY_LEVEL]) == 0
     assert json.loads(capsys.readouterr().out)["right"] == 1

@@ -113,7 +113,7 @@ def test_the_reward_of_several_verifiers_is_their_weighted_sum() -> None:
     assert reward(BOTH, "4", "so \\boxed{5}") == 0.25
     verdict = judge(BOTH, VerifyItem(answer="4", response="so 4"))
     rule = "gsm8k 1 x 1 (last number); format 0.25 x 0 (patterns.format does not match)"
-    assert verdict == VerdictScored(1.0, "4", "4", rule)
+    assert verdict == VerdictScored(1.0, "4", "4", rule, parts={"gsm8k": 1, "format": 0})
 
 
 def test_one_unscorable_part_makes_the_whole_unscorable() -> None:
@@ -153,7 +153,7 @@ def test_the_overlong_penalty_grows_linearly_over_the_buffer(tokens: int, trunca
     assert overlong_penalty(overlong, item) == penalty
     verdict = judge(VerifierSection(kind="exact", overlong=overlong), item)
     assert isinstance(verdict, VerdictScored)
-    assert verdict.reward == 1 - penalty
+    assert (verdict.reward, verdict.accepted) == ((0, False) if truncated else (1 - penalty, True))
     assert verdict.rule.endswith(f"overlong: - {penalty:g}" if penalty else "equal texts")
 
 

@@ -8,6 +8,7 @@ from gvm_stream.allocator.types import Outcome, Scored, Unscorable
 
 NUMBERS = (float, int)
 """Types of numbers that the saved state can hold. It cannot hold a bool, or a scalar of numpy or torch."""
+TRUTH = (bool, type(None))
 JUDGED = (Scored, Unscorable)  # a tuple, because a union would be built anew for every outcome
 
 
@@ -28,7 +29,7 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
         return f"reward {outcome.reward} is not a finite number"
     if rewards is not None and not rewards[0] <= outcome.reward <= rewards[1]:
         return f"reward {outcome.reward:g}, expected {rewards[0]:g} to {rewards[1]:g}"
-    if outcome.success is not None and type(outcome.success) is not bool:
+    if type(outcome.success) not in TRUTH:
         return f"success {_typed(outcome.success)}, expected a bool"
     if outcome.energy is not None and (problem := _quantity_problem("energy", outcome.energy)):
         return problem

@@ -27,6 +27,8 @@ class Prompts:
         self.quarantined: set[int] = set()
         self.retired: dict[int, int] = {}
         """Maps positions to the policy version at which the prompt was retired, oldest first."""
+        self.shuffle = True
+        """False for epochs in the order in which the prompts were added."""
         self._epoch = 0
         self._order: Ints = np.zeros(0, np.int64)
         self._cursor = 0
@@ -137,7 +139,9 @@ class Prompts:
             del self.retired[position]
 
     def _begin_epoch(self, taken: set[int]) -> None:
-        order = np.random.default_rng((self._seed, self._epoch)).permutation(len(self.ids))
+        order = np.arange(len(self.ids))
+        if self.shuffle:
+            np.random.default_rng((self._seed, self._epoch)).shuffle(order)
         if taken:
             # A step may extend over two epochs. The prompts that it has already come last in the new one.
             later = np.isin(order, np.fromiter(taken, np.int64))

@@ -323,7 +323,9 @@ class Visits:
         step.open -= 1
         if not (drain and running):
             learn(visit, self._planner, self._prompts, self.version)
-        if visit.failed and visit.failed == visit.ended >= visit.first:  # with a rule, `target` may count running rollouts, too
+        if (
+            visit.failed and visit.failed == visit.ended >= visit.first
+        ):  # with a rule, `target` may count running rollouts, too
             self._prompts.quarantine(visit.prompt)
         if dropped and visit.number not in step.visits:
             self._settled(visit)

@@ -86,7 +86,7 @@ class RunState:
         """`prompt_tokens` gives the length of each training prompt in tokens, if it is known."""
         self._config = config
         settings = allocator_settings(config.allocation, max_tokens=config.most_cost, steps=config.run.steps)
-        ranks_last = config.verifier.overlong.mode != "score" and not config.environment.id
+        ranks_last = config.verifier.overlong.mode != "score"
         settings = msgspec.structs.replace(settings, truncated_last=ranks_last)
         self.allocator = OnlineAllocator(settings, seed=config.run.seed)
         cost = config.allocation.prompt_token_cost

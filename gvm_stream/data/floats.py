@@ -17,8 +17,9 @@ MAX_LIST = 256
 
 def dataset_rows(dataset: Any) -> Iterator[Row]:  # noqa: ANN401
     """Yield the rows of a data set of `datasets`, which widens all floats."""
-    narrow = {name: kind for name, kind in (dataset.features or {}).items() if any(n in repr(kind) for n in NARROW)}
-    for row in dataset.with_format(None):
+    features = getattr(dataset, "features", None) or {}
+    narrow = {name: kind for name, kind in features.items() if any(n in repr(kind) for n in NARROW)}
+    for row in dataset.with_format(None) if features else dataset:
         yield {**row, **{name: _shortest(row[name], kind) for name, kind in narrow.items()}}
 
 

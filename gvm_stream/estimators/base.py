@@ -135,7 +135,10 @@ def reward_scale(groups: Sequence[Group]) -> tuple[float, float]:
     return float(rewards.min()), float(np.ptp(rewards))
 
 
-def in_unit_range(groups: Sequence[Group]) -> list[Group]:
+def in_unit_range(groups: Sequence[Group]) -> Sequence[Group]:
+    """Return the groups with rewards from 0 to 1. Groups that state no successes are on that scale if they fit it."""
+    if all(g.successes is None and 0 <= g.rewards.min() <= g.rewards.max() <= 1 for g in groups):
+        return groups
     low, span = reward_scale(groups)
     return [
         replace(g, rewards=(g.rewards - low) / span, answers=(g.answers - low) / span, successes=g.accepted)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import fields, replace
 from inspect import signature
 from itertools import count
-from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
-from msgspec import msgpack, structs
+from msgspec import DecodeError, msgpack, structs
 
 from gvm_stream.allocator import BatchAllocator, Rollouts, Settings
 from gvm_stream.integrations.checkpoints import load_state, save_state
@@ -35,10 +37,8 @@ class Vacant:
 class Loop(AsyncRolloutLoop):
     """Gives each prompt as many of its `num_generations` places as the allocator says. The others stay empty."""
 
-    def __init__(
-        self, *args: Any, state: dict[str, Any] | None = None, trainer: Connection | None = None, **options: Any
-    ) -> None:
-        """The allocator begins with `state`. Each message from `trainer` is answered with its present state."""
+    def __init__(self, *args: Any, state: dict[str, Any] | None = None, address: str = "", **options: Any) -> None:
+        """The allocator begins with `state`. Whoever connects to the Unix socket `address` gets its present state."""
         super().__init__(*args, **options)
         self._allocator = BatchAllocator(self.config.allocation, seed=self.config.seed)
         self._group_ids, self._left = count(), dict[int, int]()
@@ -48,15 +48,13 @@ class Loop(AsyncRolloutLoop):
         self._parts: dict[str, Any] = {}
         if state:
             self._allocator.load_state_dict(state)
-        if trainer:
-            self._loop.add_reader(trainer, self._send_state, trainer)
+        if address:
+            server = socket.create_server(address, family=socket.AF_UNIX)
+            self._loop.add_reader(server, self._send_state, server)
 
-    def _send_state(self, trainer: Connection) -> None:
-        try:
-            trainer.recv_bytes()
-            trainer.send_bytes(msgpack.encode(self._allocator.state_dict()))
-        except (EOFError, ConnectionError):  # the trainer has ended
-            self._loop.remove_reader(trainer)
+    def _send_state(self, server: socket.socket) -> None:
+        with server.accept()[0] as trainer, suppress(ConnectionError):
+            trainer.sendall(msgpack.encode(self._allocator.state_dict()))
 
     def filter_prompt(self, row_index: int, row: dict[str, Any], epoch: int) -> bool:
         group, prompt, allocator = next(self._group_ids), [str(row_index)], self._allocator
@@ -149,18 +147,23 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         super().__init__(model, reward_funcs, args, *more, **options)
 
     def _inner_training_loop(self, *args: Any, **options: Any) -> Any:
-        self._to_loop, other_end = Pipe()
-        with self._to_loop, other_end:
+        with TemporaryDirectory(prefix="gvm-") as folder:
+            self._address = f"{folder}/state"
             if self.accelerator.is_main_process:
                 state = load_state(options.get("resume_from_checkpoint"))
-                self.rollout_worker._loop_kwargs.update(state=state, trainer=other_end)
+                self.rollout_worker._loop_kwargs.update(state=state, address=self._address)
             return super()._inner_training_loop(*args, **options)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        # If the loop has failed, the weights are saved all the same, and TRL reports the failure.
-        if self.accelerator.is_main_process and (process := self.rollout_worker._process):
-            self._to_loop.send_bytes(b"state")
-            if self._to_loop in wait([self._to_loop, process.sentinel], self.args.rollout_worker_timeout):
-                folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
-                save_state(folder, msgpack.decode(self._to_loop.recv_bytes()))
+        if self.accelerator.is_main_process and (state := self._allocator_state()):
+            save_state(Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}"), state)
         super()._save_checkpoint(model, trial)
+
+    def _allocator_state(self) -> Any:
+        """Return None if the loop has failed. The weights are saved all the same, and TRL reports the failure."""
+        with socket.socket(socket.AF_UNIX) as loop, suppress(OSError, DecodeError):
+            loop.settimeout(self.args.rollout_worker_timeout)
+            loop.connect(self._address)
+            with loop.makefile("rb") as stream:
+                return msgpack.decode(stream.read())
+        return None

@@ -77,7 +77,7 @@ class Episodes(Relay):
         request = episode.request
         process = min(self._processes, key=lambda process: process.rollouts)
         task = json.loads(request.judged.columns)
-        begin = m.Begin(rollout=next(self._numbers), split=task["split"], task=task["task"])
+        begin = m.Begin(rollout=next(self._numbers), **task)
         with process.rollout(begin) as inbox:
             finish, error, verdict, speakers = await self._play(episode, process, inbox, begin.rollout)
         del self._episodes[request.id]
@@ -117,7 +117,7 @@ class Episodes(Relay):
                     )
                     return "", "", VerdictUnscorable(reason, "environment"), ()
                 case m.Ended(problem=""):
-                    verdict = VerdictScored(told.reward, rule=_shown(told.parts), parts=told.parts)
+                    verdict = VerdictScored(told.reward, rule=_shown(told.parts), parts=told.scores)
                     return "", "", with_success(self._verifier, verdict), told.speakers
                 case m.Ended():
                     return "", "", VerdictUnscorable(f"environment: {told.problem}", "environment"), ()

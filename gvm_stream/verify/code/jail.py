@@ -16,7 +16,7 @@ import contextlib
 import ctypes
 import functools
 import gc
-import marshal
+import json
 import math
 import os
 import resource
@@ -64,13 +64,13 @@ class Supervisor:
             message, files, _, _ = socket.recv_fds(self.control, 1 << 16, 3)
             if not message:
                 return
-            request = marshal.loads(message)
+            request = json.loads(message)
             for module in request["modules"]:
                 with contextlib.suppress(ImportError):  # the program will get the same error
                     __import__(module)
             if os.path.dirname(request["program"]) == os.path.dirname(__file__):
                 compiled(request["program"])  # once; other programs are compiled within their limits
-            self.control.send(marshal.dumps(self.run(request, files)))
+            self.control.send(json.dumps(self.run(request, files)).encode())
 
     def run(self, request: dict[str, Any], files: list[int]) -> tuple[int, str, float, float]:
         """Return the exit status of a program, why it was stopped, and its CPU and wall time in seconds."""
@@ -85,7 +85,7 @@ class Supervisor:
         try:
             for file in (*files, tell):
                 os.close(file)
-            started = marshal.loads(os.read(hear, 4096))
+            started = json.loads(os.read(hear, 4096))
             os.close(hear)
             if isinstance(started, str):
                 raise OSError(started)
@@ -124,9 +124,9 @@ class Supervisor:
             try:
                 self.confine(request, files)
             except (OSError, ValueError) as error:
-                os.write(tell, marshal.dumps(str(error)))
+                os.write(tell, json.dumps(str(error)).encode())
             else:
-                os.write(tell, marshal.dumps((time.process_time(), time.monotonic())))
+                os.write(tell, json.dumps((time.process_time(), time.monotonic())).encode())
                 os.closerange(3, max(tell, self.control.detach()) + 1)
                 status = run_as_main(request["program"])
         finally:

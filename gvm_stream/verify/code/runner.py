@@ -6,7 +6,7 @@ calls as JSON; what the program prints is discarded.
 
 from __future__ import annotations
 
-import marshal
+import json
 import math
 import os
 import sys
@@ -26,7 +26,7 @@ class End(SystemExit):
 
 
 def main() -> None:
-    job = marshal.loads(sys.stdin.buffer.read())
+    job = json.loads(sys.stdin.buffer.read())
     os.ftruncate(0, 0)
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
@@ -50,8 +50,6 @@ def find(entry: str, scope: dict[str, Any]) -> Any:  # noqa: ANN401
 
 
 def run_calls(job: dict[str, Any], scope: dict[str, Any]) -> bytes:
-    import json
-
     def number_keys(members: dict[str, object]) -> object:
         numbers = job["apps"] and all(key.removeprefix("-").isdecimal() and str(int(key)) == key for key in members)
         return {int(key): value for key, value in members.items()} if numbers else members
@@ -88,7 +86,7 @@ def run_tests(job: dict[str, Any], scope: dict[str, Any]) -> bytes:
     else:
         for name in job["classes"]:
             run_class(name, scope[name])
-    return bytes(job["token"])
+    return str(job["token"]).encode()
 
 
 def close(got: Any, expected: object, tolerance: float) -> bool:  # noqa: ANN401

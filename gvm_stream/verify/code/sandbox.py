@@ -4,8 +4,8 @@
 from __future__ import annotations
 
 import functools
+import json
 import logging
-import marshal
 import os
 import re
 import signal
@@ -138,12 +138,12 @@ class _Supervisor:
     def ask(self, request: dict[str, object], files: list[int], timeout: float) -> tuple[int, str, float, float]:
         self._control.settimeout(timeout)
         try:
-            socket.send_fds(self._control, [marshal.dumps(request)], files)
-            report: tuple[int, str, float, float] = marshal.loads(self._control.recv(4096))
-        except (ConnectionError, EOFError):
+            socket.send_fds(self._control, [json.dumps(request).encode()], files)
+            status, stopped, cpu_s, wall_s = json.loads(self._control.recv(4096))
+        except (ConnectionError, json.JSONDecodeError):
             status = self._process.wait()
             raise SandboxError(_failure(status, _content(self._errors)) or "its supervisor has ended") from None
-        return report
+        return status, stopped, cpu_s, wall_s
 
     def close(self) -> None:
         self._control.shutdown(socket.SHUT_RDWR)
