@@ -1,11 +1,12 @@
 """What the allocator saves with a pretrained model, and whether accepted rollouts or groups teach it more.
 
 SmolLM2-135M-Instruct with LoRA learns a mixture of six short tasks, from trivial to hopeless, through the whole stream.
-Every batch has 48 rollouts of 4 tokens. The allocator is not told the task of a prompt. Held-out prompts are of the
-same mixture; accuracy and pass@16 are exact, as in `benchmarks.pretrained`.
+Every batch has 48 rollouts of 4 tokens. The allocator is not told the task of a prompt. Held-out prompts are of all
+tasks alike; accuracy and pass@16 are exact, as in `benchmarks.pretrained`. The learning rates were chosen with
+`--seeds 9 --steps 16 --rates ...`.
 
-    python -m benchmarks.mixture --json [--seeds 0,1,2] [--methods NAMES] [--rates RATES] [--steps 16]
-        [--hopeless 200] [--every 4] [--folder DIR]
+    python -m benchmarks.mixture --json [--seeds 0,1,2] [--methods NAMES] [--rates RATES] [--steps 40]
+        [--hopeless 800] [--mini-batches 12] [--every 4] [--folder DIR]
 """
 
 from __future__ import annotations
@@ -41,8 +42,7 @@ COMMON = {
     "allocation.prompts_per_step": 48,
     "learner.advantage": "allocated",
     "learner.lora_rank": 16,
-    "learner.mini_batches": 12,
-    "learner.lr": 2e-4,
+    "learner.lr": 1e-4,
     "learner.keep_checkpoints": 100,
 }
 ELIMINATION = {"allocation.policy": "elimination"}
@@ -51,12 +51,12 @@ GROUPS = {
     "allocation.prompts_per_step": 12,
     "allocation.rollouts_per_prompt": 4,
     "allocation.min_rollouts": 2,
+    "learner.lr": 3e-4,
 }
 METHODS: dict[str, dict[str, Any]] = {
     "one_each": {},
     "elimination": ELIMINATION,
     "groups": ELIMINATION | GROUPS,
-    "less_focus": ELIMINATION | {"allocation.options": "{focus=0.5}"},
 }
 TARGETS = (0.4, 0.45, 0.5)
 
@@ -94,12 +94,13 @@ def curves(run: dict[str, Any]) -> dict[str, Any]:
 def main() -> None:
     arguments = parser(__doc__)
     arguments.add_argument("--seeds", default="0,1,2")
-    arguments.add_argument("--methods", default="one_each,elimination", help=f"of {', '.join(METHODS)}")
+    arguments.add_argument("--methods", default=",".join(METHODS), help=f"of {', '.join(METHODS)}")
     arguments.add_argument("--rates", default="", help="learning rates to try")
-    arguments.add_argument("--steps", type=int, default=16)
+    arguments.add_argument("--steps", type=int, default=40)
+    arguments.add_argument("--mini-batches", type=int, default=12)
     arguments.add_argument("--every", type=int, default=4, help="batches between two evaluations")
     arguments.add_argument(
-        "--hopeless", type=int, choices=range(801), default=TRAIN, metavar="N", help="prompts of each hopeless task"
+        "--hopeless", type=int, choices=range(801), default=800, metavar="N", help="prompts of each hopeless task"
     )
     arguments.add_argument("--folder", type=Path, metavar="DIR", help="where results of finished runs are kept")
     options = arguments.parse_args()
@@ -113,13 +114,14 @@ def main() -> None:
         folder.mkdir(parents=True, exist_ok=True)
         common = COMMON | write_prompts(Path(temporary), options.hopeless)
         common |= {"run.steps": options.steps, "learner.checkpoint_every": options.every}
+        common["learner.mini_batches"] = options.mini_batches
         for seed in map(int, options.seeds.split(",")):
             for name, settings in methods.items():
                 runs[name][seed] = curves(train(name, common | settings, seed, folder))
                 say(f"--- {name}, seed {seed}: {runs[name][seed]}")
     fewest = min(run["tokens"][-1] for of in runs.values() for run in of.values())
     result = {"equal_tokens": fewest, "methods": compare(runs, TARGETS, fewest, list(methods)[:1])}
-    finish({"benchmark": "mixture", "machine": machine(), **result}, as_json=options.json)
+    finish({"benchmark": "mixture", "machine": machine(), "hopeless": options.hopeless, **result}, as_json=options.json)
 
 
 if __name__ == "__main__":

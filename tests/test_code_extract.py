@@ -32,6 +32,8 @@ def layouts(code):
         f"```bash\npip install x\n```\n```\n{code}```\nOutput:\n```\n6\n```",
         f"````markdown\n{blocks(code)}````",
         f"<code>\n{code}</code>",
+        f"[BEGIN]\n{code}[DONE]",
+        blocks(f"import sys\n{code}", "import sys", code.splitlines()[-1]),
         f"[PYTHON]\n{code}[/PYTHON]",
         f"Here it is:\n\n{code}\nIt doesn't need more.",
         f"Here it is:\n\n{textwrap.indent(code, '    ')}\nThat is all.",

@@ -136,6 +136,28 @@ def test_several_functions_add_up_by_weight_and_none_does_not_apply():
     assert (found.reward, found.parts) == (2.5, {"accuracy": 1, "tidy": 1})
 
 
+def code_accuracy(completions, **kwargs):
+    return [None]
+
+
+def tidy_format(response):
+    return 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "success"),
+    [
+        (several({code_accuracy: 1, gold_first: 1, tidy_format: 1}), True),
+        (several({code_accuracy: 1, tidy_format: 1}), False),
+        (several({code_accuracy: 1, gold_first: 1}, success="code_accuracy"), False),
+        (several({code_accuracy: 1, gold_first: 1}, success="code_accuracy.acc"), False),
+    ],
+)
+def test_a_row_is_trained_on_although_the_function_of_another_task_gives_none(settings, success):
+    found = verdict(settings, RIGHT)
+    assert (found.accepted, found.guessed) == (success, False)
+
+
 FORMAT = {"weights": {"gsm8k": 1.0, "format": 0.5}, "patterns": PatternSection(format="It is.*")}
 
 

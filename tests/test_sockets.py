@@ -240,7 +240,9 @@ def test_nothing_in_the_package_reads_bytes_in_a_way_that_can_run_code() -> None
     package = Path(gvm_stream.__file__).parent
     found = {path.name: list(unsafe(ast.parse(path.read_text()))) for path in package.rglob("*.py")}
     assert len(found) > 50
-    assert {name: what for name, what in found.items() if what} == {}
+    # Compiled tests go into the sandbox, which is there to run code. What comes out of it is JSON.
+    assert {name: what for name, what in found.items() if what} == {"judge.py": ["marshal"], "runner.py": ["marshal"]}
+    assert "marshal.load" not in (package / "verify" / "code" / "judge.py").read_text()
 
 
 @pytest.mark.parametrize(

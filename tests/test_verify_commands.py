@@ -327,3 +327,9 @@ def test_help_of_every_command_says_how_keys_are_overridden(verb: str) -> None:
 
 def test_a_wrong_command_line_is_one_sentence() -> None:
     assert "gvm-stream verify one --help" in error_of(gvm("verify", "one", "--gold=1"), 2)
+
+
+def test_cases_of_code_need_no_other_time_limit(tmp_path: Path, capsys: Capture) -> None:
+    cases = write_lines(tmp_path / "cases.jsonl", case("a", "assert f() == 1", "def f(): return 1", True))
+    assert main(["verify", "bench", str(cases), "--json", "--kind=code", "--workers=1"]) == 0
+    assert json.loads(capsys.readouterr().out)["right"] == 1

@@ -17,11 +17,13 @@ GUESSES = (
     r"\boxed{@} (maybe ~)", r"Perhaps \boxed{~}. Another possibility is \boxed{@}.", "1. \\boxed{~}\n2. \\boxed{@}",
     "The answer is ~.\n\nThe answer is @.", "The answer is @. Or maybe ~.", "The answer is @, ~.", "~ or @", "~, @",
     "<answer>~</answer><answer>@</answer>", "#### ~\n#### @", "~\n@", r"\boxed{~} 或 \boxed{@}", "It is not @.",
+    "It is ~. It is @.",
 )  # fmt: skip
 ANSWERS = (
     r"\boxed{\textbf{@}}", r"\boxed{\text{@}}", r"\[\boxed{\,\mathbf{@}\,}\]", r"\boxed{\color{red}{@}}", r"\fbox{@}",
     "**Answer:** $@$", "The answer is **@**.", r"The answer is \(@\).", "<answer>@</answer>", "答案是@。",
     r"\boxed{~}. Wait, that may be wrong, so \boxed{@}.", r"It is not ~ but \boxed{@}.", r"\boxed{@}, \boxed{@}",
+    '{"answer": "@"}', '{"answer": @}',
 )  # fmt: skip
 
 
@@ -71,3 +73,16 @@ def test_a_gold_sentence_earns_its_own_reward() -> None:
 @pytest.mark.parametrize("unit", [" +", " {", "1,", " or", "*7 = 63 ", "(A) "])
 def test_the_search_for_guesses_ends(unit: str) -> None:
     assert right("gsm8k", "27", "1" + unit * (100 // len(unit)) + r". Thus \boxed{27}")
+
+
+@pytest.mark.parametrize(
+    ("kind", "gold", "response", "expected"),
+    [
+        ("choice", "A", "Answer:\nA. 1\nB. 2\nC. 3", False),
+        ("choice", "A", "Answer:\nA. 1\n\nB. is wrong", True),
+        ("gsm8k", "7", "She has 5 apples. She has 7 pears.", True),
+        *((kind, "1e-05", r"\boxed{10^{-5}}", True) for kind in NUMBERS),
+    ],
+)
+def test_lists_of_options_are_guesses_and_powers_of_ten_are_numbers(kind, gold, response, expected) -> None:
+    assert right(kind, gold, response) == expected

@@ -24,7 +24,7 @@ _NUMBER = re.compile(
 _LONGEST_NUMBER = 1000
 
 _FRACTION = re.compile(r"([-+]?) ?\\frac ?(\{[^{}/]+\}|\d) ?(\{[^{}/]+\}|\d)")
-_POWER_OF_TEN = re.compile(r"([-+]?[0-9.,]+) ?(?:\\times|\\cdot|[*x]) ?10 ?\^ ?[{(]? ?([-+]?[0-9]{1,3}) ?[})]?")
+_POWER_OF_TEN = re.compile(r"(?:([-+]?[0-9.,]+) ?(?:\\times|\\cdot|[*x]) ?)?10 ?\^ ?[{(]? ?([-+]?[0-9]{1,3}) ?[})]?")
 _MORE_THAN_A_NOUN = re.compile(
     r"""[\\<>^+!] | n't\b | \d[a-z]\b
       | \b(?:or|not|maybe|perhaps|least|most|negative|minus|half|pi|sqrt|hundred|thousand|[mb]illion)\b""",
@@ -105,7 +105,7 @@ def _parse_normalised(text: str) -> Fraction | None:
     if match := _FRACTION.fullmatch(text):
         text = f"{match[1]}{match[2].strip('{ }')}/{match[3].strip('{ }')}"
     elif match := _POWER_OF_TEN.fullmatch(text):
-        text = f"{match[1]}e{match[2]}"
+        text = f"{match[1] or 1}e{match[2]}"
     return parse_number(text)
 
 

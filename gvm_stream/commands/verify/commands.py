@@ -51,7 +51,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
     verb.add_argument("--answer-column", metavar="NAME", help="column with the gold answer (default: answer)")
 
     verb = add("one", _one, "explain one verdict")
-    verb.add_argument("--gold", required=True, type=_text, help="gold answer (--gold=-x if it begins with a dash)")
+    verb.add_argument("--gold", default="", type=_text, help="gold answer (--gold=-x if it begins with a dash)")
     verb.add_argument("--answer", required=True, type=_text, help="response to judge (--answer=-x, likewise)")
     verb.add_argument("--prompt", default="", type=_text, help="prompt, for a reward function that takes it")
     verb.add_argument(
@@ -65,7 +65,9 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
         "file", type=Path, help="JSON lines: id, gold, output, expected; optional: policy, category, prompt, columns"
     )
     verb.add_argument("--workers", type=int, metavar="N", help="verifier processes (default: 2)")
-    verb.add_argument("--timeout-s", type=float, metavar="S", help="time limit of one verdict (default: 5)")
+    verb.add_argument(
+        "--timeout-s", type=float, metavar="S", help="time limit of one verdict (default: 5, for code 10)"
+    )
     verb.add_argument("--by-category", action="store_true", help="one line for every category")
     verb.add_argument("--json", action="store_true", help="print one JSON object")
 
@@ -230,11 +232,14 @@ def _bench(options: argparse.Namespace, overrides: list[str]) -> int:
 
     from gvm_stream.commands.verify.case_tables import show
     from gvm_stream.commands.verify.cases import Judged, read_cases, report
+    from gvm_stream.config.verifier import used_kinds
     from gvm_stream.verify.verdict import VerifyItem
 
     limits = {"verifier.workers": options.workers, "verifier.timeout_s": options.timeout_s}
     overrides = [*overrides, *_given(_kind(options.kind) | limits)]
-    settings = _config(options.config, overrides, ["verifier.workers=2", "verifier.timeout_s=5"]).verifier
+    standard = ["verifier.workers=2", "verifier.timeout_s=5"]
+    runs_programs = "code" in used_kinds(_config(options.config, overrides).verifier)
+    settings = _config(options.config, overrides, standard[:1] if runs_programs else standard).verifier
     cases = read_cases(options.file)
     items = [
         VerifyItem(

@@ -26,7 +26,10 @@ from gvm_stream.verify.code.syntax import (
 
 ATTEMPTS = 8
 """Largest number of places at which the end of a piece of code is tried. Each costs a pass of the parser."""
-_TAG = re.compile(r"^ *(?:<(?:code|python|solution)>|\[PYTHON])|(</(?:code|python|solution)>|\[/PYTHON]) *$", re.M)
+MAX_QUOTATIONS = 64
+_TAG = re.compile(
+    r"^ *(?:<(?:code|python|solution)>|\[(?:PYTHON|BEGIN)])|(</(?:code|python|solution)>|\[(?:/PYTHON|DONE)]) *$", re.M
+)
 _FENCE = re.compile(r"`{3,}|~{3,}")
 _PYTHON = re.compile(r"[ {.]*(?:i?python|pypy|py)[\d.]*\b", re.IGNORECASE)
 _CODE_START = re.compile(r"^(?:(?:async )?def \w|class \w|import \w|from \S+ import |@\w|\w[\w, ]*= |print\()", re.M)
@@ -64,7 +67,7 @@ def code_blocks(response: str) -> list[tuple[bool, str]]:
     """Return the code before the first fence and then the fenced blocks, each with whether it is marked as Python.
     Blocks in other languages are left out."""
     response = response.replace("\r\n", "\n")
-    if statements(response):
+    if statements(response) and not _TAG.match(response):
         return [(False, response)]
     if "```" not in response:
         response = _TAG.sub(lambda tag: "\n```" if tag[1] else "```python\n", response)
@@ -72,7 +75,15 @@ def code_blocks(response: str) -> list[tuple[bool, str]]:
     for language, source in _fenced(re.sub(r"(?m)^`{3,}(?:markdown|md)$", "", response)):
         if _PYTHON.match(language) or (not language and source.strip()):
             blocks.append((bool(language), source if statements(source) else textwrap.dedent(source)))
-    return blocks
+    return _without_quotations(blocks)
+
+
+def _without_quotations(blocks: list[tuple[bool, str]]) -> list[tuple[bool, str]]:
+    """Leave out the blocks by which an explanation goes through the longest one. A single one may be a correction."""
+    texts = [re.sub(r"\s+", " ", source).strip() for _, source in blocks]
+    whole = max(range(1, len(texts)), key=lambda place: len(texts[place]), default=0)
+    quoted = {place for place in range(whole + 1, len(texts))[:MAX_QUOTATIONS] if texts[place] in texts[whole]}
+    return [block for place, block in enumerate(blocks) if len(quoted) < 2 or place not in quoted]
 
 
 def _fenced(text: str) -> Iterator[tuple[str, str]]:

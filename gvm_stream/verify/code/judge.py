@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import builtins
 import json
+import marshal
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -153,11 +154,11 @@ class Task:
             return self._run_cases(program, sandbox)
         if self._suite is None:
             return self._run_calls(sandbox)
-        token = secrets.token_hex(16)  # only a run that reached the end prints it
+        token = secrets.token_bytes(16)  # only a run that reached the end prints it
         tolerance = min(sandbox.settings.tolerance, ROUNDING)
         ended = self._run_job(sandbox, [self._setup], token=token, tolerance=tolerance, **self._suite._asdict())
         return ended.failure or (
-            "" if ended.stdout == token.encode() else "the program ended before its tests"
+            "" if ended.stdout == token else "the program ended before its tests"
         ), self.gold.asserts
 
     def _run_cases(self, program: str, sandbox: Sandbox) -> tuple[str, str]:
@@ -193,4 +194,4 @@ class Task:
 
     def _run_job(self, sandbox: Sandbox, setup: list[str], **job: object) -> Ended:
         job |= {"program": str(sandbox.folder / "program.py"), "setup": setup, "entry": self.gold.entry}
-        return sandbox.run(runner.__file__, json.dumps(job), common_imports(*setup, self.gold.asserts))
+        return sandbox.run(runner.__file__, marshal.dumps(job), common_imports(*setup, self.gold.asserts))

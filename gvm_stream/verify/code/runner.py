@@ -7,6 +7,7 @@ calls as JSON; what the program prints is discarded.
 from __future__ import annotations
 
 import json
+import marshal
 import math
 import os
 import sys
@@ -26,7 +27,7 @@ class End(SystemExit):
 
 
 def main() -> None:
-    job = json.loads(sys.stdin.buffer.read())
+    job = marshal.loads(sys.stdin.buffer.read())  # compiled, because the time of large tests is not the program's
     os.ftruncate(0, 0)
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
@@ -86,7 +87,7 @@ def run_tests(job: dict[str, Any], scope: dict[str, Any]) -> bytes:
     else:
         for name in job["classes"]:
             run_class(name, scope[name])
-    return str(job["token"]).encode()
+    return bytes(job["token"])
 
 
 def close(got: Any, expected: object, tolerance: float) -> bool:  # noqa: ANN401

@@ -15,7 +15,7 @@ import msgspec
 
 from gvm_stream.config import MathSection
 from gvm_stream.verify.extraction.boxes import Given, boxed_answers
-from gvm_stream.verify.extraction.guesses import lone_value, rival_after, rival_before, side_by_side
+from gvm_stream.verify.extraction.guesses import lone_value, rival_after, rival_before, said_before, side_by_side
 from gvm_stream.verify.extraction.options import named_options, stated_options
 from gvm_stream.verify.extraction.prose import LONGEST_CLOSING, clause, closing_answer, stated_answers
 from gvm_stream.verify.extraction.response import (
@@ -88,7 +88,7 @@ def _unannounced(text: str, answer: str, rule: str) -> Extraction:
     if re.search(r"(?:\bnot|n't)(?: be)? $", before[-10:]):
         return NOTHING
     rival = rival_before(before + written + after, len(before), len(before + written), listed=True)
-    return Extraction(_distinct([rival, answer]), rule)
+    return Extraction(_distinct([rival or said_before(before, after), answer]), rule)
 
 
 def _stated_numbers(text: str) -> list[Given]:

@@ -95,6 +95,18 @@ def rival_after(text: str, end: int) -> str:
     return other if listed and not noun and not re.search(r"[=<>\\]", value[0]) else ""
 
 
+def said_before(before: str, after: str) -> str:
+    """Return the value of the previous sentence if that differs in nothing else from the last, as in "It is 17. It is
+    18." `before` and `after` are the texts around the answer."""
+    before = before[-3 * REACH :]
+    lead, tail = re.split(r"[.!\n]", before)[-1].lstrip(), re.split(r"[.!\n]", after[:REACH])[0]
+    if len(lead + tail) > REACH or not re.search("[A-Za-z]{2}", lead):
+        return ""
+    lead, tail = re.escape(lead), re.escape(tail)
+    same = re.search(rf"(?:^|[.!\n]) *{lead}(-?\d+(?:[.,]\d+)*|[A-Z]){tail}[.!\n]\s*{lead}$", before)
+    return same[1] if same else ""
+
+
 def lone_value(text: str) -> str:
     """Return the value of a text that has nothing else but words that lead on to another value, or an empty string."""
     plain = untypeset(text[:REACH].replace("\\boxed", ""))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from gvm_stream.verify.extraction.boxes import Given
-from gvm_stream.verify.extraction.guesses import rival_after
+from gvm_stream.verify.extraction.guesses import REACH, rival_after, said_before
 from gvm_stream.verify.extraction.prose import MOST_CUES, cues
 from gvm_stream.verify.extraction.response import untypeset
 
@@ -38,6 +38,7 @@ _ANOTHER = re.compile(
     re.VERBOSE,
 )
 """The label of an option within the text of another one."""
+_NEXT_OPTION = re.compile(r"[.):] [^\n]{1,200}\n *\(?([B-J])[.):] ")
 _SUMMARY = re.compile(r"\W*(?:both|neither|not|all|none|only)\b|\W*[A-Z] and [A-Z]\b", re.IGNORECASE)
 """An option whose text speaks of other options."""
 _SENTENCE = re.compile(r"\.?(?:(?!\.\s|\b(?:because|since|as|while|whereas|not)\b).){0,200}")
@@ -68,7 +69,7 @@ def stated_options(text: str) -> list[Given]:
     }
     for match in (*_CALLED_RIGHT.finditer(text), *_CONCLUSION.finditer(text, max(0, len(text) - 100))):
         found.setdefault(match.start("letter"), Given(match.start(), match.end(), match["letter"]))
-    return [found[place] for place in sorted(found)][-MOST_CUES:]
+    return [_with_listed(text, place, found[place]) for place in sorted(found)[-MOST_CUES:]]
 
 
 def named_options(text: str) -> list[str]:
@@ -91,6 +92,17 @@ def _given(text: str, start: int, match: re.Match[str]) -> Given:
     if rest is None or match[0][-1] not in ")]" or rest[0].startswith("."):
         return Given(start, match.end(), match["letter"])
     return Given(start, rest.end(), f"({match['letter']}) {rest[0].strip()}".strip())
+
+
+def _with_listed(text: str, place: int, given: Given) -> Given:
+    """Return the option whose letter is at `place` together with another one, if it begins a list of options or its
+    sentence repeats the one before."""
+    if other := said_before(text[max(0, place - 3 * REACH) : place], text[place + 1 : place + REACH]):
+        return given if other == text[place] else Given(given.start, given.end, f"{other} or {text[place]}")
+    listed = text[max(0, place - 8) : place].rstrip(" (").endswith("\n") and _NEXT_OPTION.match(text, place + 1)
+    if not listed or ord(listed[1]) != ord(text[place]) + 1:
+        return given
+    return Given(given.start, listed.end(), f"{text[place]} or {listed[1]}")
 
 
 def _is_letter(text: str, match: re.Match[str]) -> bool:

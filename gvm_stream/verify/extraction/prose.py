@@ -227,6 +227,8 @@ def _is_value(text: str) -> bool:
 
 def trimmed(text: str) -> str:
     """Return an answer without what surrounds it in a sentence: blanks, quotes, emphasis, a full stop."""
+    if text.rstrip().endswith("}") and text.count("}") > text.count("{"):  # of {"answer": 18}
+        text = text.rstrip()[:-1]
     answer = _END_MARK.sub("", text).strip(_AROUND).rstrip(".?").rstrip(_AROUND).lstrip("= ").removesuffix(" -")
     return answer if answer.isascii() else _POLITE_ENDING.sub("", answer)
 

@@ -10,8 +10,8 @@ from gvm_stream.config import Config
 from gvm_stream.rewards import MAX_PARTS
 
 GUESSED = (
-    "the rewards are graded, and it is not clear which of them mean success, so at least 0.5 counts as one: name the "
-    "part that decides in verifier.success, or set verifier.success_threshold"
+    "the rewards are graded and do not say what a success is, so at least 0.5 counts as one (in the part for "
+    "correctness, if one is named so): name the part in verifier.success, or set verifier.success_threshold"
 )
 
 

@@ -18,24 +18,25 @@ _UNAMBIGUOUS = (-1, 0, 1)
 
 
 def with_success(settings: VerifierSection, verdict: Verdict) -> Verdict:
-    """Return the verdict with `accepted` decided. Parts that are NaN do not apply, and are taken out."""
+    """Return the verdict with `accepted` decided. Parts that are NaN do not apply, and are taken out. If such a part
+    decides, the response is no success."""
     if not isinstance(verdict, VerdictScored):
         return verdict
     parts = {name: value for name, value in verdict.parts.items() if math.isfinite(value)}
-    names = _deciding(settings, list(verdict.parts))
-    values = [parts[name] for name in names if name in parts]
-    if names and not values:
+    names = _deciding(settings, list(parts)) or _deciding(settings, list(verdict.parts))
+    if names and names[0] not in verdict.parts and not _does_not_apply(names[0], verdict):
         return VerdictUnscorable(
-            f"there is no value for {' or '.join(names)}, which decides success (verifier.success); the parts of the "
-            f"reward are: {', '.join(parts)[:200] or 'none'}",
+            f"there is no value for {names[0]}, which decides success (verifier.success); the parts of the reward are: "
+            f"{', '.join(parts)[:200] or 'none'}",
             "external",
         )
-    value = values[0] if len(values) == 1 else verdict.reward
+    values = [parts.get(name, -math.inf) for name in names]
+    value = max(values) if len(values) == 1 or -math.inf in values else verdict.reward
     threshold = settings.success_threshold
     success = value >= (SUCCESS_REWARD if threshold == "auto" else threshold)
     return replace(
         rescored(verdict, verdict.reward, success=success),
-        guessed=threshold == "auto" and (len(values) > 1 or value not in _UNAMBIGUOUS),
+        guessed=threshold == "auto" and math.isfinite(value) and (len(values) > 1 or value not in _UNAMBIGUOUS),
         parts={name[:MAX_PART_NAME]: part for name, part in islice(parts.items(), MAX_PARTS)},
     )
 
@@ -43,6 +44,11 @@ def with_success(settings: VerifierSection, verdict: Verdict) -> Verdict:
 def rescored(verdict: VerdictScored, reward: float, *, success: bool) -> VerdictScored:
     """Return the verdict with this reward and success. The success is stated only if the reward does not imply it."""
     return replace(verdict, reward=reward, success=None if success == (reward >= SUCCESS_REWARD) else success)
+
+
+def _does_not_apply(name: str, verdict: VerdictScored) -> bool:
+    """Return whether `function.key` names a function that gave no result."""
+    return math.isnan(verdict.parts.get(name.partition(".")[0], 0))
 
 
 def _deciding(settings: VerifierSection, parts: list[str]) -> list[str]:
