@@ -130,6 +130,7 @@ def summary(report: dict[str, Any]) -> dict[str, Any]:
         "entropy": round(float(np.mean([row["stats"]["entropy"] for row in steps[-10:]])), 4),
         "trained_tokens": report["tokens"]["trained"],
         "seconds": report["seconds"],
+        "seconds_at": [row["seconds"] for row in evaluations],
     }
 
 

@@ -1,7 +1,8 @@
 """What the allocator saves: policy `elimination` against one rollout for each prompt, through the whole stream.
 
 Both have the learner of the main job, the same model, prompts and seeds. `benchmarks.pools` describes the pools, and
-`benchmarks.frontier` how tokens are read off a curve. With `--folder`, a benchmark that was interrupted goes on.
+`benchmarks.frontier` how tokens are read off a curve. Times mean something with `--jobs 1`. With `--folder`, a benchmark
+that was interrupted goes on.
 
     python -m benchmarks.selection --json [--pools plain,mixed] [--methods NAMES] [--seeds 0,1,2,3,4]
         [--rates 5e-5,1e-4] [--jobs 2] [--folder DIR]
@@ -60,7 +61,13 @@ def measure(name: str, methods: dict[str, dict[str, Any]], seeds: list[int], job
             say(f"{name}, {method}, seed {seed}: {run['accuracy'][-1]:.3f} after {run['tokens'][-1]:,} tokens")
     fewest = min(run["tokens"][-1] for of in runs.values() for run in of.values())
     bases = [method for method in methods if method.startswith("one_each")]
-    return {"equal_tokens": fewest, "methods": compare(runs, pool.targets, fewest, bases)}
+    methods = compare(runs, pool.targets, fewest, bases)
+    timed = {
+        method: {seed: run | {"tokens": run["seconds_at"]} for seed, run in of.items()} for method, of in runs.items()
+    }
+    for method, row in compare(timed, pool.targets, 0, bases).items():
+        methods[method] |= {"seconds_to": row["tokens_to"], "faster_than": row["fewer_than"]}
+    return {"equal_tokens": fewest, "methods": methods}
 
 
 def main() -> None:

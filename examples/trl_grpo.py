@@ -111,6 +111,8 @@ def train(
             lr_scheduler_type="constant",
             seed=seed,
             beta=0.0,
+            # Sizes of groups are planned for unscaled rewards. Selecting prompts changes nothing else of TRL.
+            scale_rewards="none" if allocation and allocation.policy != "elimination" else "group",
             use_cpu=True,
             bf16=False,
             gradient_checkpointing=False,
