@@ -13,6 +13,7 @@ from gvm_stream.allocator.coefficients import class_conditional
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.allocator.stopping import Rule
 from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.record import EvalRow, Record
 from gvm_stream.config import LearnerSection
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.learner.trainer import Trainer
@@ -207,3 +208,10 @@ def test_misshapen_successes_are_refused_and_change_nothing(successes):
     with pytest.raises(ValueError, match="successes must be true or false"):
         allocator.settle(["a", "a"], [1.0, 2.0], [5, 5], successes=successes)
     assert allocator.state_dict() == before
+
+
+@pytest.mark.parametrize(("first", "best"), [((0.4, 0.9), 2), ((0.9, None), 2), ((0.6, 0.9), 1)])
+def test_the_best_evaluation_is_chosen_by_what_all_of_them_measured(first, best):
+    """Rows without a mean reward are of a version that stored it as the accuracy."""
+    rows = [EvalRow(step, step, of[0], 0, 9, 0, 0, 0, reward=of[1]) for step, of in enumerate([first, (0.5, 1.0)], 1)]
+    assert Record(evaluations=rows).best().best == best

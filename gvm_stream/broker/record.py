@@ -195,10 +195,11 @@ class Record(msgspec.Struct):
         rows = [row for row in self.evaluations if row.step and not math.isnan(row.accuracy)]
         if not rows:
             return None
+        by_reward = self.rewards.guessed or self.rewards.unstated or any(row.reward is None for row in rows)
 
         def rank(row: EvalRow) -> tuple[float, float, int]:
             reward = row.accuracy if row.reward is None else row.reward
-            return reward if self.rewards.guessed else row.accuracy, reward, row.step
+            return reward if by_reward else row.accuracy, reward, row.step
 
         return Evaluated(newest=rows[-1].step, best=max(rows, key=rank).step)
 

@@ -354,6 +354,7 @@ class RunState:
         # Journals that state no success were planned by acceptance rates alone, and must be repeated so.
         self.allocator.estimates.rewards.paused = outcome.success is None
         rewards = self.record.rewards
+        rewards.unstated |= outcome.success is None
         if not (outcome.truncated and self.allocator.settings.truncated_last):
             rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
         if not result.parts:

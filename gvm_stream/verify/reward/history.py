@@ -32,6 +32,8 @@ class RewardHistory(msgspec.Struct):
     parts: dict[int, PartMeans] = {}
     """For each batch that is not settled."""
     guessed: bool = False
+    unstated: bool = False
+    """True if some outcomes came from a version that took every reward from 0.5 on for a success."""
     graded: bool = False
     """True if two successes or two failures had different rewards."""
     first: list[float | None] = msgspec.field(default_factory=lambda: [None, None])
