@@ -51,14 +51,14 @@ GROUPS = {
     "allocation.prompts_per_step": 12,
     "allocation.rollouts_per_prompt": 4,
     "allocation.min_rollouts": 2,
-    "learner.lr": 3e-4,
 }
 METHODS: dict[str, dict[str, Any]] = {
     "one_each": {},
     "elimination": ELIMINATION,
     "groups": ELIMINATION | GROUPS,
+    "groups_high_rate": ELIMINATION | GROUPS | {"learner.lr": 3e-4},
 }
-TARGETS = (0.4, 0.45, 0.5)
+TARGETS = (0.4, 0.45, 0.5, 0.55)
 
 
 def write_prompts(folder: Path, hopeless: int = TRAIN) -> dict[str, Path]:

@@ -45,11 +45,24 @@ def test_the_file_is_a_configuration_that_names_the_reason_of_every_value(tmp_pa
     assert (config.data.prompt_column, config.data.answer_column, config.data.source) == ("Question", "Answer", "csv")
     assert config.data.train == str(tmp_path / "sums.csv")
     assert (config.verifier.kind, config.data.format, config.producer.engine) == ("gsm8k", "chat", "transformers")
-    assert (config.allocation.policy, config.allocation.coefficient) == ("cochran", "reinforce")
+    assert (config.allocation.policy, config.allocation.coefficient) == ("elimination", "reinforce")
     assert config.data.max_prompt_tokens + config.sampling.max_tokens <= 512  # the model's context window
     lines = out.read_text().splitlines()
     settings = [number for number, line in enumerate(lines) if " = " in line and not line.startswith("#")]
     assert all(" # " in lines[number] or lines[number - 1].startswith("# ") for number in settings)
+
+
+@pytest.mark.parametrize("given", ["--allocation.coefficient=rloo", "--verifier.weights={exact=1.0,math=0.5}"])
+def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
+    status, out = init(tmp_path, table(tmp_path / "sums.csv", ["question", "answer"], SUMS), given)
+    assert status == 0
+    found = load_config(out).allocation
+    assert (found.coefficient, found.prompts_per_step, found.rollouts_per_prompt, found.min_rollouts) == (
+        "rloo",
+        16,
+        4,
+        2,
+    )
 
 
 def test_a_file_that_is_there_is_never_overwritten(tmp_path, capsys):

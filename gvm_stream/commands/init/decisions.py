@@ -47,6 +47,7 @@ FIRST = {
 OPTIONS = re.compile(r"\bA\b.*\bB\b", re.DOTALL | re.IGNORECASE)
 HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""
+GROUP = 4
 NO_LIMIT = 1 << 30
 TOKEN_BYTES = 4
 THINKING_TOKENS = 4096
@@ -214,8 +215,28 @@ def _power_of_two(number: int) -> int:
     return 1 << (number - 1).bit_length()
 
 
+def _decide_allocation(draft: Draft, rollouts: int, pool: int) -> int:
+    """Decide who gets the `rollouts` of a batch, out of `pool` prompts. Return the number of prompts of a batch."""
+    verifier = draft.config().verifier
+    draft.decide("allocation.policy", "elimination", "solved and hopeless prompts get only a small chance")
+    if len(verifier.weights) + len(verifier.functions) > 1:
+        draft.decide("allocation.coefficient", "rloo", "the reward has several parts, which count only within groups")
+    else:
+        reason = 'accepted responses only; "rloo" for groups with a baseline, as docs/benchmarks.md compares them'
+        draft.decide("allocation.coefficient", "reinforce", reason)
+    if draft.given("allocation.coefficient") == "rloo":
+        group, least, reason = GROUP, 2, "on average; a baseline takes at least two responses"
+    else:
+        group, least, reason = 1, 1, "different prompts teach more than further responses to one"
+    prompts = min(rollouts // group, pool)
+    draft.decide("allocation.prompts_per_step", prompts, "the size of a batch")
+    draft.decide("allocation.rollouts_per_prompt", group, reason)
+    draft.decide("allocation.min_rollouts", least, "as above")
+    return prompts
+
+
 def _decide_training(draft: Draft, texts: Collection[str], *, tiny: bool, gpu: bool) -> None:
-    """Decide how to learn from the prompts `texts`: one response to each, accepted ones only, in many small steps."""
+    """Decide how to learn from the prompts `texts`, in many small steps."""
     config, heldout = draft.config(), 0
     if not config.data.heldout:
         enough = max(1, min(HELD_OUT, len(texts) // 8))
@@ -225,12 +246,7 @@ def _decide_training(draft: Draft, texts: Collection[str], *, tiny: bool, gpu: b
         heldout = counts[share]
         if not 0 < heldout < len(texts):
             raise DataError(f"--data {config.data.train}: {len(texts)} different prompts are too few to hold some out")
-    draft.decide("allocation.policy", "cochran", "needed far fewer tokens than groups do (docs/benchmarks.md)")
-    draft.decide("allocation.coefficient", "reinforce", "accepted responses only, so one to a prompt is enough")
-    prompts = min(256 if gpu else 64, len(texts) - heldout)
-    draft.decide("allocation.prompts_per_step", prompts, "the size of a batch")
-    draft.decide("allocation.rollouts_per_prompt", 1, "different prompts teach more than further responses to one")
-    draft.decide("allocation.min_rollouts", 1, "as above")
+    prompts = _decide_allocation(draft, 256 if gpu else 64, len(texts) - heldout)
     draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     if not gpu:
         draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
