@@ -65,6 +65,21 @@ def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
     )
 
 
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ([], ("rloo", 4)),
+        (["--allocation.coefficient=reinforce"], ("reinforce", 1)),
+        (["--allocation.rollouts_per_prompt=1"], ("reinforce", 1)),
+    ],
+)
+def test_a_pretrained_model_gets_groups_unless_single_rollouts_are_asked_for(tmp_path, monkeypatch, given, expected):
+    monkeypatch.setattr("gvm_stream.commands.init.decisions.TINY", 0)
+    _, out = init(tmp_path, table(tmp_path / "sums.csv", ["question", "answer"], SUMS), *given)
+    found = load_config(out).allocation
+    assert (found.coefficient, found.rollouts_per_prompt) == expected
+
+
 def test_a_file_that_is_there_is_never_overwritten(tmp_path, capsys):
     (tmp_path / "run.toml").write_text("mine")
     status, out = init(tmp_path, table(tmp_path / "sums.csv", ["question", "answer"], SUMS))

@@ -31,8 +31,9 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
         return f"reward {outcome.reward:g}, expected {rewards[0]:g} to {rewards[1]:g}"
     if type(outcome.success) not in TRUTH:
         return f"success {_typed(outcome.success)}, expected a bool"
-    if outcome.energy is not None and (problem := _quantity_problem("energy", outcome.energy)):
-        return problem
+    energy = outcome.energy
+    if energy is not None and not (type(energy) in NUMBERS and 0 <= energy < math.inf):
+        return energy_problem(energy)
     if outcome.entropy is not None and (problem := _quantity_problem("entropy", outcome.entropy)):
         return problem
     if outcome.extra_cost and not 0 <= outcome.extra_cost < math.inf:

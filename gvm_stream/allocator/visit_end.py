@@ -28,7 +28,7 @@ def close_visit(
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
     coefficients = _coefficients(visit, np.array(rewards, float), np.array(won), planner) if scored else []
-    members = tuple(
+    members = [
         Member(
             work=work,
             index=index,
@@ -39,7 +39,7 @@ def close_visit(
             success=outcome.success,
         )
         for (index, work, outcome), reward, coefficient in zip(counted, rewards, coefficients, strict=True)
-    )
+    ]
     return ClosedGroup(
         group=visit.number,
         prompt=prompt,
@@ -47,7 +47,7 @@ def close_visit(
         planned=visit.target - visit.missing,
         weight=visit.weight,
         prior=visit.prior,
-        members=members,
+        members=tuple(members),
         successes=successes,
         failures=len(counted) - successes,
         versions=(min(oldest), max(newest)) if counted else None,

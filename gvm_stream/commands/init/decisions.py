@@ -215,15 +215,20 @@ def _power_of_two(number: int) -> int:
     return 1 << (number - 1).bit_length()
 
 
-def _decide_allocation(draft: Draft, rollouts: int, pool: int) -> int:
+def _decide_allocation(draft: Draft, rollouts: int, pool: int, *, tiny: bool) -> int:
     """Decide who gets the `rollouts` of a batch, out of `pool` prompts. Return the number of prompts of a batch."""
     verifier = draft.config().verifier
     draft.decide("allocation.policy", "elimination", "solved and hopeless prompts get only a small chance")
-    if len(verifier.weights) + len(verifier.functions) > 1:
-        draft.decide("allocation.coefficient", "rloo", "the reward has several parts, which count only within groups")
+    shaped = len(verifier.weights) + len(verifier.functions) > 1
+    if (
+        draft.given("allocation.rollouts_per_prompt") == 1
+        or draft.given("allocation.min_rollouts") == 1
+        or (tiny and not shaped)
+    ):
+        draft.decide("allocation.coefficient", "reinforce", "accepted responses only, so one to a prompt is enough")
     else:
-        reason = 'accepted responses only; "rloo" for groups with a baseline, as docs/benchmarks.md compares them'
-        draft.decide("allocation.coefficient", "reinforce", reason)
+        reason = 'groups with a baseline; "reinforce", accepted responses only, starts faster (docs/benchmarks.md)'
+        draft.decide("allocation.coefficient", "rloo", reason)
     if draft.given("allocation.coefficient") == "rloo":
         group, least, reason = GROUP, 2, "on average; a baseline takes at least two responses"
     else:
@@ -246,7 +251,7 @@ def _decide_training(draft: Draft, texts: Collection[str], *, tiny: bool, gpu: b
         heldout = counts[share]
         if not 0 < heldout < len(texts):
             raise DataError(f"--data {config.data.train}: {len(texts)} different prompts are too few to hold some out")
-    prompts = _decide_allocation(draft, 256 if gpu else 64, len(texts) - heldout)
+    prompts = _decide_allocation(draft, 256 if gpu else 64, len(texts) - heldout, tiny=tiny)
     draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     if not gpu:
         draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
