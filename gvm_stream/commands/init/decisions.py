@@ -48,6 +48,7 @@ OPTIONS = re.compile(r"\bA\b.*\bB\b", re.DOTALL | re.IGNORECASE)
 HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""
 GROUP = 4
+SINGLE = "accepted responses only, so one to a prompt is enough"
 NO_LIMIT = 1 << 30
 TOKEN_BYTES = 4
 THINKING_TOKENS = 4096
@@ -63,6 +64,9 @@ def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
     draft = Draft(str(out), overrides)
     draft.decide("run.dir", f"runs/{Path(data).stem}", "below the folder in which the run is started")
     draft.decide("run.steps", 100, "batches; a run that has ended goes on with --resume and more steps")
+    if 1 in (draft.given("allocation.rollouts_per_prompt"), draft.given("allocation.min_rollouts")):
+        draft.decide("allocation.coefficient", "reinforce", SINGLE)  # now, because the defaults do not go with it
+        draft.decide("allocation.min_rollouts", 1, "as above")
     source = with_revision(model, str(draft.given("model.revision")))
     tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
     size = parameters(source)
@@ -220,12 +224,8 @@ def _decide_allocation(draft: Draft, rollouts: int, pool: int, *, tiny: bool) ->
     verifier = draft.config().verifier
     draft.decide("allocation.policy", "elimination", "solved and hopeless prompts get only a small chance")
     shaped = len(verifier.weights) + len(verifier.functions) > 1
-    if (
-        draft.given("allocation.rollouts_per_prompt") == 1
-        or draft.given("allocation.min_rollouts") == 1
-        or (tiny and not shaped)
-    ):
-        draft.decide("allocation.coefficient", "reinforce", "accepted responses only, so one to a prompt is enough")
+    if tiny and not shaped:
+        draft.decide("allocation.coefficient", "reinforce", SINGLE)
     else:
         reason = 'groups with a baseline; "reinforce", accepted responses only, starts faster (docs/benchmarks.md)'
         draft.decide("allocation.coefficient", "rloo", reason)
