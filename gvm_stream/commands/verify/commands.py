@@ -51,7 +51,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
     verb.add_argument("--answer-column", metavar="NAME", help="column with the gold answer (default: answer)")
 
     verb = add("one", _one, "explain one verdict")
-    verb.add_argument("--gold", default="", type=_text, help="gold answer (--gold=-x if it begins with a dash)")
+    verb.add_argument("--gold", type=_text, help="gold answer (--gold=-x if it begins with a dash)")
     verb.add_argument("--answer", required=True, type=_text, help="response to judge (--answer=-x, likewise)")
     verb.add_argument("--prompt", default="", type=_text, help="prompt, for a reward function that takes it")
     verb.add_argument(
@@ -205,7 +205,7 @@ def _one(options: argparse.Namespace, overrides: list[str]) -> int:
     overrides = [*overrides, *_given(_kind(options.kind)), "verifier.workers=1"]
     settings = _config(options.config, overrides).verifier
     item = VerifyItem(
-        answer=options.gold,
+        answer=options.gold or "",
         response=options.answer,
         truncated=options.truncated,
         question=options.prompt,
