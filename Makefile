@@ -26,7 +26,7 @@ test-most: $(WITH_VLLM)
 # Only these files are read, since reading all of them takes longer than many tests. They end before the others; with
 # THEN='check ops-programs', these targets fill the time.
 test-vllm: $(WITH_VLLM)
-	$(BIN)/pytest -m "vllm and not slow and not matrix" --quiet $(shell grep -l 'pytest.mark.vllm' tests/test_*.py)
+	$(BIN)/pytest -m "vllm and not slow and not matrix" --quiet $(shell grep -rl --include='test_*.py' pytest.mark.vllm tests)
 	$(if $(THEN),$(MAKE) $(THEN))
 
 # A real language model (270 MB come from the Hugging Face hub): minutes.
@@ -35,7 +35,7 @@ test-slow: $(WITH_VLLM)
 
 # The whole life of a run for every pair of settings; writes the tables of docs/models.md. Half an hour.
 test-matrix: $(WITH_VLLM)
-	$(BIN)/pytest -m matrix tests/test_matrix.py
+	$(BIN)/pytest -m matrix tests/end_to_end/test_matrix.py
 
 check: $(WITH_VLLM)
 	$(BIN)/ruff check .
@@ -45,7 +45,7 @@ check: $(WITH_VLLM)
 # Deployment files go through the tools they are for, pages through a browser, figures to the trackers; a real Prometheus
 # scrapes a real run and is asked every query of the dashboards and alerts; vLLM's newest release and verl are tried as
 # far as a CPU allows.
-OPS_TESTS := $(addprefix tests/test_,metrics_docs.py dashboards.py alerts.py ops.py report_page.py trackers.py)
+OPS_TESTS := tests/metrics tests/end_to_end/test_ops.py tests/commands/test_report_page.py
 ops-check: ops-tools ops-programs
 	GVM_STREAM_OPS_CHECK=1 $(BIN)/pytest --quiet $(OPS_TESTS)
 

@@ -1,4 +1,5 @@
-"""Real processes killed and stopped at random while a run goes on, and what became of every rollout (tests/chaos.py).
+"""Real processes killed and stopped at random while a run goes on, and what became of every rollout
+(tests/support/chaos.py).
 
     python -m benchmarks.chaos --json [--rollouts 10000] [--every 300] [--seed 0]
 
@@ -15,7 +16,7 @@ import msgspec
 import trio
 
 from benchmarks.report import finish, machine, parser
-from tests.chaos import torment, write_config
+from tests.support.chaos import torment, write_config
 
 
 def main() -> None:

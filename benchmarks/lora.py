@@ -23,7 +23,7 @@ from benchmarks.report import finish, free_address, machine, mean_interval, pars
 from gvm_stream.commands.run import example_file
 from gvm_stream.config.file import load_config
 from gvm_stream.data.store import load_prompt_set
-from tests.stream_processes import descendants, gone_within, kill
+from tests.support.stream_processes import descendants, gone_within, kill
 
 EXAMPLE = "smollm2_lora"
 RUN = [sys.executable, "-m", "gvm_stream", "run", "--plain"]

@@ -39,7 +39,7 @@ from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.payload import pack
-from tests.counting_learner import STATS
+from tests.support.counting_learner import STATS
 
 CONFIG = Path(__file__).parents[1] / "examples" / "arithmetic_groups.toml"
 SLOTS = 1024

@@ -34,7 +34,7 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictUnscorable, VerifyItem
 
-CASES = Path(__file__).parents[1] / "tests" / "verify_cases.jsonl"
+CASES = Path(__file__).parents[1] / "tests" / "verify" / "cases.jsonl"
 WORKERS = 2
 STOCK_CHUNK = 8
 HEALTHY = 30

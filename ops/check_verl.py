@@ -28,7 +28,17 @@ def main(version: str = "0.9.1") -> int:
         subprocess.run([*install, "--no-deps", f"verl=={version}"], check=True)
         subprocess.run([*install, "-c", ROOT / "constraints-cpu.txt", *NEEDED], check=True, stderr=subprocess.DEVNULL)
         print(f"verl {version}", flush=True)
-        tests = [python, "-m", "pytest", "--quiet", "-p", "no:cacheprovider", "-W", "ignore", "tests/test_verl.py"]
+        tests = [
+            python,
+            "-m",
+            "pytest",
+            "--quiet",
+            "-p",
+            "no:cacheprovider",
+            "-W",
+            "ignore",
+            "tests/integrations/test_verl.py",
+        ]
         return subprocess.run(tests, cwd=ROOT, check=False).returncode
 
 

@@ -25,7 +25,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[1]
-TRANSFER = ("tests/test_nccl.py", "-k", "hangs or without_nccl or not_there")
+TRANSFER = ("tests/weights/test_nccl.py", "-k", "hangs or without_nccl or not_there")
 
 
 def allowed(version: str) -> bool:
@@ -66,7 +66,7 @@ def try_engine() -> None:
         CpuPlatform.get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.ARM)
     from gvm_stream.producers.engines.vllm.engine import VllmEngine, start_vllm
     from gvm_stream.weights.causal_lm import expected_shapes
-    from tests.tiny_models import random_prompts, requests_for, run, save_tiny_model
+    from tests.support.tiny_models import random_prompts, requests_for, run, save_tiny_model
 
     with tempfile.TemporaryDirectory() as folder:
         old, new = (save_tiny_model(Path(folder) / str(seed), "one-head", seed) for seed in (0, 1))

@@ -12,7 +12,7 @@ from hypothesis import settings
 from gvm_stream.unmatched import hide_unmatched
 
 hide_unmatched()
-pytest.register_assert_rewrite("tests.matrix")
+pytest.register_assert_rewrite("tests.support")
 settings.register_profile("repeatable", deadline=None, derandomize=True)
 settings.load_profile("repeatable")
 
@@ -27,5 +27,5 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def servers_end_with_the_tests() -> Iterator[None]:
     yield
-    if module := sys.modules.get("tests.vllm_server_process"):
+    if module := sys.modules.get("tests.support.vllm_server_process"):
         module.close_shared()

@@ -6,7 +6,7 @@ import pytest
 
 from gvm_stream.errors import StreamError
 from gvm_stream.files import write_atomically
-from tests.doubles import mounted
+from tests.support.doubles import mounted
 
 
 def test_content_is_written_into_folders_made_for_it_and_replaced_whole(tmp_path: Path) -> None:

@@ -1,0 +1,113 @@
+"""What is likely wrong with a run whose last batches share a fault, and where it is said."""
+
+import msgspec
+import pytest
+
+from gvm_stream.broker.diagnosis import LEAST_RESPONSES, SEVERAL, diagnosis, evaluation_diagnosis
+from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.record import Record
+from gvm_stream.config import EvalSection
+from gvm_stream.wire.messages import StepDone
+from tests.support.report_samples import report, step_row
+from tests.support.scripted_peers import config, done, ready
+from tests.support.status_samples import STATS
+
+HEALTHY = msgspec.structs.replace(STATS, response_tokens=40.0, cut_share=0.2, unsolved_groups=9)
+CUT = msgspec.structs.replace(HEALTHY, cut_share=0.95)
+WRONG = msgspec.structs.replace(HEALTHY, reward_mean=0.0, unsolved_groups=32)
+RIGHT = msgspec.structs.replace(HEALTHY, reward_mean=1.0, unsolved_groups=0)
+
+
+@pytest.mark.parametrize(
+    ("batches", "words"),
+    [
+        ([HEALTHY, CUT, CUT, CUT], "raise sampling.max_tokens = 512"),
+        ([msgspec.structs.replace(WRONG, cut_share=1.0)] * SEVERAL, "raise sampling.max_tokens = 512"),
+        ([WRONG] * SEVERAL, "no response is accepted: change verifier.kind"),
+        (
+            [msgspec.structs.replace(WRONG, reward_mean=-1.0, zero_signal_groups=32)] * SEVERAL,
+            "no response is accepted",
+        ),
+        ([RIGHT] * SEVERAL, "every response is accepted: change verifier.kind"),
+        ([msgspec.structs.replace(HEALTHY, copies=2)] * SEVERAL, "give every producer a --name of its own"),
+    ],
+)
+def test_a_fault_of_several_batches_is_named_with_the_key_to_change(batches, words):
+    assert words in diagnosis(batches, 512)
+
+
+@pytest.mark.parametrize(
+    "batches",
+    [
+        [],
+        [WRONG] * (SEVERAL - 1),
+        [CUT, CUT, HEALTHY],
+        [RIGHT, WRONG, RIGHT],
+        [msgspec.structs.replace(HEALTHY, reward_mean=0.3, unsolved_groups=32)] * SEVERAL,  # rewards in between
+        [msgspec.structs.replace(WRONG, response_tokens=0.0)] * SEVERAL,  # a learner that does not measure it
+    ],
+)
+def test_nothing_is_said_of_other_batches(batches):
+    assert diagnosis(batches, 512) == ""
+
+
+def test_it_is_new_once_and_goes_with_the_fault():
+    record, new = Record(), []
+    for stats in [WRONG] * 5 + [HEALTHY] + [WRONG] * 5:
+        record.steps.append(msgspec.structs.replace(step_row(0), stats=stats))
+        new.append(bool(record.diagnose(512)))
+    assert [i for i, said in enumerate(new) if said] == [SEVERAL - 1]
+    assert record.diagnosis
+    record.steps.append(msgspec.structs.replace(step_row(0), stats=HEALTHY))
+    assert not record.diagnose(512)
+    assert record.diagnosis == report(record)["diagnosis"] == ""
+
+
+def test_log_status_and_report_of_a_run_say_it(monkeypatch, caplog):
+    def all_wrong(batch, version) -> StepDone:
+        return msgspec.structs.replace(done(batch, version), stats=WRONG)
+
+    monkeypatch.setattr("tests.support.scripted_peers.done", all_wrong)
+    stage, _, _ = ready(config(steps=5), p=4)
+    stage.play()
+    assert [r.message for r in caplog.records if "no response is accepted" in r.message] == [
+        f"likely wrong: {stage.broker.status(stage.now).diagnosis}"
+    ]
+    assert stage.report()["diagnosis"] == stage.broker.status(stage.now).diagnosis != ""
+
+
+def evaluation(reward, *, cut=0, n=LEAST_RESPONSES, step=0) -> EvalRound:
+    return EvalRound(step, 0, n, 0, [], rewards=[reward] * n, cut=cut)
+
+
+@pytest.mark.parametrize(
+    ("result", "words"),
+    [
+        (evaluation(0.0, cut=LEAST_RESPONSES), "raise sampling.max_tokens = 80"),
+        (evaluation(0.0), "no response is accepted"),
+        (evaluation(1.0), "every response is accepted"),
+    ],
+)
+def test_the_first_evaluation_shows_a_fault_before_any_training(result, words):
+    record = Record()
+    assert words in record.diagnose_evaluation(result, 80)
+    record.steps.append(step_row(0))
+    assert not record.diagnose(80)
+    assert words in record.diagnosis  # until there are several batches to judge by
+    record.steps += [step_row(1), step_row(2)]
+    assert not record.diagnose(80)
+    assert record.diagnosis == ""
+
+
+def test_few_or_mixed_responses_and_later_evaluations_show_none():
+    assert evaluation_diagnosis(evaluation(0.0, n=LEAST_RESPONSES - 1), 80) == ""
+    for rewards in ([0.0, 1.0], [0.6, 0.9]):
+        assert evaluation_diagnosis(EvalRound(0, 0, 0, 0, [], rewards=rewards * LEAST_RESPONSES), 80) == ""
+    assert not Record().diagnose_evaluation(evaluation(0.0, step=10), 80)
+
+
+def test_the_log_and_the_status_of_a_run_name_a_fault_of_the_first_evaluation(caplog):
+    one_easy_prompt = EvalSection(prompts=1, samples=LEAST_RESPONSES)
+    stage, _, _ = ready(msgspec.structs.replace(config(steps=5), eval=one_easy_prompt), p=4)
+    stage.play()
+    assert any("likely wrong: every response is accepted" in record.message for record in caplog.records)

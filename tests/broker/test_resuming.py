@@ -1,0 +1,144 @@
+"""What a run may be resumed with is known before anything is changed or started."""
+
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from gvm_stream.broker.main import SPOOL
+from gvm_stream.broker.resuming import check_resume, nothing_left, way_on
+from gvm_stream.broker.spool import Changes
+from gvm_stream.broker.sqlite_spool import SqliteSpool
+from gvm_stream.config.file import apply_override, parse_config, written
+from gvm_stream.errors import ConfigError, StreamError
+from tests.support.spools import commit
+
+SETTLED = 4
+
+
+@pytest.fixture
+def run(tmp_path):
+    """The directory of a run of 10 batches that was stopped after 4, with checkpoints after 2 and 4."""
+    (tmp_path / "allocator").mkdir()
+    with closing(SqliteSpool(tmp_path / SPOOL)) as spool:
+        settled = [(step, b"batch") for step in range(SETTLED)]
+        commit(spool, Changes(journal=[b"entry"], rollouts={3: {1: b"payload"}}, settled=settled, covered=2))
+    for step in (2, 4):
+        (tmp_path / "checkpoints" / f"step-{step:06d}").mkdir(parents=True)
+    (tmp_path / "config.json").write_bytes(written(changed()))
+    return tmp_path
+
+
+def changed(*overrides):
+    raw = {"run": {"steps": 10, "dir": "runs/old"}, "model": {"path": "/gone/model"}, "data": {"train": "sums.jsonl"}}
+    for override in overrides:
+        apply_override(raw, override)
+    return parse_config(raw, "run.toml")
+
+
+def content(folder: Path):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def refusal(config, run, error=ConfigError):
+    before = content(run)
+    with pytest.raises(error) as caught:
+        check_resume(config, run)
+    assert content(run) == before
+    return str(caught.value)
+
+
+def test_what_changes_is_said_key_by_key(run):
+    assert check_resume(changed(), run) == []
+    assert check_resume(changed("--learner.lr=0.5", "--allocation.policy=uniform", "--run.dir=elsewhere"), run) == [
+        'allocation.policy = "uniform" instead of "neyman"',
+        "learner.lr = 0.5 instead of 1e-6",
+    ]
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "run.seed=3",
+        "model.path=/other/model-2",
+        "data.train=other.jsonl",
+        "data.reasoning_gym.size=5",
+        "verifier.kind=numeric",
+        "verifier.math.first_box=true",
+        "learner.optimizer=muon",
+    ],
+)
+def test_what_a_run_keeps_from_its_beginning_is_refused_by_name(run, override):
+    key, _, value = override.partition("=")
+    said = refusal(changed(f"--{override}", "--learner.lr=0.5"), run)
+    assert said.startswith(f"a run cannot be resumed with {key} = ")
+    assert value in said
+    assert "learner.lr" not in said
+    assert said.endswith(f" --{key}=...")
+
+
+def test_a_model_or_a_file_that_has_been_moved_is_the_same(run, tmp_path):
+    assert check_resume(changed("--model.path=/new/model"), run) == []
+
+
+def test_as_many_batches_as_are_done_are_refused_and_more_are_not(run):
+    assert nothing_left(changed("--run.steps=5"), run) == ""
+    assert check_resume(changed("--run.steps=5"), run) == ["run.steps = 5 instead of 10"]
+    for steps in (3, 4):
+        config = changed(f"--run.steps={steps}")
+        assert nothing_left(config, run).startswith(f"already done: the run in {run} has trained on 4 batches, ")
+        assert refusal(config, run) == f"run.steps = {steps}: the run in {run} has trained on 4 batches already"
+
+
+def test_a_run_is_done_once_its_report_says_so(run):
+    config = changed(f"--run.steps={SETTLED}")
+    (run / "config.json").write_bytes(written(config))
+    assert nothing_left(config, run) == ""  # killed during the last evaluation
+    (run / "report.json").write_bytes(msgspec.json.encode({"outcome": "finished", "steps": SETTLED}))
+    assert "already done" in nothing_left(config, run)
+
+
+@pytest.mark.parametrize("left", ["payloads", "checkpoints"])
+@pytest.mark.parametrize(
+    "damage",
+    [Path.unlink, lambda path: path.write_bytes(b""), lambda path: path.write_bytes(b"not a spool" * 999)],
+    ids=["missing", "emptied", "overwritten"],
+)
+def test_a_run_whose_state_is_lost_is_not_begun_again_as_if_it_went_on(run, damage, left):
+    damage(run / SPOOL)
+    folder = run / "checkpoints"
+    if left == "payloads":
+        folder.rename(run / "elsewhere")
+        expected = f"begin a new run with: gvm-stream run {run}/config.json"
+    else:
+        (run / "allocator" / "spool.sqlite-payloads").rename(run / "elsewhere")
+        command = f"gvm-stream run {run}/config.json --model.path={folder}/step-000004 --run.steps=6"
+        expected = f"begin a new run from the newest checkpoint with: {command}"
+    lost = f"{run / SPOOL}, which has the state of the run, is missing, empty or damaged"
+    assert refusal(changed(), run, StreamError) == f"{run} cannot be continued: {lost}; {expected}"
+
+
+def test_after_a_failure_a_run_goes_on_unless_its_state_is_damaged(run):
+    assert way_on(changed(), run) == f"continue with: gvm-stream run --resume {run}"
+    (payloads,) = (run / "allocator" / "spool.sqlite-payloads").iterdir()
+    payloads.unlink()
+    assert way_on(changed(), run).startswith("begin a new run from the newest checkpoint with: gvm-stream run ")
+
+
+def test_a_run_that_has_not_begun_may_begin(tmp_path):
+    assert check_resume(changed(), tmp_path) == []
+    assert nothing_left(changed(), tmp_path) == ""
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_run_does_not_fall_back_behind_all_of_its_checkpoints(run):
+    for step in (2, 4):
+        (run / "checkpoints" / f"step-{step:06d}").rename(run / "checkpoints" / f"step-{step + 6:06d}")
+    said = refusal(changed(), run, StreamError)
+    assert "has lost all but 4 batches, and the oldest checkpoint was saved after 8; begin a new run" in said
+
+
+def test_a_state_that_another_allocator_has_open_is_left_to_it(run):
+    with closing(SqliteSpool(run / SPOOL)), pytest.raises(StreamError, match="another process has it open"):
+        check_resume(changed(), run)

@@ -1,0 +1,188 @@
+"""The rollouts that a run keeps for people, and `gvm-stream rollouts`, which shows them."""
+
+import argparse
+import json
+
+import msgspec
+import numpy as np
+import pytest
+import torch  # noqa: F401  # before transformers, which other tests in this process need with it
+import trio
+from transformers import AutoTokenizer
+
+from gvm_stream.allocator.types import Unscorable
+from gvm_stream.broker.main import keep_samples
+from gvm_stream.broker.samples import EACH, Round, Sample, SampleFiles, read_samples
+from gvm_stream.commands.rollouts import add_command
+from gvm_stream.config import Config, DataSection, ModelSection
+from gvm_stream.config.file import written
+from gvm_stream.data.prompts import Prompt, PromptSet
+from gvm_stream.data.store import save_prompt_set
+from gvm_stream.errors import DataError
+from gvm_stream.wire import messages as m
+from tests.support import ROOT
+from tests.support.scripted_peers import config, ready, rollout_of
+
+MODEL = ROOT / "examples" / "arithmetic" / "model"
+
+
+def sample(**changes):
+    plain = {"work": 1, "prompt": "train-1", "reward": 1.0, "reason": "", "length": 2, "cut": False, "version": 3}
+    return Sample(**{**plain, "tokens": np.array([5, 6], "<i4").tobytes(), **changes})
+
+
+# --- choosing and keeping ---
+
+
+def test_some_rollouts_of_every_batch_and_evaluation_are_kept(tmp_path):
+    stage, _, _ = ready(config(steps=2, per_step=3), p=4)
+    stage.play()
+    files = SampleFiles(tmp_path, 1 << 20)
+    files.write(stage.broker.samples.take(stage.broker.work.state))
+    rounds = read_samples(tmp_path)
+    assert [(found.step, found.evaluation) for found in rounds] == [(0, True), (0, False), (1, False), (2, True)]
+    assert [len(found.samples) for found in rounds] == [EACH] * 4
+    for found in rounds:
+        for kept in found.samples:
+            assert kept.prompt.startswith("heldout" if found.evaluation else "train")
+            assert kept.tokens == np.full(3, kept.work, "<i4").tobytes()
+    assert stage.broker.samples.take(stage.broker.work.state) == []
+
+
+def test_cut_responses_and_those_without_a_verdict_are_kept_beside_the_others():
+    stage, _, (producer,) = ready(config(steps=1, per_step=20), p=60)
+    stage.play(until=lambda: stage.broker.work.state.evaluation.current is None)
+    stage.broker.samples.take(stage.broker.work.state)
+    for number in range(30):
+        producer.finish("unscorable" if number in (7, 8) else "scored")
+    report = producer.to_allocator.pop()
+    cut = msgspec.structs.replace(report.rollouts[0].outcome, truncated=True)
+    payload = msgspec.msgpack.encode([*msgspec.msgpack.decode(report.rollouts[0].payload)[:3], True])
+    rollout = msgspec.structs.replace(report.rollouts[0], outcome=cut, payload=memoryview(payload))
+    producer.say(msgspec.structs.replace(report, rollouts=(rollout,)))
+    stage.deliver()
+    (found,) = stage.broker.samples.take(stage.broker.work.state)
+    assert sum(kept.cut for kept in found.samples) == 1
+    assert [kept.reason for kept in found.samples if kept.reward is None] == ["no verdict"] * 2
+    assert len(found.samples) == EACH + 3
+
+
+def test_the_choice_depends_on_the_seed_alone():
+    def works(seed):
+        settings = config(steps=1, per_step=20)
+        run = msgspec.structs.replace(settings.run, seed=seed)
+        stage, _, _ = ready(msgspec.structs.replace(settings, run=run), p=4)
+        stage.play()
+        return [[kept.work for kept in found.samples] for found in stage.broker.samples.take(stage.broker.work.state)]
+
+    assert works(1) == works(1) != works(2)
+
+
+def test_the_response_of_a_rollout_without_a_verdict_is_kept_if_it_was_sent():
+    stage, _, (producer,) = ready(config(steps=1), p=4)
+    stage.deliver()
+    (order, _), *_ = producer.orders.values()
+    outcome = Unscorable(reason="no verdict", tokens=3, seconds=1.0)
+    producer.report([msgspec.structs.replace(rollout_of(order), outcome=outcome)])
+    stage.deliver()
+    (found,) = stage.broker.samples.take(stage.broker.work.state)
+    assert [len(kept.tokens) for kept in found.samples] == [4 * 3]
+
+
+def test_an_unusable_rollout_is_not_kept():
+    stage, _, (producer,) = ready(config(steps=1), p=4)
+    stage.deliver()
+    order, _ = next(iter(producer.orders.values()))
+    spoilt = m.Rollout(work=order.work, attempt=order.attempt, outcome=Unscorable(reason="", tokens=-1, seconds=0.0))
+    producer.report([spoilt])
+    stage.deliver()
+    assert stage.broker.samples.take(stage.broker.work.state) == []
+
+
+def test_the_oldest_batches_make_room_and_evaluations_stay(tmp_path):
+    rounds = [Round(step=step, evaluation=step == 0, samples=(sample(),)) for step in range(9)]
+    size = len(msgspec.msgpack.encode(rounds[1]))
+    SampleFiles(tmp_path, 4 * size).write(rounds[:5])
+    SampleFiles(tmp_path, 4 * size).write(rounds[5:])
+    assert [found.step for found in read_samples(tmp_path)] == [0, 6, 7, 8]
+
+
+async def test_at_the_end_of_a_run_the_newest_are_written_too(tmp_path):
+    stage, _, _ = ready(config(steps=1), p=4)
+    stage.play()
+    with trio.CancelScope() as end:
+        end.cancel()
+        await keep_samples(stage.broker, tmp_path)
+    assert [(found.step, found.evaluation) for found in read_samples(tmp_path)] == [(0, True), (0, False), (1, True)]
+
+
+async def test_a_run_goes_on_if_they_cannot_be_written(tmp_path, caplog):
+    stage, _, _ = ready(config(steps=1), p=4)
+    (tmp_path / "rollouts").write_text("")
+    await keep_samples(stage.broker, tmp_path)
+    assert "no more rollouts are kept" in caplog.text
+
+
+# --- the command ---
+
+
+@pytest.fixture
+def run(tmp_path):
+    settings = Config(model=ModelSection(path=str(MODEL)), data=DataSection(train="-"))
+    (tmp_path / "config.json").write_bytes(written(settings))
+    prompts = tuple(Prompt(id=f"train-{i}", text=f"{i}+1=", tokens=b"", answer=str(i + 1)) for i in range(4))
+    save_prompt_set(PromptSet(train=prompts, heldout=(), bad_rows=(), end_tokens=()), tmp_path / "prompts.msgpack")
+    return tmp_path
+
+
+def shown(run, capsys, *arguments):
+    parser = argparse.ArgumentParser()
+    add_command(parser)
+    options = parser.parse_args([str(run), *arguments])
+    assert options.command(options, []) == 0
+    return capsys.readouterr().out
+
+
+def keep(run, *rounds):
+    SampleFiles(run, 1 << 20).write(
+        [Round(step=step, evaluation=False, samples=samples) for step, samples in enumerate(rounds)]
+    )
+
+
+def test_the_newest_the_worst_the_cut_and_those_of_a_prompt_are_shown(run, capsys):
+    keep(run, (sample(reward=0.5), sample(reward=0.0, cut=True)), (sample(prompt="train-2"), sample(reward=0.25)))
+
+    def rewards(*arguments):
+        return [json.loads(line)["reward"] for line in shown(run, capsys, "--json", *arguments).splitlines()]
+
+    assert rewards() == [1.0, 0.25, 0.5, 0.0]
+    assert rewards("--worst", "--number=3") == [0.0, 0.25, 0.5]
+    assert rewards("--cut") == [0.0]
+    assert rewards("--prompt=train-2") == [1.0]
+    assert shown(run, capsys, "--prompt=train-3") == "No such rollout has been kept.\n"
+
+
+def test_a_rollout_is_shown_with_its_prompt_answer_response_and_verdict(run, capsys):
+    ids = AutoTokenizer.from_pretrained(MODEL)("1+1=2\n####2")["input_ids"]
+    keep(run, (sample(tokens=np.array(ids, "<i4").tobytes(), length=len(ids), cut=True),))
+    assert shown(run, capsys).splitlines() == [
+        f"batch 0, train-1: reward 1, {len(ids)} tokens, cut off",
+        "  prompt    1+1=",
+        "  answer    2",
+        "  response  1+1=2",
+        "            ####2",
+    ]
+
+
+def test_a_reason_cannot_forge_a_line(run, capsys):
+    keep(run, (sample(reward=None, reason="late\nbatch 9\x1b[2J", tokens=b""),))
+    first, *rest = shown(run, capsys).splitlines()
+    assert first == r"batch 0, train-1: no verdict: late\nbatch 9\u001b[2J, 2 tokens"
+    assert rest[-1] == "  response  (only its verdict was kept)"
+
+
+def test_a_run_of_an_earlier_version_is_told_apart_from_one_that_has_only_begun(run, capsys):
+    with pytest.raises(DataError, match="was made by an earlier version"):
+        shown(run, capsys)
+    keep(run)
+    assert shown(run, capsys) == "No such rollout has been kept.\n"

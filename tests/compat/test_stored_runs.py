@@ -1,0 +1,80 @@
+"""What released versions have written opens whole.
+
+`stored/run-1b29820.tar.xz` is the allocator's folder and the prompts of a run of 1b29820, begun, interrupted in order,
+resumed, and killed after batch 12: a snapshot and a journal after it. A new format version gets a run of its own.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from gvm_stream.allocator.types import Scored
+from gvm_stream.broker.run_state import RunState, recover
+from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
+from gvm_stream.config import (
+    AllocationSection,
+    Config,
+    DataSection,
+    EvalSection,
+    ModelSection,
+    RunSection,
+    SamplingSection,
+)
+from gvm_stream.data.store import load_prompt_set
+from tests.support import ROOT
+
+STORED = ROOT / "tests" / "stored"
+SETTLED = 14
+EVALUATIONS = [(0, 0.6), (4, 0.6), (8, 0.7), (12, 0.5)]
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    subprocess.run(["tar", "-xJf", STORED / "run-1b29820.tar.xz", "-C", tmp_path], check=True)
+    return tmp_path
+
+
+def test_a_run_of_the_first_release_goes_on_whole(run: Path) -> None:
+    prompts = load_prompt_set(run / "prompts.msgpack")
+    config = Config(
+        run=RunSection(steps=40),
+        model=ModelSection(path="-"),
+        data=DataSection(train="-"),
+        sampling=SamplingSection(max_tokens=40),
+        allocation=AllocationSection(prompts_per_step=4, rollouts_per_prompt=4),
+        eval=EvalSection(prompts=10, samples=2, every_steps=4),
+    )
+    lengths = [len(prompt.tokens) // 4 for prompt in prompts.train]
+    heldout = [prompt.id for prompt in prompts.heldout[:10]]
+    state = RunState(config, [prompt.id for prompt in prompts.train], heldout, lengths)
+    kept = batches_in(run / "allocator" / "spool.sqlite")
+    assert kept is not None
+    assert kept[0] == SETTLED
+    with closing(SqliteSpool(run / "allocator" / "spool.sqlite")) as spool:
+        saved = spool.load()
+        assert saved.snapshot is not None
+        assert saved.journal
+        assert saved.lost_batches == 0
+        recover(state, saved.snapshot, saved.journal)
+        settled = state.allocator.settled_steps
+        batch = state.allocator.batch(settled)
+        if batch is not None:  # complete, not trained on yet
+            works = {member.work for group in batch for member in group.members}
+            assert works <= spool.rollouts(settled).keys()
+        assert spool.batch(settled - 1) is not None
+    assert settled == SETTLED
+    assert state.conserved
+    assert [(row.step, row.accuracy) for row in state.record.evaluations] == EVALUATIONS
+    assert [row.step for row in state.record.steps] == list(range(settled))
+    state.apply_asked("producer", 100, 1000)
+    running = state.allocator.ledger.running()
+    assert running
+    for item in running:
+        state.allocator.tell(
+            item.work, item.attempt, Scored(reward=1.0, tokens=9, seconds=0.0, oldest_version=item.min_version)
+        )
+    assert state.allocator.batch(settled) is not None

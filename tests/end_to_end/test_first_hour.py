@@ -1,0 +1,77 @@
+"""What a new user does first, with the package as it is installed from a wheel, outside any checkout."""
+
+import csv
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+
+from tests.support.stream_processes import ROOT, free_address
+
+pytestmark = [pytest.mark.stream, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def command(tmp_path_factory):
+    """`gvm-stream` of a new environment, which has only the wheel itself. The packages that it needs are those of this
+    environment."""
+    folder = tmp_path_factory.mktemp("installed")
+    source, environment = folder / "source", folder / "environment"
+    for name in ("gvm_stream", "examples"):
+        shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md"):
+        shutil.copy(ROOT / name, source)
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
+    build = [*pip, "wheel", "--no-deps", "--no-build-isolation", "-w", folder, source]
+    done = subprocess.run(build, capture_output=True, text=True, check=True)
+    assert "BuildBackendWarning" not in done.stdout + done.stderr  # or a user's first sight is pages of them
+    venv.create(environment, symlinks=True)
+    python = environment / "bin" / "python"
+    (wheel,) = folder.glob("*.whl")
+    subprocess.run([*pip, "--python", python, "install", "--no-deps", "--no-index", wheel], check=True)
+    (packages,) = environment.glob("lib/python*/site-packages")
+    (packages / "needed.pth").write_text(sysconfig.get_path("purelib"))
+    return environment / "bin" / "gvm-stream"
+
+
+def test_the_example_and_the_users_own_data_run_after_an_installation(command, tmp_path):
+    def gvm_stream(*arguments):
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        done = subprocess.run([command, *arguments], cwd=tmp_path, env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def run(*arguments):
+        small = ["--run.steps=2", "--eval.prompts=20", "--eval.samples=1", "--metrics.port=0"]
+        return gvm_stream("run", *arguments, *small, f"--stream.address={free_address()}")
+
+    def report(name):
+        return json.loads((tmp_path / "runs" / name / "report.json").read_text())
+
+    assert gvm_stream("--version").startswith("gvm-stream ")
+
+    run("--example", "arithmetic")
+    assert report("arithmetic")["outcome"] == "finished"
+    config = json.loads((tmp_path / "runs" / "arithmetic" / "config.json").read_text())
+    assert Path(config["model"]["path"]).is_relative_to(command.parents[1])
+
+    with (tmp_path / "sums.csv").open("w", newline="") as file:
+        csv.writer(file).writerows(
+            [("question", "answer"), *((f"{a}+{b}=", a + b) for a in range(9) for b in range(9))]
+        )
+    assert "run.toml is written" in gvm_stream("init", "--model", config["model"]["path"], "--data", "sums.csv")
+    run("run.toml")
+    assert report("sums")["outcome"] == "finished"
+    assert report("sums")["rollouts_by_fate"]["trained"] > 0
+
+
+def test_an_unknown_example_is_answered_with_those_there_are(command):
+    done = subprocess.run([command, "run", "--example", "sorting"], capture_output=True, text=True)
+    assert done.returncode == 2
+    assert done.stderr.startswith("error: there is no example 'sorting'; there are arithmetic, ")

@@ -1,0 +1,78 @@
+"""Every pair of settings lives the whole life of a run, or is refused before a process starts."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from itertools import combinations
+
+import pytest
+
+from gvm_stream import cli
+from tests.support.matrix.life import live
+from tests.support.matrix.rows import FACTORS, Row, table, write_config
+from tests.support.matrix.short_life import live_shortly, short_config
+from tests.support.matrix.tables import PAGE, with_tables
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:torch.distributed is disabled, unavailable or uninitialized", "ignore:Found unexpected adapter keys"
+)
+LIVING, REFUSED = table()
+AT_ONCE = 2
+
+
+def test_the_table_has_every_pair_and_is_that_of_the_docs():
+    pairs = set().union(*(row.pairs for row in LIVING + REFUSED))
+    assert len(pairs) == sum(len(one) * len(other) for one, other in combinations(FACTORS.values(), 2))
+    assert with_tables(PAGE.read_text(), dict.fromkeys(LIVING, True)) == PAGE.read_text(), "run `make test-matrix`"
+
+
+@pytest.mark.parametrize("row", REFUSED, ids=str)
+def test_config_doctor_and_run_refuse_a_row_with_the_same_sentence(row, tmp_path, capsys):
+    file = str(write_config(row, tmp_path))
+    capsys.readouterr()
+    assert cli.main(["config", file]) == 2
+    (sentence,) = capsys.readouterr().err.splitlines()
+    assert row.refusal in sentence
+    assert cli.main(["run", file]) == 2
+    assert capsys.readouterr().err.splitlines() == [sentence]
+    assert not (tmp_path / "run").exists()
+    assert cli.main(["doctor", "--config", file])
+    assert sentence.removeprefix("error: ") in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("row", LIVING, ids=str)
+def test_a_row_lives_a_short_life(row, tmp_path):
+    live_shortly(row, tmp_path, short_config(row, tmp_path))
+
+
+@pytest.mark.vllm
+@pytest.mark.parametrize(
+    "row",
+    [
+        Row("gpt-oss", "float32", "vllm", "lora", 2, teacher="teacher", policy="elimination"),
+        Row("Qwen3-Next", "bfloat16", ranks=2, optimizer="muon", reward="shaped"),
+    ],
+    ids=str,
+)
+def test_some_rows_live_a_whole_life(row, tmp_path):
+    live(row, tmp_path)
+
+
+@pytest.fixture(scope="module")
+def lives(request, tmp_path_factory):
+    """The lives of the selected rows, a few at a time. If these are all rows, their outcomes go into the docs."""
+    rows = [item.callspec.params["row"] for item in request.session.items if "lives" in item.fixturenames]
+    pool = ThreadPoolExecutor(AT_ONCE)
+    futures = {row: pool.submit(live, row, tmp_path_factory.mktemp(str(row))) for row in rows}
+    yield futures
+    pool.shutdown(cancel_futures=True)
+    if rows == LIVING and not any(future.cancelled() for future in futures.values()):
+        PAGE.write_text(with_tables(PAGE.read_text(), {row: not life.exception() for row, life in futures.items()}))
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(1200)
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("row", LIVING, ids=str)
+def test_a_row_lives_its_whole_life(row, lives):
+    lives[row].result()

@@ -1,0 +1,146 @@
+"""TRL's real GRPOTrainer with the allocator: the example, what it trains on, and going on from a checkpoint."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gvm_stream.integrations import versions
+from tests.support import ROOT
+
+SCRIPT = """
+from gvm_stream.unmatched import hide_unmatched
+
+hide_unmatched()
+import sys
+
+import torch
+import trl
+from datasets import Dataset
+from transformers import AutoTokenizer, PrinterCallback
+
+from examples.trl_grpo import TASK, questions, right
+from gvm_stream.integrations.trl import GRPOTrainer
+
+
+def trainer(folder, steps, reward=right, **options):
+    arguments = trl.GRPOConfig(
+        output_dir=folder, num_generations=4, per_device_train_batch_size=16, steps_per_generation=2,
+        gradient_accumulation_steps=1, max_completion_length=40, max_steps=steps, use_cpu=True, bf16=False,
+        gradient_checkpointing=False, save_steps=4, report_to=[], logging_strategy="no", disable_tqdm=True,
+        scale_rewards="none",
+    )
+    made = GRPOTrainer(
+        str(TASK / "model"), reward, arguments, Dataset.from_list(questions("train.jsonl")[:40]),
+        processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"), **options,
+    )
+    made.remove_callback(PrinterCallback)
+    return made
+"""
+
+
+@pytest.fixture(autouse=True)
+def _no_telemetry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+
+
+def python(code: str) -> str:
+    """Run it in a process of its own, because TRL changes the warnings and the threads of its process."""
+    done = subprocess.run([sys.executable, "-c", SCRIPT + code], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return done.stdout
+
+
+def test_it_trains_on_the_allocators_advantages_and_goes_on_from_a_checkpoint(tmp_path: Path) -> None:
+    out = python(f"""
+seen = []
+def reward(completions, prompts, answer, **_):
+    seen.append([message["content"] for (message,) in prompts])
+    return [float(i % 4 == 0) for i in range(len(answer))]
+made = trainer({str(tmp_path)!r}, 4, reward)
+finish, given = made._groups.finish, []
+def spy(rewards, tokens, **more):
+    given.append(finish(rewards, tokens, **more))
+    return given[-1]
+made._groups.finish = spy
+prepare, used = made._generate_and_score_completions, []
+def noted(inputs):
+    output = prepare(inputs)
+    used.append(output["advantages"].flatten())
+    return output
+made._generate_and_score_completions = noted
+made.train()
+for names, finished, advantages in zip(seen, given, used, strict=True):
+    assert len(names) == 32
+    assert all(len(set(names[i : i + 4])) == 1 for i in range(0, 32, 4))
+    assert torch.allclose(advantages.double(), 7 / 8 * torch.from_numpy(finished.advantages).flatten())
+    assert advantages.abs().sum() > 0
+print(len(seen), made._groups.allocator.settled_steps, made.state.global_step)
+made = trainer({str(tmp_path)!r}, 8)
+made.train(resume_from_checkpoint=True)
+print(made._groups.allocator.settled_steps, made.state.global_step)
+from gvm_stream.allocator import Rollouts, Settings
+odd = []
+def only_odd_vary(answer, **_):
+    odd.extend(int(gold) % 2 for gold in answer)
+    return [float(i % 2 and int(gold) % 2) for i, gold in enumerate(answer)]
+selecting = Settings(policy="elimination", budget=Rollouts(rollouts=4), min_rollouts=4, shadow_uniform=0)
+trainer({str(tmp_path / "selecting")!r}, 36, only_odd_vary, allocation=selecting, label_columns=["answer"]).train()
+assert sum(odd[:160]) < 110 < 140 < sum(odd[-160:]), (sum(odd[:160]), sum(odd[-160:]))
+try:
+    GRPOTrainer("m", right, made.args, [], allocation=Settings(budget=Rollouts(rollouts=12), min_rollouts=4))
+except ValueError as error:
+    print(str(error).partition(":")[0])
+""")
+    assert out.splitlines()[-3:] == ["2 2 4", "4 8", "32 completions do not make prompts of 12"]
+
+
+@pytest.mark.timeout(600)
+def test_the_options_of_trl_do_what_they_do_without_the_allocator(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    done = subprocess.run(
+        [*command, "tests/support/trl_options.py"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout[-6000:]
+
+
+@pytest.mark.parametrize(
+    ("found", "message"),
+    [
+        ("1.19.3", 'trl 1.19.3 is too old for gvm-stream, which needs 1.20 or newer: pip install "gvm-stream'),
+        (None, "needs trl"),
+    ],
+)
+def test_a_release_without_what_is_needed_gets_one_sentence(
+    monkeypatch: pytest.MonkeyPatch, found: str | None, message: str
+) -> None:
+    def version(name: str) -> str:
+        if found is None:
+            raise versions.PackageNotFoundError(name)
+        return found
+
+    monkeypatch.setattr(versions, "version", version)
+    with pytest.raises(ImportError, match=message):
+        versions.check("trl", "1.20", "1.20")
+
+
+def test_a_newer_release_is_tried_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "version", lambda _: "1.21.0.dev0")
+    with pytest.warns(UserWarning, match=r"trl 1.21.0.dev0 is newer than 1.20, the newest tested"):
+        versions.check("trl", "1.20", "1.20")
+    monkeypatch.setattr(versions, "version", lambda _: "1.20.9")
+    versions.check("trl", "1.20", "1.20")
+
+
+def test_the_example_prints_a_table(tmp_path: Path) -> None:
+    small = ["--seeds=1", "--tokens=3000", "--heldout=100", "--processes=1"]
+    command = [sys.executable, "examples/trl_grpo.py", *small]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    rows = [line.split("|") for line in done.stdout.splitlines() if line.startswith("| ")][1:]
+    assert len(rows) == 4
+    assert all(0.2 < float(row[2]) < 0.6 for row in rows)
+    assert "Before training: 0.3" in done.stdout

@@ -1,0 +1,372 @@
+"""verl's own classes with the allocator: configuration, TransferQueue, the worker of the agent loops, advantages.
+
+`ops/check_verl.py` installs verl beside the packages of this environment and runs this file. The one thing that is
+missing without a GPU is the engine, in whose place `Worker` writes down responses, and the actor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import uuid
+from collections import Counter
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
+
+import numpy as np
+import pytest
+
+from gvm_stream.config import VerifierSection
+from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.verify.reward_function import row_context
+from gvm_stream.verify.rules import judge
+from gvm_stream.verify.verdict import VerifyItem
+from tests.support.host_rewards import SHAPES
+
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # on Linux, too, this keeps Ray to the loopback address
+pytest.importorskip("verl", reason="ops/check_verl.py installs it")
+hide_unmatched()
+
+import ray  # noqa: E402
+import torch  # noqa: E402
+import transfer_queue  # noqa: E402
+from hydra import compose, initialize_config_module  # noqa: E402
+from omegaconf import OmegaConf  # noqa: E402
+from tensordict import TensorDict  # noqa: E402
+from torchdata.stateful_dataloader import StatefulDataLoader  # noqa: E402
+from verl.experimental.agent_loop.agent_loop import AgentLoopOutput  # noqa: E402
+from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ  # noqa: E402
+from verl.trainer.ppo.v1.trainer_base import PPOTrainer  # noqa: E402
+from verl.utils import tensordict_utils  # noqa: E402
+from verl.utils.dataset.rl_dataset import collate_fn  # noqa: E402
+from verl.utils.import_utils import load_class_from_fqn  # noqa: E402
+
+from gvm_stream.integrations.checkpoints import STATE  # noqa: E402
+from gvm_stream.integrations.verl import Manager, Run  # noqa: E402
+from gvm_stream.integrations.verl_options import KWARGS  # noqa: E402
+
+pytestmark = [pytest.mark.stream, pytest.mark.filterwarnings("ignore")]
+
+RATES = (0.0, 0.0, 0.5, 0.5, 0.5, 0.5, 1.0, 1.0)
+SETTINGS = [
+    "trainer.v1.trainer_mode=sync",
+    "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
+    "actor_rollout_ref.rollout.n=8",
+    f"data.train_batch_size={len(RATES)}",
+    "trainer.v1.sampler.custom_sampler.path=pkg://gvm_stream.integrations.verl",
+    "trainer.v1.sampler.custom_sampler.name=Sampler",
+    "+actor_rollout_ref.rollout.agent.agent_loop_manager_class=gvm_stream.integrations.verl.Manager",
+    "algorithm.adv_estimator=gvm_stream",
+    "+trainer.v1.sampler.sampler_kwargs.max_rollouts=16",
+]
+
+
+class Worker(AgentLoopWorkerTQ.__ray_metadata__.modified_class):
+    """verl's worker without a server: a response is right with the rate of its prompt, and 3 tokens long."""
+
+    processor = reward_loop_worker_handles = None
+    distillation_enabled = False
+    rewards, outputs, failing = (0.0, 1.0), (1, 1), ()
+    """The reward and the number of outputs of a wrong and of a right response, and the prompts that raise."""
+
+    def __init__(self, config: object) -> None:
+        self.config, self.background_tasks = config, set()
+        self.chance = np.random.default_rng(0)
+
+    async def _run_agent_loop(self, params, *, trajectory, trace, **row):
+        prompt = int(row["raw_prompt"][0]["content"])
+        if prompt in self.failing:
+            raise RuntimeError("the tool is broken")
+        won = bool(self.chance.random() < RATES[prompt])
+        output = AgentLoopOutput(
+            prompt_ids=[1],
+            response_ids=[2] * 3,
+            response_mask=[1] * 3,
+            reward_score=self.rewards[won],
+            metrics={},
+            extra_fields={"reward_extra_info": {"acc": won}},
+        )
+        await self._agent_loop_postprocess([output] * self.outputs[won], False, **row)
+
+    def remote(self, chunk: TensorDict) -> object:
+        async def run() -> None:
+            await type(self).generate_sequences(self, chunk)
+            await asyncio.gather(*self.background_tasks)
+
+        return ray.put(asyncio.run(run()))
+
+
+@pytest.fixture(scope="module")
+def config():
+    with initialize_config_module("verl.trainer.config", version_base=None):
+        config = compose("ppo_trainer", SETTINGS)
+    # Even without a dashboard and usage reports, that server would ask the metadata addresses of clouds.
+    with patch("ray._private.node.Node.start_api_server"):
+        ray.init(num_cpus=8, include_dashboard=False, log_to_driver=False)
+    transfer_queue.init(config.transfer_queue)
+    yield config
+    transfer_queue.close()
+    ray.shutdown()
+
+
+def test_an_unknown_setting_is_refused(config) -> None:
+    misspelt = config.copy()
+    misspelt.trainer.v1.sampler.sampler_kwargs = {"max_rolouts": 4}
+    with pytest.raises(ValueError, match="sampler_kwargs has no max_rolouts"):
+        load_class_from_fqn(config.actor_rollout_ref.rollout.agent.agent_loop_manager_class)(misspelt, None)
+
+
+@pytest.mark.parametrize(("mode", "name"), [("sync", "Sampler"), ("colocate_async", "SamplerAsync")])
+def test_prompts_get_as_many_rollouts_as_they_need_and_count_alike(config, mode: str, name: str) -> None:
+    config = config.copy()
+    config.trainer.v1.sampler.custom_sampler.name = name
+    trainer = SimpleNamespace(config=config, trainer_mode=mode, _add_prompts_to_generate=None)
+    sampler = PPOTrainer._build_replay_buffer(trainer)
+    sampler.poll_interval = 0.05
+    manager_class = config.actor_rollout_ref.rollout.agent.agent_loop_manager_class
+    manager = load_class_from_fqn(manager_class)(config=config, llm_client=None)
+    worker = Worker(config)
+    manager.agent_loop_workers = [SimpleNamespace(generate_sequences=worker)]
+    for step in range(1, 6):
+        ids = [str(uuid.uuid4()) for _ in RATES]
+        prompts = np.empty(len(RATES), object)
+        prompts[:] = [[{"role": "user", "content": str(i)}] for i in range(len(RATES))]
+        batch = tensordict_utils.get_tensordict(
+            {"uid": np.array(ids, object), "raw_prompt": prompts, "index": np.arange(len(RATES))}
+        )
+        tensordict_utils.assign_non_tensor_data(batch, "global_steps", step)
+        tags = [{"is_prompt": True, "status": "pending", "global_steps": step} for _ in RATES]
+        transfer_queue.kv_batch_put(keys=ids, partition_id="train", tags=tags)
+        manager.generate_sequences(batch)
+        made, metrics = sampler.sample(global_steps=step, partition_id="train", batch_size=len(RATES))
+        groups = [key.split("_")[0] for key in made.keys]
+        transfer_queue.kv_clear(keys=made.keys, partition_id="train")
+        assert len(groups) == 8 * len(RATES)  # what verl trains on without filling up
+    sizes = [Counter(groups)[name] for name in ids]
+    assert max(sizes[:2] + sizes[6:]) < 8 < min(sizes[2:6])
+    assert metrics["allocation/rollouts/max"] == max(sizes)
+
+    from verl.trainer.ppo.core_algos import get_adv_estimator_fn
+
+    index = np.array([*groups, "pad"], object)
+    rewards = torch.zeros(len(index), 3)
+    rewards[::2, -1] = 1.0
+    mask = torch.ones(len(index), 3)
+    advantages, _ = get_adv_estimator_fn("gvm_stream")(rewards, mask, index=index, config=None)
+    assert advantages[-1].tolist() == [0.0] * 3
+    for name in ids:
+        rows = index == name
+        assert advantages[rows].sum().item() == pytest.approx(0, abs=1e-4)
+        share = rewards[rows, -1].mean().item()
+        size = rows.sum()
+        spread = (advantages[rows, 0] * rewards[rows, -1]).sum().item()
+        assert spread == pytest.approx(8 * share * (1 - share) * size / (size - 1), rel=1e-4)
+
+
+class Trainer(PPOTrainer):
+    """verl's trainer with batches of 4 out of 8 prompts, started in the order of `main_ppo`."""
+
+    on_step_end = on_sample_end = None
+
+    def __init__(self, config, options) -> None:
+        config = config.copy()
+        usual = {"data.train_batch_size": 4, "data.gen_batch_size": 1, "actor_rollout_ref.actor.ppo_mini_batch_size": 2}
+        for key, value in (usual | options).items():
+            OmegaConf.update(config, key, value, force_add=True)
+        super().__init__(config)
+        self.replay_buffer.poll_interval = 0.05
+        rows = [{"raw_prompt": [{"role": "user", "content": str(i)}], "index": i, "data_source": "x"} for i in range(8)]
+        self.train_dataloader = StatefulDataLoader(rows, config.data.gen_batch_size, collate_fn=collate_fn)
+        self.train_dataloader_it, self.tokenizer = None, SimpleNamespace(eos_token_id=0)
+        self.actor_rollout_wg = Mock(_dispatch_info={"actor": [0, 1]})
+        self.actor_rollout_wg.update_actor.return_value = {"metrics": {"mfu": [0.0]}}
+        self._load_checkpoint()
+        self.worker, self.agent_loop_manager = Worker(config), Manager(config, None)
+        self.agent_loop_manager.agent_loop_workers = [SimpleNamespace(generate_sequences=self.worker)]
+
+    def trained(self, *, submit: bool = True) -> list[SimpleNamespace]:
+        """Make a step, and return its groups with the values of each rollout."""
+        self.global_steps += 1
+        if submit:
+            self._add_batch_to_generate()
+        size = self.config.data.train_batch_size
+        batch, _ = self.replay_buffer.sample(global_steps=self.global_steps, partition_id="train", batch_size=size)
+        batch = self._update_actor(self._compute_advantage(self._balance_batch(batch, {}), {}), {})
+        self.updates = len(batch) / batch.extra_info["mini_batch_size"]
+        fields = ["advantages", "rm_scores", "raw_prompt"]
+        data = transfer_queue.kv_batch_get(keys=batch.keys, partition_id="train", select_fields=fields)
+        transfer_queue.kv_clear(keys=batch.keys, partition_id="train")
+        groups = {}
+        for key, advantages, scores, chat in zip(batch.keys, *(data[name] for name in fields), strict=True):
+            if key.startswith("pad"):
+                assert not advantages.any()
+            elif key.endswith("_0"):
+                rate = RATES[int(chat[0]["content"])]
+                group = groups.setdefault(key.split("_")[0], SimpleNamespace(rate=rate, advantages=[], rewards=[]))
+                group.advantages.append(float(advantages[0]))
+                group.rewards.append(float(scores.sum()))
+        return list(groups.values())
+
+
+def empty_queue() -> None:
+    if keys := list((transfer_queue.kv_list() or {}).get("train", ())):
+        transfer_queue.kv_clear(keys=keys, partition_id="train")
+
+
+@pytest.fixture(autouse=True)
+def _fresh(config) -> None:
+    empty_queue()
+
+
+ASYNC = {"trainer.v1.trainer_mode": "colocate_async", "trainer.v1.sampler.custom_sampler.name": "SamplerAsync"}
+
+
+@pytest.mark.parametrize("chunk", [1, 2])
+def test_the_trainer_reads_more_prompts_than_it_needs_and_samples_those_with_signal(config, chunk: int) -> None:
+    options = {f"{KWARGS}.policy": "elimination", "data.train_batch_size": 2, "data.gen_batch_size": chunk}
+    trainer = Trainer(config, options)
+    steps = [trainer.trained() for _ in range(20)]
+    assert {sum(len(group.rewards) for group in step) for step in steps} == {16}
+    assert sum(group.rate == 0.5 for step in steps for group in step) >= 32  # of 40; 20 in the order of the data
+
+
+@pytest.mark.parametrize("mode", [{}, ASYNC | {"algorithm.filter_groups.metric": "acc"}], ids=["sync", "async"])
+def test_filtered_groups_are_replaced_and_learned_from_and_the_updates_stay_as_many(config, mode) -> None:
+    trainer = Trainer(config, {"algorithm.filter_groups.enable": True, **mode})
+    totals = []
+    for _ in range(4):
+        groups = trainer.trained()
+        totals.append(sum(len(group.rewards) for group in groups))
+        assert [len(set(group.rewards)) for group in groups] == [2] * 4
+        assert trainer.updates == 2
+    assert max(totals) > 32
+    sizes = Run.allocator.sizes(Run.allocator.state_dict()["ids"])
+    assert max(sizes[[0, 1, 6, 7]]) < 6
+    assert not Run.prompt_of
+
+
+@pytest.mark.parametrize(("refill", "count"), [(True, 4), (False, 3)])
+def test_failed_groups_are_replaced_on_request(config, refill: bool, count: int) -> None:
+    trainer = Trainer(config, {"trainer.v1.sampler.sync_refill_failed_groups": refill})
+    trainer.worker.failing = (1,)
+    assert len(trainer.trained()) == count
+    assert not Run.prompt_of
+
+
+@pytest.mark.parametrize("how", ["auto", "resume_path", "without state"])
+def test_an_asynchronous_run_resumes_with_finished_and_unfinished_groups(config, tmp_path, how: str) -> None:
+    options = {**ASYNC, "trainer.default_local_dir": str(tmp_path)}
+    trainer = Trainer(config, options)
+    trainer.trained()
+    trainer._add_prompts_to_generate(2)
+    trainer.worker.remote = lambda _: ray.put(None)
+    trainer._add_prompts_to_generate(2)
+    trainer._save_checkpoint()
+    saved, folder = Run.allocator.state_dict(), tmp_path / "global_step_1"
+    empty_queue()
+    if how == "resume_path":
+        options = {**ASYNC, "trainer.resume_mode": how, "trainer.resume_from_path": str(folder)}
+    elif how == "without state":
+        (folder / STATE).unlink()
+    trainer = Trainer(config, options)
+    assert (Run.allocator.state_dict() == saved) == (how != "without state")
+    assert trainer._reissue_inflight_prompts() == 2
+    groups = trainer.trained(submit=False)
+    assert sorted((group.rate, any(group.advantages)) for group in groups) == [(0.5, True)] * 2 + [(1, False)] * 2
+    assert (Run.allocator.state_dict()["ids"] == saved["ids"]) == (how != "without state")
+
+
+@pytest.mark.parametrize(
+    ("estimator", "by_std"),
+    [
+        ("gvm_stream", True),
+        ("grpo", True),
+        ("grpo", False),
+        ("grpo_vectorized", True),
+        ("rloo", True),
+        ("rloo_vectorized", True),
+    ],
+)
+def test_groups_count_alike_with_every_estimator(config, estimator: str, by_std: bool) -> None:
+    options = {"algorithm.adv_estimator": estimator, "algorithm.norm_adv_by_std_in_grpo": by_std}
+    trainer = Trainer(config, {"data.train_batch_size": 12, "actor_rollout_ref.rollout.n": 4, **options})  # some twice
+    trainer.worker.outputs = (1, 3) if estimator in ("gvm_stream", "grpo") else (1, 1)
+    groups = trainer.trained() + trainer.trained()
+    assert len({len(group.rewards) for group in groups}) > 1
+    for group in groups:
+        rewards, n = np.array(group.rewards), len(group.rewards)
+        divisor = (n - 1) / n if "grpo" not in estimator else rewards.std(ddof=1) + 1e-6 if by_std else 1
+        assert group.advantages == pytest.approx(4 / n * (rewards - rewards.mean()) / divisor, abs=1e-4)
+
+
+def test_keep_limits_the_rollouts_that_are_trained_on(config) -> None:
+    groups = Trainer(config, {f"{KWARGS}.keep": 2}).trained()
+    assert sorted(np.count_nonzero(group.advantages) for group in groups) == [0, 0, 2, 2]
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_shaped_rewards_are_allocated_and_trained_on_by_their_meaning(config, shape: str, recwarn) -> None:
+    wrong, right, part, threshold = SHAPES[shape]
+    options = {f"{KWARGS}.success": part, f"{KWARGS}.success_threshold": threshold}
+    trainer = Trainer(config, {f"{KWARGS}.coefficient": "raft", **options})
+    trainer.worker.rewards = wrong, right
+    for group in trainer.trained():
+        assert [value > 0 for value in group.advantages] == np.isclose(group.rewards, right).tolist()
+    trainer = Trainer(config, options)
+    trainer.worker.rewards = wrong, right
+    for group in [trainer.trained() for _ in range(3)][-1]:
+        assert (len(group.rewards) > 8) == (group.rate == 0.5)
+    assert not [warning for warning in recwarn if KWARGS in str(warning.message)]
+
+
+def test_a_guess_at_success_is_warned_of_once_and_a_missing_part_is_named(config) -> None:
+    trainer = Trainer(config, {})
+    trainer.worker.rewards = 1.0, 2.0
+    with pytest.warns(UserWarning, match=f"set {KWARGS}.success or {KWARGS}.success_threshold") as said:
+        [trainer.trained() for _ in range(2)]
+    assert sum(KWARGS in str(warning.message) for warning in said) == 1
+    with pytest.raises(ValueError, match="success = 'accuracy' must name exactly one part of the reward: acc"):
+        Trainer(config, {f"{KWARGS}.success": "accuracy"}).trained()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"trainer.use_v1": False},
+        {"trainer.v1.trainer_mode": "colocate_async"},
+        {"trainer.v1.sampler.custom_sampler.name": "SamplerAsync"},
+        {"trainer.v1.sampler.custom_sampler": {"path": None}},
+        {"actor_rollout_ref.rollout.agent.agent_loop_manager_class": None},
+        {"actor_rollout_ref.rollout.n": 1},
+        {"algorithm.adv_estimator": "grpo_passk"},
+        {"algorithm.adv_estimator": "grpo", f"{KWARGS}.keep": 2},
+        {"algorithm.use_kl_in_reward": True, f"{KWARGS}.coefficient": "raft"},
+        {"critic.enable": True},
+        {"reward.reward_model.enable_resource_pool": False, "reward.reward_model.enable": True},
+        {"skip.rollout_tq.enable": True},
+    ],
+    ids="-".join,
+)
+def test_what_cannot_work_is_refused_by_name(config, options) -> None:
+    with pytest.raises(ValueError, match=f"{next(iter(options))} = "):
+        Trainer(config, options)
+
+
+@pytest.mark.parametrize(
+    ("function", "right", "rewards"),
+    [
+        (":default_compute_score", "#### 42", (1, 0)),
+        (".gsm8k:compute_score", "#### 42", (1, 0)),
+        (".math_reward:compute_score", "\\boxed{42}", (1, 0)),
+        (".math_batch:compute_score_batched", "\\boxed{42}", (1, 0)),
+        (".math_dapo:compute_score", "Answer: 42", (1, -1)),
+        (".prime_math:compute_score", "\\boxed{42}", (1, 0)),
+    ],
+)
+def test_the_reward_functions_that_verl_ships_run_in_the_stream(function: str, right: str, rewards) -> None:
+    settings = VerifierSection(kind="python", function=f"verl.utils.reward_score{function}")
+    row = {"data_source": "openai/gsm8k", "reward_model": {"ground_truth": "42"}, "extra_info": {"index": 0}}
+    columns = row_context(settings, row, "6*7=")
+    items = [VerifyItem(answer="42", response=text, columns=columns) for text in (right, right.replace("42", "41"))]
+    verdicts = [judge(settings, item) for item in items]
+    assert [(v.reward, v.accepted, v.guessed) for v in verdicts] == [(reward, reward > 0, False) for reward in rewards]

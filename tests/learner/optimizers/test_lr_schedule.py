@@ -1,0 +1,54 @@
+"""Learning rates that follow the signal in the gradient."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.errors import ConfigError
+from gvm_stream.learner.figures import COLUMNS, Figures
+from gvm_stream.learner.optimizers import LearningRates
+from gvm_stream.wire.messages import NoiseStats
+from tests.support.training import make_config
+
+NONE = Figures.of([([], np.zeros((0, COLUMNS)))])
+
+
+def rates(*measured: tuple[float, float], **learner: float) -> LearningRates:
+    """After measurements of signal and variance."""
+    found = LearningRates(make_config(LearnerSection(**learner)))
+    for signal, variance in measured:
+        found.measured(
+            NoiseStats(variance=variance, standard_error=0.0, signal=signal, tokens=1, allocated=None, shadow=None)
+        )
+    return found
+
+
+def test_the_rate_is_scaled_by_the_share_of_the_signal_where_it_is_below_the_given_one() -> None:
+    assert rates((1.0, 3.0), snr_scaling=0.5).scale(0, NONE) == pytest.approx(0.25 / 0.5)
+    assert rates((1.0, 3.0), snr_scaling=0.2).scale(0, NONE) == 1.0
+    assert rates((1.0, 3.0), snr_scaling=0.5, warmup_steps=4).scale(0, NONE) == pytest.approx(0.5 / 4)
+    assert rates((1.0, 3.0)).scale(0, NONE) == 1.0
+
+
+def test_measurements_are_averaged_and_one_without_signal_does_not_stop_the_training() -> None:
+    assert rates((1.0, 3.0), (3.0, 1.0), snr_scaling=1.0).scale(0, NONE) == pytest.approx(3.9 / 7.6)
+    assert rates((-1.0, 3.0), snr_scaling=1.0).scale(0, NONE) == 0.1
+    assert rates(snr_scaling=1.0).scale(0, NONE) == 1.0
+
+
+@pytest.mark.parametrize(("distance", "variance"), [(1.0, 0.5), (0.4, 3.0)])
+def test_the_scaled_step_is_the_best_one_on_a_parabola(distance: float, variance: float) -> None:
+    """With loss L x^2 / 2 and gradient L x + noise, the expected loss after a step of size r is known."""
+    smoothness = 2.0
+    sizes = np.linspace(0, 1, 100_001)
+    losses = (distance * (1 - sizes * smoothness)) ** 2 + sizes**2 * variance
+    signal = (smoothness * distance) ** 2
+    scale = rates((signal, variance), snr_scaling=1.0).scale(0, NONE)
+    assert scale / smoothness == pytest.approx(sizes[losses.argmin()], abs=1e-4)
+
+
+def test_a_signal_that_is_never_measured_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"^learner.snr_scaling = 0.5 needs measurements .*measure_every = 0 "):
+        rates(snr_scaling=0.5, measure_every=0)

@@ -1,0 +1,78 @@
+"""What is left on the disk when a run has ended: the last checkpoint, the best model and one published version."""
+
+from __future__ import annotations
+
+import math
+import os
+from pathlib import Path
+
+import pytest
+
+from gvm_stream.broker.record import Record
+from gvm_stream.config import EvalSection
+from gvm_stream.learner.best import BestModel
+from gvm_stream.weights.publish import delete_old_versions, published_versions
+from gvm_stream.wire.messages import Evaluated
+from tests.support.report_samples import eval_row
+
+
+def best_model(run: Path) -> BestModel:
+    (run / "weights").mkdir(parents=True, exist_ok=True)
+    return BestModel(run, EvalSection(every_steps=10), 25, lambda folder: (folder / "config.json").touch())
+
+
+def publish(best: BestModel, run: Path, step: int) -> None:
+    path = run / "weights" / f"v{step:08d}.safetensors"
+    path.write_text(f"weights {step}")
+    best.published(step, path)
+    path.unlink()  # as when newer versions have replaced it
+
+
+def kept(run: Path) -> str:
+    return (run / "checkpoints" / "best" / "model.safetensors").read_text()
+
+
+def held(run: Path) -> list[str]:
+    return sorted(path.name for path in (run / "weights").glob("evaluated-*"))
+
+
+def test_the_best_evaluated_model_is_kept_although_its_version_is_gone(tmp_path: Path) -> None:
+    best = best_model(tmp_path)
+    for step in (0, 5, 10, 15, 20):
+        publish(best, tmp_path, step)
+    assert held(tmp_path) == ["evaluated-000010.safetensors", "evaluated-000020.safetensors"]
+    best.evaluated(None)
+    best.evaluated(Evaluated(newest=10, best=10))
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", ["evaluated-000020.safetensors"])
+    best = best_model(tmp_path)  # the learner was killed and started again
+    publish(best, tmp_path, 25)
+    best.evaluated(Evaluated(newest=20, best=10))
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", ["evaluated-000025.safetensors"])
+    best.evaluated(Evaluated(newest=25, best=25))
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 25", [])
+    assert (tmp_path / "checkpoints" / "best" / "state.json").read_text() == '{"step":25}'
+    assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["best"]
+
+
+def test_without_hard_links_the_weights_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(source: Path, target: Path) -> None:
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(os, "link", refuse)
+    best = best_model(tmp_path)
+    publish(best, tmp_path, 10)
+    best.evaluated(Evaluated(newest=10, best=10))
+    assert kept(tmp_path) == "weights 10"
+
+
+def test_the_best_weights_are_the_newer_ones_of_two_equals_and_never_the_untrained() -> None:
+    rows = [eval_row(0, 0.9), eval_row(10, 0.4), eval_row(20, math.nan), eval_row(30, 0.4), eval_row(40, 0.3)]
+    assert Record(evaluations=rows).best() == Evaluated(newest=40, best=30)
+    assert Record(evaluations=rows[:1]).best() is None
+
+
+def test_one_published_version_is_left(tmp_path: Path) -> None:
+    for version in (3, 9, 10):
+        (tmp_path / f"v{version:08d}.safetensors").touch()
+    delete_old_versions(tmp_path)
+    assert published_versions(tmp_path) == [10]

@@ -1,0 +1,53 @@
+"""What would stop a checkpoint is found before training, and a save that fails all the same ends the run."""
+
+from __future__ import annotations
+
+import resource
+import shutil
+import signal
+
+import pytest
+
+from gvm_stream.errors import ModelError
+from gvm_stream.learner.checkpoint import complete_checkpoints
+from tests.support.matrix.life import wait_until
+from tests.support.matrix.rows import Row
+from tests.support.matrix.short_life import short_config, train
+from tests.support.stream_processes import CONFIG, TIMEOUT_S, find, overrides, started, wait_for_status
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+
+def test_too_little_room_is_found_before_any_weights_are_published(tmp_path, monkeypatch):
+    usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    with pytest.raises(
+        ModelError, match=r"checkpoints cannot be saved .*: No space .* for 2 of them, 1 MiB each \(1 MiB free"
+    ):
+        train(short_config(Row(), tmp_path))
+    assert not list((tmp_path / "run").iterdir())
+
+
+def test_a_link_to_a_disk_that_is_not_there_is_found_as_well(tmp_path):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "checkpoints").symlink_to(tmp_path / "unmounted" / "checkpoints")
+    with pytest.raises(ModelError, match="checkpoints cannot be saved"):
+        train(short_config(Row(), tmp_path))
+
+
+@pytest.mark.stream
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_last_save_that_fails_ends_the_run_and_leaves_the_checkpoint_before(tmp_path, interrupted):
+    small = {"allocation__prompts_per_step": "8", "eval__prompts": "4", "learner__checkpoint_every": "20"}
+    given = overrides(tmp_path, run__steps="1000" if interrupted else "40", **small)
+    checkpoints, output = tmp_path / "run" / "checkpoints", tmp_path / "out"
+    with started(["run", str(CONFIG), "--plain", *given], output) as run:
+        wait_until((checkpoints / "step-000020").exists, [])
+        # Published weights fit, the state of the optimiser does not.
+        resource.prlimit(find(run.pid, "learner"), resource.RLIMIT_FSIZE, (1_000_000, 1_000_000))
+        if interrupted:
+            wait_for_status(given, lambda status: status.step > 20)
+            run.send_signal(signal.SIGINT)
+        assert run.wait(TIMEOUT_S) == 1
+    assert f"cannot be saved in {checkpoints}: File too large" in output.read_text()
+    assert [checkpoint.step for checkpoint in complete_checkpoints(checkpoints)] == [20]

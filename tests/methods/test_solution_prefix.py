@@ -1,0 +1,187 @@
+"""Rollouts that start within a worked solution."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+
+from gvm_stream.broker.dispatcher import Dispatcher
+from gvm_stream.broker.journal import Asked, decode_entry, encode_entry
+from gvm_stream.broker.peers import Peer
+from gvm_stream.broker.spool import Changes, Saved
+from gvm_stream.config import Config, DataSection, ModelSection
+from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.starts import Starts, drawn_length
+from gvm_stream.metrics import Metrics
+from gvm_stream.wire import messages as m
+from tests.support.scripted_peers import config, done, prompt_set, rollout_of
+
+SOLUTION = np.arange(100, 140, dtype="<i4").tobytes()
+PROMPT = Prompt(id="train-1", text="?", tokens=np.arange(5, dtype="<i4").tobytes(), answer="1", solution=SOLUTION)
+
+
+def lengths(step: int, room: int = 100) -> list[int]:
+    return [drawn_length(PROMPT, group, step, steps=4, room=room) for group in range(3000)]
+
+
+@pytest.mark.parametrize(("step", "most"), [(0, 20), (2, 10), (4, 0), (9, 0)])
+def test_every_length_up_to_a_falling_bound_is_drawn_equally_often(step: int, most: int) -> None:
+    found = lengths(step)
+    assert set(found) == set(range(most + 1))
+    assert np.mean(found) == pytest.approx(most / 2, abs=0.5)
+
+
+def test_the_part_fits_into_the_room_of_the_prompt() -> None:
+    assert set(lengths(0, room=8)) == {0, 1, 2, 3}
+
+
+@pytest.mark.parametrize(
+    ("keys", "found"),
+    [
+        ({"solution_starts": 5}, "solution_starts = 5"),
+        ({"solution_after_failure": True}, "solution_after_failure = true"),
+    ],
+)
+def test_starts_need_a_column_with_solutions(keys: dict[str, Any], found: str) -> None:
+    with pytest.raises(ValueError, match=rf"data\.{found} needs data\.solution_column, the column with the solutions"):
+        Config(model=ModelSection(path="-"), data=DataSection(train="-", **keys))
+
+
+def visit(starts: Starts, group: int, *verdicts: bool) -> int:
+    """Visit a prompt that has never succeeded by itself, and return after how many tokens."""
+    tokens = starts.next_length("train-1", most=20)
+    starts.begin(group, group, tokens)
+    for verdict in verdicts:
+        starts.observe(group, group, verdict)
+    starts.end(group, group, "train-1")
+    starts.settle(group)
+    return tokens
+
+
+def test_the_part_is_halved_after_a_success_and_doubled_after_a_failure() -> None:
+    starts = Starts()
+    verdicts = [
+        (True, False),
+        (False, True),
+        (False, False),
+        (),
+        (True,),
+        (True,),
+        (True,),
+        (True,),
+        (False,),
+        (False,),
+    ]
+    assert [visit(starts, group, *given) for group, given in enumerate(verdicts)] == [20, 10, 5, 10, 10, 5, 2, 1, 0, 1]
+    assert visit(starts, 99) == 2
+
+
+class Allocator:
+    """One prompt at a time with a solution of 40 tokens, sampled by one producer and settled batch by batch."""
+
+    def __init__(self, **keys: Any) -> None:
+        data = DataSection(train="train.jsonl", solution_column="solution", **keys)
+        self.config = msgspec.structs.replace(config(steps=99, per_step=1), data=data)
+        train = tuple(msgspec.structs.replace(prompt, solution=SOLUTION) for prompt in prompt_set(1).train)
+        self.prompts = msgspec.structs.replace(prompt_set(1), train=train, heldout=())
+        self.saved = Saved(snapshot=None, journal=[])
+        self.begin()
+        self.work.published(0, 0)
+
+    def begin(self) -> None:
+        """Start, or start again after a kill, from what is on disk alone."""
+        self.work = Dispatcher(self.config, self.prompts, Metrics("allocator"), durable=True)
+        self.work.restore(self.saved, self.prompts, self.config)
+
+    def commit(self, *, snapshot: bool = False) -> None:
+        changes = self.work.take_changes(snapshot=snapshot)
+        assert changes is not None
+        if changes.snapshot is None:
+            self.saved.journal.extend(changes.journal)
+        else:  # the snapshot includes the entries before it
+            self.saved = Saved(snapshot=changes.snapshot, journal=[])
+
+    def orders(self, step: int) -> list[m.WorkOrder]:
+        self.peer = Peer(b"p", "producer", "p", 1, heard_at=0.0, joined_at=0.0, slots=9, version=step)
+        return [order for _, work in self.work.dispatch([self.peer], 0.0) for order in work.orders]
+
+    def visit(self, step: int, *rewards: float) -> int:
+        """Return after how many tokens of the solution the rollouts of this batch started."""
+        orders = self.orders(step)
+        assert len({order.prompt_tokens for order in orders}) == 1
+        self.work.receive(
+            self.peer,
+            [rollout_of(o, reward=r, version=step) for o, r in zip(orders, rewards, strict=True)],
+            1.0,
+            stopping=False,
+        )
+        batch = self.work.batch(step)
+        assert batch is not None
+        assert batch.groups[0].prompt_tokens == orders[0].prompt_tokens
+        self.work.settle(done(batch, step + 1), 1.0)
+        return len(orders[0].prompt_tokens) // 4 - 2
+
+
+FAILED, MIXED = (0.0, 0.0, 0.0), (1.0, 0.0, 0.0)
+
+
+def test_only_a_prompt_that_never_succeeded_by_itself_starts_within_its_solution() -> None:
+    allocator = Allocator(solution_after_failure=True)
+    rewards = [FAILED, MIXED, MIXED, MIXED, MIXED, MIXED, MIXED, FAILED, FAILED]
+    assert [allocator.visit(step, *given) for step, given in enumerate(rewards)] == [0, 20, 10, 5, 2, 1, 0, 0, 0]
+
+
+def test_successes_with_a_given_part_do_not_count_for_the_prompt() -> None:
+    allocator = Allocator(solution_after_failure=True)
+    state = allocator.work.state.allocator
+    allocator.visit(0, *FAILED)
+    before = state.estimates.posterior(np.array([0]), 1).mean().item()
+    allocator.visit(1, 1.0, 1.0, 1.0)
+    assert state.evidence("train-1") == (0, 3)
+    assert state.estimates.posterior(np.array([0]), 1).mean().item() == pytest.approx(before)
+    assert state.estimates.visits(np.array([0])).item() == 2
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.parametrize("keys", [{"solution_after_failure": True}, {"solution_starts": 6}])
+def test_after_a_kill_the_same_parts_are_given(keys: dict[str, Any], snapshot: bool) -> None:
+    killed, spared = Allocator(**keys), Allocator(**keys)
+    lengths = []
+    for step, rewards in enumerate([FAILED, MIXED, FAILED, MIXED, MIXED, FAILED]):
+        killed.commit(snapshot=snapshot and step == 2)
+        killed.begin()
+        lengths.append((killed.visit(step, *rewards), spared.visit(step, *rewards)))
+    assert all(one == other for one, other in lengths)
+    assert len({length for length, _ in lengths}) > 2
+    killed.commit()
+    killed.begin()
+    ours, theirs = killed.work.state.state_dict(), spared.work.state.state_dict()
+    assert ours["starts"] == theirs["starts"]
+    assert ours["allocator"]["estimates"] == theirs["allocator"]["estimates"]
+
+
+def test_a_visit_under_way_keeps_its_start_after_a_kill() -> None:
+    allocator = Allocator(solution_after_failure=True)
+    allocator.visit(0, *FAILED)
+    before = allocator.orders(1)
+    allocator.commit()
+    allocator.begin()
+    work = [allocator.work.state.allocator.ledger.item(order.work) for order in before]
+    assert [allocator.work._order(item) for item in work if item is not None] == before
+    assert len(before[0].prompt_tokens) // 4 == 2 + 20
+
+
+def test_a_journal_of_an_older_version_draws_the_lengths_it_had() -> None:
+    allocator = Allocator(solution_starts=9)
+    (first, *_) = allocator.orders(0)
+    journal = [decode_entry(entry) for entry in (allocator.work.take_changes() or Changes()).journal]
+    older = [msgspec.structs.replace(e, starts=()) if isinstance(e, Asked) else e for e in journal]
+    assert older != journal
+    allocator.saved = Saved(snapshot=None, journal=[encode_entry(entry) for entry in older])
+    allocator.begin()
+    item = allocator.work.state.allocator.ledger.item(first.work)
+    assert item is not None
+    assert allocator.work._order(item) == first

@@ -1,0 +1,298 @@
+"""External vLLM servers beyond the contract: replicas, servers that cannot be trained with, servers that die."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from gvm_stream.config.file import load_config
+from gvm_stream.errors import ModelError, WeightsError
+from gvm_stream.learner.batch import Row, pack
+from gvm_stream.learner.distributed import Ranks
+from gvm_stream.learner.teachers import find_teacher
+from gvm_stream.producers.engine import Request
+from gvm_stream.producers.engines.vllm import server_client, server_engine
+from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
+from gvm_stream.weights.causal_lm import expected_shapes
+from tests.support.stream_processes import CONFIG, free_address
+from tests.support.tiny_models import LONGEST, VOCABULARY, random_prompts, requests_for, run, save_tiny_model
+from tests.support.vllm_server_process import FLAGS, Relay, Served, shared_server, vllm_serve
+
+pytestmark = [pytest.mark.vllm, pytest.mark.timeout(400)]
+
+ARITHMETIC = CONFIG.parent / "arithmetic" / "model"
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return save_tiny_model(tmp_path_factory.mktemp("model"), "one-head", seed=0)
+
+
+@pytest.fixture(scope="module")
+def arithmetic(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+    flags = [flag for flag in FLAGS if flag != "--skip-tokenizer-init"]  # a teacher is asked how it divides texts
+    with vllm_serve(ARITHMETIC, tmp_path_factory.mktemp("serve") / "log", flags=flags) as served:
+        yield served
+
+
+def replicas_of(engine: VllmServerEngine) -> list[server_engine.Replica]:
+    return [sent.replica for sent in engine._sent.values()]
+
+
+def engine_for(
+    model: Path, *servers: str, slots: int = 8, max_length: int = LONGEST, seed: int = 0
+) -> VllmServerEngine:
+    return VllmServerEngine(
+        servers,
+        expected_shapes(str(model)),
+        slots=slots,
+        max_length=max_length,
+        vocabulary=VOCABULARY,
+        end_tokens=(),
+        kv_policy="recompute",
+        seed=seed,
+    )
+
+
+def test_replicas_share_the_work_and_all_take_the_weights(model: Path, tmp_path: Path) -> None:
+    url = shared_server(model).url
+    other = save_tiny_model(tmp_path / "other", "one-head", seed=1)
+    engine = engine_for(model, url, url.replace("127.0.0.1", "localhost"))
+    try:
+        engine.load_weights(other / "model.safetensors", 1)
+        requests = requests_for(random_prompts(16), max_tokens=100)
+        for request in requests:
+            engine.submit(request)
+        engine.step()
+        assert [replicas_of(engine).count(replica) for replica in engine._replicas] == [4, 4]
+        completions = run(engine, [])
+        assert {completion.spans for completion in completions.values()} == {((1, 0, 100),)}
+        scores = engine.score(random_prompts(1, shortest=20)[0])
+        assert scores.shape[0] == 2
+        np.testing.assert_array_equal(scores[0], scores[1])
+    finally:
+        engine.close()
+
+
+def test_siblings_of_a_prompt_go_to_the_same_replica_while_it_is_not_fuller(model: Path) -> None:
+    url = shared_server(model).url
+    engine = engine_for(model, url, url.replace("127.0.0.1", "localhost"), slots=8)
+    try:
+        first, second = random_prompts(2, shortest=10)
+        for id, tokens in enumerate([first, second, first, second, first]):
+            engine.submit(Request(id=id, prompt_tokens=tokens, max_tokens=2000, temperature=1.0))
+        engine.step()
+        one, other = engine._replicas
+        assert replicas_of(engine) == [one, other, one, other, one]
+    finally:
+        engine.close()
+
+
+def test_a_response_follows_from_the_seed_of_its_request_and_not_from_that_of_the_server(model: Path) -> None:
+    """Servers have the same seed unless they are told otherwise: siblings on two of them would be copies."""
+    answers = []
+    for seed in (1, 1, 2):
+        engine = engine_for(model, shared_server(model).url, seed=seed)
+        try:
+            completions = run(engine, requests_for(random_prompts(1) * 3, max_tokens=20))
+            answers.append([completions[id].tokens.tolist() for id in range(3)])
+        finally:
+            engine.close()
+    assert answers[0] == answers[1] != answers[2]
+    assert len({tuple(tokens) for tokens in answers[0]}) == 3
+
+
+def test_without_its_key_a_server_says_where_to_put_it(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = shared_server(model).url  # started with the key, also if this test runs alone
+    monkeypatch.delenv("VLLM_API_KEY")
+    with pytest.raises(ModelError, match="wants an API key: set the environment variable VLLM_API_KEY"):
+        engine_for(model, url)
+
+
+def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
+    model: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(server_engine, "GIVE_UP_S", 1.0)
+    url = shared_server(model).url
+    relay = Relay(url)
+    engine = engine_for(model, url, relay.url)
+    try:
+        requests = requests_for(random_prompts(8), max_tokens=3000)
+        for request in requests:
+            engine.submit(request)
+        while not all(engine.progress().values()):
+            engine.step()
+        relay.cut()
+        completions = run(engine, [])
+        lost = [completion for completion in completions.values() if completion.finish == "error"]
+        assert sorted(completion.finish for completion in completions.values()) == ["error"] * 4 + ["length"] * 4
+        assert all(len(completion.tokens) and relay.url in completion.error for completion in lost)
+        assert engine.generated_tokens == sum(len(completion.tokens) for completion in completions.values())
+        while len(engine._replicas) == 2:
+            run(engine, requests_for(random_prompts(2)))
+        assert f"the server {relay.url} is not to be reached" in caplog.text
+        assert "the producer goes on with 1 other servers" in caplog.text
+        engine.load_weights(model / "model.safetensors", 1)
+        assert run(engine, requests_for(random_prompts(1)))[0].spans == ((1, 0, 12),)
+    finally:
+        engine.close()
+
+
+def test_a_step_ends_although_the_server_is_faster_than_this_thread(
+    model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = engine_for(model, shared_server(model).url)
+    take = engine._take
+
+    def take_slowly(timeout_s: float) -> None:
+        time.sleep(0.01)
+        take(timeout_s)
+
+    monkeypatch.setattr(engine, "_take", take_slowly)
+    try:
+        for request in requests_for(random_prompts(8, longest=6), max_tokens=300):
+            engine.submit(request)
+        while not any(engine.progress().values()):
+            assert engine.step() == []
+    finally:
+        engine.close()
+
+
+def test_a_temperature_that_vllm_would_change_or_refuse_ends_that_request_only(model: Path) -> None:
+    engine = engine_for(model, shared_server(model).url)
+    try:
+        requests = [
+            Request(id=id, prompt_tokens=random_prompts(1)[0], max_tokens=4, temperature=temperature)
+            for id, temperature in enumerate([0.001, 0.01, 2.0, 2.5])
+        ]
+        completions = run(engine, requests)
+        assert [completions[id].finish for id in range(4)] == ["error", "length", "length", "error"]
+        assert "temperature = 2.5; vLLM samples at 0.01 .. 2" in completions[3].error
+    finally:
+        engine.close()
+
+
+def test_an_update_that_the_server_refuses_leaves_it_running_with_what_it_had(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = tmp_path / "broken.safetensors"
+    broken.write_bytes(b"no tensors")
+    engine = engine_for(model, shared_server(model).url)
+    try:
+        engine.load_weights(model / "model.safetensors", 1)
+        engine.submit(requests_for(random_prompts(1), max_tokens=2000)[0])
+        while engine.progress()[0] == 0:
+            engine.step()
+        with monkeypatch.context() as patched:  # as if the server saw another file than the producer
+            patched.setattr(server_engine, "check_weights_file", lambda shapes, path: None)
+            with pytest.raises(WeightsError, match="answers update_weights with status 500"):
+                engine.load_weights(broken, 2)
+        assert engine.version == 1
+        assert run(engine, [])[0].spans == ((1, 0, 2000),)
+        engine.load_weights(model / "model.safetensors", 3)
+        assert run(engine, requests_for(random_prompts(1)))[0].spans == ((3, 0, 12),)
+    finally:
+        engine.close()
+
+
+def test_a_server_whose_producer_was_killed_during_an_update_serves_the_next_one(model: Path) -> None:
+    url = shared_server(model).url
+    for route in ("pause?mode=keep", "start_weight_update"):
+        urllib.request.urlopen(f"{url}/{route}", data=b"", timeout=30).close()
+    engine = engine_for(model, url)
+    try:
+        engine.load_weights(model / "model.safetensors", 1)
+        assert run(engine, requests_for(random_prompts(1)))[0].spans == ((1, 0, 12),)
+    finally:
+        engine.close()
+
+
+def test_a_server_that_stands_still_is_named(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_client, "ANSWER_S", 3.0)
+    monkeypatch.setattr(server_engine, "GIVE_UP_S", 2.0)
+    served = shared_server(model)
+    engine = engine_for(model, served.url)
+    os.killpg(served.process.pid, signal.SIGSTOP)
+    try:
+        with pytest.raises(ModelError, match=f"the server {served.url} is not to be reached: ReadTimeout"):
+            run(engine, requests_for(random_prompts(2)))
+    finally:
+        os.killpg(served.process.pid, signal.SIGCONT)
+        engine.close()
+
+
+def test_a_server_with_too_short_sequences_is_refused(model: Path) -> None:
+    with pytest.raises(ModelError, match=r"at most 6000 tokens, 6001 are needed: .*--max-model-len"):
+        engine_for(model, shared_server(model).url, max_length=LONGEST + 1)
+
+
+def test_a_server_without_the_routes_for_training_is_refused_with_what_it_lacks(model: Path, tmp_path: Path) -> None:
+    threads = set(threading.enumerate())
+    with vllm_serve(model, tmp_path / "log", dev_mode=False) as served:
+        with pytest.raises(ModelError, match=f"the server {served.url} has no route .*VLLM_SERVER_DEV_MODE=1"):
+            engine_for(model, served.url)
+        assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "vllm-servers"]
+        served.kill()
+        with pytest.raises(ModelError, match=f"the server {served.url} is not to be reached"):
+            engine_for(model, served.url)
+
+
+def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic: Served) -> None:
+    scores = []
+    for teacher in (arithmetic.url, str(ARITHMETIC)):
+        overrides = ["--learner.loss=distill", f"--learner.teacher={teacher}", "--learner.teacher_top_k=5"]
+        found = find_teacher(load_config(CONFIG, overrides), Ranks())
+        assert found is not None
+        rows = [
+            Row(i, i, 4, tokens.astype(np.int32) % 20, np.zeros(tokens.size - 4, np.float32), 0.0, 1.0)
+            for i, tokens in enumerate(random_prompts(6, shortest=8))
+        ]
+        scores.append(list(found.scores(pack(rows, 50))))
+    assert len(scores[0]) == len(scores[1]) > 1
+    for served, local in zip(*scores, strict=True):
+        torch.testing.assert_close(served.sampled, local.sampled, atol=1e-4, rtol=1e-4)
+        torch.testing.assert_close(served.logprobs, local.logprobs, atol=1e-4, rtol=1e-4)
+        assert (served.tokens == local.tokens).float().mean() > 0.95  # but for ties
+
+
+def test_the_whole_stream_learns_through_a_server_and_ends_with_a_sentence_when_it_dies(
+    arithmetic: Served, tmp_path: Path
+) -> None:
+    command = [
+        sys.executable,
+        *("-m", "gvm_stream", "run", str(CONFIG), "--plain", "--eval.prompts=8", "--eval.every_steps=0"),
+        *("--producer.engine=vllm-server", f'--producer.servers=["{arithmetic.url}"]', "--producer.slots=32"),
+        *("--allocation.prompts_per_step=8", f"--stream.address={free_address()}", "--metrics.port=0"),
+    ]
+    done = subprocess.run(
+        [*command, f"--run.dir={tmp_path / 'run'}", "--run.steps=3"], capture_output=True, text=True, timeout=200
+    )
+    assert done.returncode == 0, done.stderr[-2000:]
+    report = json.loads((tmp_path / "run" / "report.json").read_text())
+    assert (report["final_version"], report["ledger_conserved"]) == (3, True)
+
+    endless = [*command, f"--run.dir={tmp_path / 'cut'}", "--run.steps=1000000", "--run.restarts=0"]
+    running = subprocess.Popen(endless, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert running.stdout is not None
+    for line in running.stdout:
+        if "batch 2/" in line or "batch 3/" in line or "version 2" in line:
+            break
+    arithmetic.kill()
+    deadline = time.monotonic() + 100
+    rest = running.communicate(timeout=deadline - time.monotonic())[0]
+    assert running.returncode == 1
+    assert f"the server {arithmetic.url} " in rest + "".join(
+        path.read_text() for path in (tmp_path / "cut" / "logs").iterdir()
+    )

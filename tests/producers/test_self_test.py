@@ -1,0 +1,140 @@
+"""Engines that would train badly are refused before they start."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from transformers import RepetitionPenaltyLogitsProcessor, TemperatureLogitsWarper, TopPLogitsWarper
+
+from gvm_stream.errors import ModelError
+from gvm_stream.producers.engine import Completion, Engine, Request
+from gvm_stream.producers.engines.transformers.engine import TransformersEngine
+from gvm_stream.producers.self_test import TEMPERATURES, judge, self_test
+from tests.support.tiny_models import full_forward_logprobs, save_tiny_model
+
+MAX_LENGTH = 60
+
+
+def engine_for(model: Path, kind: type[TransformersEngine] = TransformersEngine) -> TransformersEngine:
+    return kind(
+        str(model),
+        slots=4,
+        max_length=MAX_LENGTH,
+        end_tokens=(1, 2, 3),
+        dtype="float32",
+        device="cpu",
+        kv_policy="recompute",
+        seed=0,
+    )
+
+
+def check(engine: Engine, model: Path, max_length: int = MAX_LENGTH) -> None:
+    self_test(engine, model / "model.safetensors", model_path=str(model), dtype="float32", max_length=max_length)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return save_tiny_model(tmp_path_factory.mktemp("model"), "qwen2")
+
+
+def test_the_transformers_engine_passes_and_is_as_new_afterwards(model: Path) -> None:
+    engine = engine_for(model)
+    check(engine, model)
+    assert (engine.has_work(), engine.version) == (False, 0)
+
+
+def test_a_generation_config_that_would_change_the_sampling_does_not(tmp_path: Path) -> None:
+    hostile = save_tiny_model(tmp_path / "hostile", "qwen2")
+    settings = {"repetition_penalty": 1.3, "top_k": 5, "top_p": 0.5, "temperature": 0.2, "do_sample": True}
+    (hostile / "generation_config.json").write_text(json.dumps(settings))
+    check(engine_for(hostile), hostile)
+
+
+def test_very_short_lengths_are_tested_as_far_as_they_go(model: Path) -> None:
+    engine = TransformersEngine(
+        str(model), slots=2, max_length=3, end_tokens=(), dtype="float32", device="cpu", kv_policy="keep", seed=0
+    )
+    check(engine, model, max_length=3)
+
+
+def test_logprobs_before_the_temperature_are_refused(model: Path) -> None:
+    class Raw(TransformersEngine):
+        requests: dict[int, Request]
+
+        def submit(self, request: Request) -> None:
+            self.requests = {**getattr(self, "requests", {}), request.id: request}
+            super().submit(request)
+
+        def step(self) -> list[Completion]:
+            return [
+                msgspec.structs.replace(
+                    completion,
+                    logprobs=full_forward_logprobs(
+                        model, msgspec.structs.replace(self.requests[completion.id], temperature=1.0), completion.tokens
+                    ),
+                )
+                for completion in super().step()
+            ]
+
+    with pytest.raises(ModelError, match=r"log-probs at temperature 0.5 differ from the learner's by .* nats"):
+        check(engine_for(model, Raw), model)
+
+
+def test_an_engine_with_other_weights_is_refused(model: Path, tmp_path: Path) -> None:
+    other = save_tiny_model(tmp_path / "other", "qwen2", seed=1)
+    with pytest.raises(ModelError, match=r"less than 0.002 was expected"):
+        check(engine_for(other), model)
+
+
+def test_logprobs_that_are_no_numbers_are_refused(model: Path) -> None:
+    class Broken(TransformersEngine):
+        def step(self) -> list[Completion]:
+            return [
+                msgspec.structs.replace(completion, logprobs=np.full_like(completion.logprobs, np.nan))
+                for completion in super().step()
+            ]
+
+    with pytest.raises(ModelError, match="by nan nats"):
+        check(engine_for(model, Broken), model)
+
+
+def judge_rounded(seed: int, rounding: float, fault=None) -> None:
+    """Judge an engine whose logits are off by `rounding` at random, and which applies a processor of transformers."""
+    torch.manual_seed(seed)
+    logits, samples = 8 + 2 * torch.randn(9, 1, 500) + torch.randn(9, 16, 500), []
+    for row, temperature in zip(logits, TEMPERATURES * 3, strict=True):
+        tokens, logprobs = [0], []
+        for exact in row:
+            scores = (exact + rounding * torch.randn(500))[None] / temperature
+            scores = (fault(torch.tensor([tokens]), scores) if fault else scores)[0].log_softmax(-1)
+            tokens.append(int(scores.exp().multinomial(1)))
+            logprobs.append(float(scores[tokens[-1]]))
+        request = Request(id=0, prompt_tokens=np.int32([0]), max_tokens=16, temperature=temperature)
+        end = Completion(id=0, tokens=np.int32(tokens[1:]), logprobs=np.float32(logprobs), spans=(), finish="length")
+        samples.append((request, end))
+    judge(samples, logits, rounding, "bfloat16")
+
+
+@pytest.mark.parametrize("rounding", [0.01, 0.07, 0.3])
+def test_rounding_of_any_size_is_no_fault(rounding: float) -> None:
+    for seed in range(20):
+        judge_rounded(seed, rounding)
+
+
+@pytest.mark.parametrize(
+    ("fault", "name"),
+    [
+        (TemperatureLogitsWarper(1.07), "1.05 times the temperature"),
+        (RepetitionPenaltyLogitsProcessor(1.02), "a repetition penalty"),
+        (TopPLogitsWarper(0.92), "top-p"),
+    ],
+)
+def test_a_fault_of_the_size_of_rounding_is_found_by_its_direction(fault, name: str) -> None:
+    for seed in range(5):
+        with pytest.raises(ModelError, match=f"from those with {name}"):
+            judge_rounded(seed, 0.07, fault)

@@ -1,0 +1,136 @@
+"""One life of a run: doctor, training, a kill of all processes, a resume, and every checkpoint read back."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import torch
+import transformers
+from peft import PeftModel
+from safetensors.torch import load_file
+
+from gvm_stream.broker.resuming import SPOOL
+from gvm_stream.broker.sqlite_spool import batches_in
+from gvm_stream.config.file import load_config
+from gvm_stream.producers.engines.vllm.arguments import model_arguments
+from gvm_stream.weights.canary import canary_logprobs, canary_tokens
+from tests.support.families import FAMILIES, VOCABULARY
+from tests.support.matrix.forks import TIMEOUT_S, Fork
+from tests.support.matrix.rows import Row, write_config
+from tests.support.stream_processes import assert_account_sums, free_address, report
+
+AGREEMENT = {"float32": 1e-4, "bfloat16": 0.08}
+"""Largest mean difference in nats between two programs with the same weights."""
+_transformers = threading.Lock()
+"""Making a model changes the default type and the seed of all threads."""
+
+
+def live(row: Row, folder: Path) -> None:
+    with _transformers:
+        file = write_config(row, folder)
+    run = folder / "run"
+    with ExitStack() as stack:
+        if row.engine == "vllm-server":
+            stack.enter_context(server(file))
+        stack.enter_context(Fork(folder / "config.log", "config", file)).output()
+        stack.enter_context(Fork(folder / "doctor.log", "doctor", "--config", file)).output()
+        with processes(row, file, "first") as forks:
+            wait_until((run / "checkpoints" / "step-000003").exists, forks)
+        steps = max(3, batches_in(run / SPOOL)[0]) + 2
+        with processes(row, file, "resumed", f"--run.steps={steps}") as forks:
+            wait_until(lambda: all(fork.poll() == 0 for fork in forks), forks)
+        logs = "".join(log.read_text() for log in folder.glob("*-*.log"))
+        assert not [sign for sign in ("quarantined", "stays in force", "message refused") if sign in logs]
+        content = report(folder)
+        assert (content["outcome"], content["steps"]) == ("finished", steps)
+        assert_account_sums(content)
+        assert content["rollouts_by_fate"]["trained"]
+        if row.reward == "shaped":
+            assert content["heldout_reward"][1] < 0 <= content["heldout_after"]
+            assert all(batch["parts"].keys() == {"parity", "brevity"} for batch in content["history"]["steps"])
+        # Without a lag, every batch shows whether the engine has computed what the learner computes.
+        assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < AGREEMENT[row.dtype]
+        checkpoints = sorted((run / "checkpoints").glob("[bs]*"))
+        assert len(checkpoints) >= 3
+        for checkpoint in checkpoints:
+            with Fork(folder / "eval.log", "eval", "--config", file, "--checkpoint", checkpoint) as evaluation:
+                assert "4 scored samples" in evaluation.output()
+    with _transformers:
+        assert_readable(row, folder, checkpoints[0])
+        assert_readable(row, folder, checkpoints[-1])
+
+
+def assert_readable(row: Row, folder: Path, checkpoint: Path) -> None:
+    """Plain transformers or peft finds in a checkpoint the model that was published last, which is a trained one."""
+    tokens, start = canary_tokens(VOCABULARY), folder / "model"
+    kind = getattr(transformers, FAMILIES[row.family].architecture)
+    published = load_file(max((folder / "run" / "weights").glob("v*.safetensors")))
+    config = transformers.AutoConfig.from_pretrained(start)
+    expected = canary_logprobs(kind.from_pretrained(None, config=config, state_dict=published, dtype="float32"), tokens)
+    for loader in (kind, transformers.AutoModelForCausalLM):
+        model = loader.from_pretrained(start, dtype="float32")
+        untrained = (canary_logprobs(model, tokens) - expected).abs().median()
+        if (checkpoint / "adapter_config.json").exists():
+            model = PeftModel.from_pretrained(model, checkpoint)
+        else:
+            model = loader.from_pretrained(checkpoint, dtype="float32")
+            assert load_file(checkpoint / "model.safetensors").keys() == load_file(start / "model.safetensors").keys()
+        assert (canary_logprobs(model, tokens) - expected).abs().median() < min(AGREEMENT[row.dtype], untrained / 2)
+    for name, tensor in load_file(start / "model.safetensors").items():
+        assert "vis" not in name or torch.equal(published[name.replace("vision_model.", "")].to(tensor), tensor)
+    assert transformers.AutoTokenizer.from_pretrained(checkpoint).chat_template
+
+
+@contextmanager
+def processes(row: Row, file: Path, name: str, *overrides: str) -> Iterator[list[Fork]]:
+    """The processes of a run, as on a cluster. The ranks have the variables that torchrun sets."""
+    given, resume = ["--config", file, *overrides], ["--resume"] if name == "resumed" else []
+    host, port = free_address().removeprefix("tcp://").split(":")
+    group = {"WORLD_SIZE": row.ranks, "GROUP_RANK": 0, "MASTER_ADDR": host, "MASTER_PORT": port}
+    with ExitStack() as stack:
+        forks = [
+            Fork(file.with_name(f"{name}-allocator.log"), "allocator", *given, *resume),
+            Fork(file.with_name(f"{name}-producer.log"), "producer", *given, "--name=producer-0"),
+            *(
+                Fork(file.with_name(f"{name}-rank{rank}.log"), "learner", *given, *resume, RANK=rank, **group)
+                for rank in range(row.ranks)
+            ),
+        ]
+        yield [stack.enter_context(fork) for fork in forks]
+
+
+@contextmanager
+def server(file: Path) -> Iterator[None]:
+    """`vllm serve` with the flags of docs/producers.md and docs/models.md."""
+    config = load_config(file)
+    host, port = config.producer.servers[0].removeprefix("http://").split(":")
+    arguments = model_arguments(config.model.source, {}) | {
+        **{"host": host, "port": port, "dtype": config.model.dtype, "max_model_len": 128, "max_num_seqs": 16},
+        **{"enforce_eager": True, "kv_cache_memory_bytes": 1 << 26, "enable_scale_out": True},
+        **{"logprobs_mode": "processed_logprobs", "weight_transfer_config": {"backend": "gvm"}},
+    }
+    flags = [
+        f"--{name.replace('_', '-')}"
+        + ("" if value is True else f"={value if isinstance(value, str) else json.dumps(value)}")
+        for name, value in arguments.items()
+        if value
+    ]
+    log = file.with_name("server.log")
+    with Fork(log, *flags, module="tests.support.forking_vllm", VLLM_SERVER_DEV_MODE=1) as fork:
+        wait_until(lambda: log.exists() and "Application startup complete" in log.read_text(), [fork])
+        yield
+
+
+def wait_until(condition: Callable[[], bool], forks: list[Fork]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        for fork in forks:
+            if fork.poll():
+                fork.output()
+        assert time.monotonic() < deadline, [fork.log.read_text()[-1000:] for fork in forks]
+        time.sleep(0.02)  # other processes: there is no event to wait for

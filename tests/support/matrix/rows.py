@@ -1,0 +1,157 @@
+"""A seeded table in which every pair of values of two settings occurs, and the configuration of each row."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import random
+from itertools import combinations, product
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.families import FAMILIES, save_family
+from tests.support.stream_processes import ROOT, free_address
+
+OPTIMIZERS = {"adamw": "adamw", "muon": "muon", "imported": "torch.optim:RMSprop"}
+AVERAGES = {"none": {}, "ema": {"average": 0.5}, "bema": {"bema": 0.5}, "both": {"average": 0.5, "bema": 0.5}}
+FACTORS = {
+    "family": tuple(FAMILIES),
+    "dtype": ("float32", "bfloat16"),
+    "engine": ("transformers", "vllm", "vllm-server"),
+    "weights": ("full", "lora"),
+    "ranks": (1, 2),
+    "source": ("data", "environment"),
+    "teacher": ("none", "teacher"),
+    "optimizer": tuple(OPTIMIZERS),
+    "average": tuple(AVERAGES),
+}
+END_TOKENS = [3, 10, 20, 30, 40, 50]
+"""So many that random weights end most of their responses."""
+
+
+class Row(NamedTuple):
+    family: str = "Llama"
+    dtype: str = "float32"
+    engine: str = "transformers"
+    weights: str = "full"
+    ranks: int = 1
+    source: str = "data"
+    teacher: str = "none"
+    optimizer: str = "adamw"
+    average: str = "none"
+    policy: str = "uniform"
+    """Not one of the pairs: the allocator sees nothing of models and optimisers. `SELECTING` has its rows."""
+    reward: str = "binary"
+    """Nor is this. `SHAPED` has its rows."""
+
+    def __str__(self) -> str:
+        return "-".join(map(str, self))
+
+    @property
+    def refusal(self) -> str:
+        """A part of the sentence with which the row must be refused; empty if it must live."""
+        if self.average == "both":
+            return "are two averages of the weights"
+        if self.family in ("Qwen3.5", "Qwen3-Next") and self.dtype == "float32" and self.engine != "transformers":
+            return 'vLLM computes its linear attention in "bfloat16" only'
+        return ""
+
+    @property
+    def pairs(self) -> set[tuple]:
+        return set(combinations(enumerate(self[: len(FACTORS)]), 2))
+
+
+SELECTING = [
+    Row("Gemma-2", "bfloat16", "vllm", "lora", policy="elimination"),
+    Row("Qwen3", "bfloat16", "vllm-server", ranks=2, policy="unbiased"),
+    Row("gpt-oss", source="environment", policy="elimination"),
+    Row("Qwen3", "bfloat16", policy="prompt_gdro"),
+]
+SHAPED = [
+    Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
+    Row("Gemma-3", ranks=2, policy="neyman", reward="shaped"),
+]
+
+
+def covering(candidates: list[Row], covered: set[tuple]) -> list[Row]:
+    """Take the row with the most new pairs until there are none. Of equals, the one that takes less time."""
+    random.Random(0).shuffle(candidates)
+    candidates.sort(key=lambda row: (row.source, row.ranks))
+    new, rows = {row: row.pairs - covered for row in candidates}, []
+    while new := {row: left for row, left in new.items() if left}:
+        rows.append(max(new, key=lambda row: len(new[row])))
+        taken = set(new[rows[-1]])
+        for left in new.values():
+            left -= taken
+    return sorted(rows, key=lambda row: (FACTORS["family"].index(row.family), row.engine))
+
+
+def table() -> tuple[list[Row], list[Row]]:
+    """Return the rows that live and those that are refused. A refused row tests none of its other pairs, so every pair
+    that can live is in a row that does."""
+    every = [Row(*values) for values in product(*FACTORS.values())]
+    living = covering([row for row in every if not row.refusal], set())
+    refused = covering([row for row in every if row.refusal], set().union(*(row.pairs for row in living)))
+    triples = [Row(family, "float32", engine) for family in FAMILIES for engine in FACTORS["engine"]]
+    return living + SELECTING + SHAPED, refused + [row for row in triples if row.refusal]
+
+
+def parity(response: str) -> float:
+    """A reward that random weights earn, too."""
+    return sum(response.encode()) % 2
+
+
+async def brevity(completion_ids, **kwargs):
+    """As in TRL, and so low that no sum is above 0."""
+    return [-2 - len(ids) / 40 for ids in completion_ids]
+
+
+def write_config(row: Row, folder: Path) -> Path:
+    """Write the models of a row and its configuration, and return the file of that."""
+    model = save_family(row.family, folder / "model")
+    # As many models have it: transformers loads a temperature without do_sample, and refuses to save it.
+    (model / "generation_config.json").write_text(json.dumps({"eos_token_id": END_TOKENS, "temperature": 0.6}))
+    config = {
+        "run": {"dir": str(folder / "run"), "steps": 1000},
+        "model": {"path": str(model), "dtype": row.dtype},
+        "data": {"max_prompt_tokens": 32},
+        "sampling": {"max_tokens": 40, "temperature": 0.8},
+        "allocation": {"policy": row.policy, "prompts_per_step": 4, "rollouts_per_prompt": 4, "max_lag": 0},
+        "stream": {"address": free_address(), "heartbeat_s": 0.3, "silence_s": 60},
+        "producer": {"engine": row.engine, "slots": 12},
+        "learner": {
+            "optimizer": OPTIMIZERS[row.optimizer],
+            "lr": 1e-3,
+            "muon_lr": 1e-2,
+            "lora_rank": 4 if row.weights == "lora" else 0,
+            "checkpoint_every": 3,
+            "keep_checkpoints": 3,
+            # As on GPUs; with bfloat16 these two meet every value of the other settings.
+            "gradient_checkpointing": row.dtype == "bfloat16",
+            "kl_coefficient": 0.01 if row.dtype == "bfloat16" else 0,
+            **AVERAGES[row.average],
+        },
+        "eval": {"prompts": 4, "samples": 1, "every_steps": 0},
+        "metrics": {"port": 0},
+    }
+    if row.policy == "unbiased":
+        config["allocation"] |= {"policy": "elimination", "options": {"unbiased": True}}
+    if row.source == "data":
+        config["data"]["train"] = str(ROOT / "examples" / "arithmetic" / "heldout.jsonl")
+        (folder / "parity.py").write_text(inspect.getsource(parity))
+        config["verifier"] = {"kind": "python", "function": "parity:parity", "overlong": {"mode": "score"}}
+        if row.reward == "shaped":
+            (folder / "brevity.py").write_text(inspect.getsource(brevity))
+            functions = {f"{folder}/{name}.py:{name}": 1.0 for name in ("parity", "brevity")}
+            config["verifier"] = {"functions": functions, "success": "parity"}
+    else:
+        config["environment"] = {"id": "two_turns", "folder": str(ROOT / "tests" / "support" / "environments")}
+    if row.teacher == "teacher":  # padded further than most models, and less far than one
+        teacher = save_family("Gemma-2", folder / "teacher", seed=1, vocab_size=160)
+        config["learner"] |= {"teacher": str(teacher), "loss": "distill"}
+    if row.engine == "vllm":
+        config["producer"]["engine_options"] = {"kv_cache_memory_bytes": 1 << 26}
+    if row.engine == "vllm-server":
+        config["producer"]["servers"] = [free_address().replace("tcp", "http")]
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder / "config.json"

@@ -1,0 +1,63 @@
+"""The cheap form of a life: the learner and the transformers engine in this process, without the stream."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+import torch
+
+from gvm_stream.commands.eval_weights import as_whole_model
+from gvm_stream.commands.preflight import preflight
+from gvm_stream.config import Config
+from gvm_stream.config.file import load_config
+from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner.distributed import Ranks
+from gvm_stream.learner.main import Learner
+from gvm_stream.metrics import Metrics
+from gvm_stream.producers.engine_thread import difference_from
+from gvm_stream.producers.main import prepare_engine
+from gvm_stream.producers.self_test import self_test
+from tests.support import training as small
+from tests.support.matrix.life import AGREEMENT, assert_readable
+from tests.support.matrix.rows import Row, write_config
+from tests.support.scripted_feed import Killed, ScriptedFeed
+
+STEPS = 4
+
+
+def short_config(row: Row, folder: Path, *overrides: str) -> Config:
+    file = write_config(row._replace(engine="transformers"), folder)
+    short = [f"run.steps={STEPS}", "learner.checkpoint_every=2", "learner.max_logprob_mismatch=100"]
+    return load_config(file, [*short, *overrides])
+
+
+def train(config: Config, **script) -> ScriptedFeed:
+    """Run a learner from its newest checkpoint, to the end or until the script kills it."""
+    feed = ScriptedFeed([small.good_and_bad(small.make_model(), step) for step in range(STEPS)], **script)
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    checkpoints = complete_checkpoints(Path(config.run.dir) / "checkpoints")
+    settled = script.get("settled", 0)
+    learner = Learner(config, feed.shared(), Metrics("learner"), lambda *_: None, checkpoints, settled, Ranks())
+    with closing(learner), suppress(Killed):
+        learner.run()
+    return feed
+
+
+def live_shortly(row: Row, folder: Path, config: Config) -> Path:
+    """Return the last checkpoint."""
+    preflight(config)
+    before = train(config, dies_at=3)
+    after = train(config, next_step=2, settled=3)
+    assert after.published[0].weights.checksum == before.published[-1].weights.checksum
+    last = after.published[-1].weights
+    engine = prepare_engine(config, "test")[0]()
+    engine.load_weights(Path(last.path), last.version)
+    assert difference_from(last.canary, engine) < AGREEMENT[row.dtype] / 5
+    self_test(engine, Path(last.path), model_path=config.model.source, dtype=row.dtype, max_length=72)
+    checkpoint = folder / "run" / "checkpoints" / f"step-{STEPS:06d}"
+    with as_whole_model(config, checkpoint) as whole:
+        assert difference_from(last.canary, prepare_engine(whole, "test")[0]()) < AGREEMENT[row.dtype]
+    assert_readable(row, folder, checkpoint)
+    return checkpoint

@@ -1,0 +1,37 @@
+"""The tables of docs/models.md."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.families import FAMILIES
+from tests.support.matrix.rows import FACTORS, Row
+from tests.support.stream_processes import ROOT
+
+PAGE = ROOT / "docs" / "models.md"
+
+
+def with_tables(page: str, lived: dict[Row, bool]) -> str:
+    """Return the page with the outcomes of these rows."""
+
+    def cell(family: str, value: object) -> str:
+        if not all(good for row, good in lived.items() if row.family == family and value in row):
+            return "**fails**"
+        return "bfloat16 only" if value in FACTORS["engine"] and Row(family, "float32", value).refusal else "yes"
+
+    columns = {**{f"`{engine}`": engine for engine in FACTORS["engine"]}, "LoRA": "lora", "two ranks": 2}
+    families = [
+        [name, family.feature, *(cell(name, value) for value in columns.values()), "not tried: needs a GPU"]
+        for name, family in FAMILIES.items()
+    ]
+    tables = {
+        "families": [["family", "tested with", *columns, "CUDA, NCCL"], *families],
+        "rows": [[*Row._fields, "lives"], *([*row, "yes" if good else "**no**"] for row, good in lived.items())],
+    }
+    for name, (head, *rows) in tables.items():
+        text = "".join(f"| {' | '.join(map(str, row))} |\n" for row in (head, ["---"] * len(head), *rows))
+        page, found = re.subn(
+            f"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", f"\n{text}\n", page, count=1, flags=re.DOTALL
+        )
+        assert found == 1
+    return page

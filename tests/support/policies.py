@@ -1,0 +1,58 @@
+"""What a policy is shown, made from counts."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.policies import Coefficient, Outcomes, View
+from gvm_stream.allocator.statistics.posterior import Posterior
+
+Beta = tuple[float, float]
+
+
+def view(
+    betas: list[Beta],
+    *,
+    success: list[float] | None = None,
+    failure: list[float] | None = None,
+    cost: list[float] | None = None,
+    weight: list[float] | None = None,
+    coefficient: Coefficient = "rloo",
+    least: int = 2,
+    most: int = 32,
+    price_factor: float = 1.0,
+    seed: int = 0,
+    entropy: list[float] | None = None,
+    step: int = 0,
+    steps: int | None = None,
+) -> View:
+    """Of prompts with these posteriors, alike in what is not given. Positions start at 100."""
+    count = len(betas)
+    a, b = np.array(betas).T
+
+    def ones(given: list[float] | None) -> Floats:
+        return np.ones(count) if given is None else np.array(given)
+
+    return View(
+        prompts=np.arange(100, 100 + count),
+        posterior=Posterior.of(a, b),
+        energy_success=ones(success),
+        energy_failure=ones(failure),
+        cost=ones(cost),
+        weight=ones(weight),
+        visits=np.ones(count, np.int64),
+        version=0,
+        coefficient=coefficient,
+        least=least,
+        most=most,
+        price_factor=price_factor,
+        rng=np.random.default_rng(seed),
+        entropy=np.full(1, np.nan) if entropy is None else np.array(entropy),
+        step=step,
+        steps=steps,
+    )
+
+
+def outcomes(*rewards: float) -> Outcomes:
+    return Outcomes(np.array(rewards, np.float64), np.ones(len(rewards), np.int64), None)
