@@ -1,3 +1,5 @@
-from gvm_stream.moved import find_old_paths
+import sys
 
-find_old_paths()
+from gvm_stream.compat.finder import OldNames
+
+sys.meta_path.insert(0, OldNames())

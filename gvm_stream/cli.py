@@ -214,7 +214,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.preflight import preflight
     from gvm_stream.learner.main import main as run_learner
 
-    preflight(config)
+    preflight(config, learner_only=True)
     run_learner(config, resume=options.resume)
     return 0
 

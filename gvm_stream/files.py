@@ -24,3 +24,11 @@ def write_atomically(path: Path, content: bytes) -> None:
         with suppress(OSError):  # there may be no such file, or no permission to remove it
             temporary.unlink()
         raise StreamError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def checkpoint_folders(root: Path) -> list[tuple[int, Path]]:
+    """Return the steps and folders of all checkpoints in `root`, oldest first, including damaged ones."""
+    if not root.is_dir():
+        return []
+    names = ((path.name.removeprefix("step-"), path) for path in root.glob("step-*"))
+    return sorted((int(step), path) for step, path in names if step.isdecimal())

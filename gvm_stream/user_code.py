@@ -10,6 +10,12 @@ import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
+from typing import Any, TypeVar
+
+import msgspec
+
+T = TypeVar("T")
+S = TypeVar("S", bound=msgspec.Struct)
 
 
 class NotImportable(Exception):
@@ -31,6 +37,31 @@ def import_path(path: str) -> object:
     except Exception as error:  # importing runs the user's code, which may raise anything
         raise NotImportable(f"{type(error).__name__}: {error}") from error
     return found
+
+
+def import_class(key: str, path: str, base: type[T]) -> type[T]:
+    """Return the subclass of `base` at `path`, the value of the configuration key `key`. Raise ValueError if there is
+    none."""
+    try:
+        return subclass(key, path, import_path(path), base)
+    except NotImportable as error:
+        raise ValueError(f'{key} = "{path}" cannot be imported: {error}') from error
+
+
+def subclass(key: str, name: str, found: object, base: type[T]) -> type[T]:
+    if not isinstance(found, type) or not issubclass(found, base):
+        raise ValueError(f'{key} = "{name}" must be a subclass of {base.__name__}, got {found!r}')
+    return found
+
+
+def with_options(kind: type[S], name: str, key: str, options: dict[str, Any]) -> S:
+    """Return an instance of the struct called `name`. Raise ValueError if the `options` of `key` are not its fields."""
+    try:
+        return msgspec.convert(options, kind)
+    except msgspec.ValidationError as error:
+        text, _, where = str(error).partition(" - at `$")
+        fields = ", ".join(kind.__struct_fields__) or "no options"
+        raise ValueError(f'{key}{where.rstrip("`")}: {text}; "{name}" has {fields}') from error
 
 
 @functools.cache

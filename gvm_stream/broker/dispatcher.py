@@ -46,8 +46,8 @@ from gvm_stream.broker.tally import Tally
 from gvm_stream.config import Config
 from gvm_stream.data.features import features_of
 from gvm_stream.data.prompts import Prompt, PromptSet, measured, set_of
-from gvm_stream.data.starts import drawn_length, most_tokens
 from gvm_stream.metrics import Metrics
+from gvm_stream.sample import Int32, SampleKind, kind_of
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.payload import Payload
@@ -144,9 +144,9 @@ class Dispatcher:
                 continue
             slots = min(peer.credits, ORDER_CHUNK)
             items = self.state.apply_asked(peer.key, slots, peer.version)
-            starts = tuple(self._starts(items))
-            self.state.apply_starts(starts)
-            self._note(Asked(peer.key, slots, peer.version, len(items), starts))
+            choices = self._choices(items)
+            self.state.apply_choices(choices)
+            self._note(Asked(peer.key, slots, peer.version, len(items), choices))
             if not items:
                 continue
             for item in items:
@@ -308,7 +308,9 @@ class Dispatcher:
             work=item.work,
             attempt=item.attempt,
             prompt=item.prompt,
-            prompt_tokens=prompt.tokens + self._given(item.prompt, item.group, item.step),
+            prompt_tokens=self._prepared(prompt, item.step, item.group)
+            if kind_of(item.work) is SampleKind.TRAINING
+            else prompt.tokens,
             answer=prompt.answer,
             verifier=prompt.verifier,
             question=prompt.text if prompt.columns else "",
@@ -317,11 +319,13 @@ class Dispatcher:
 
     def _train_group(self, group: ClosedGroup) -> m.TrainGroup:
         lags = {v: self.state.lag(v, group.step) for v in {member.oldest_version for member in group.members}}
-        given, solution = self._given(group.prompt, group.group, group.step), self._prompts[group.prompt].solution
+        prompt = self._prompts[group.prompt]
+        prepared = self._prepared(prompt, group.step, group.group)
+        solution = prompt.solution if self.state.methods.needs_solution else b""
         return m.TrainGroup(
             group=group.group,
             prompt=group.prompt,
-            prompt_tokens=self._prompts[group.prompt].tokens + given,
+            prompt_tokens=prepared,
             weight=group.weight,
             prior=group.prior,
             shadow=group.shadow,
@@ -339,35 +343,26 @@ class Dispatcher:
                 )
                 for member in group.members
             ),
-            solution=solution.removeprefix(given) if self._config.learner.demonstrations != "none" else b"",
+            solution=solution.removeprefix(prepared.removeprefix(prompt.tokens)),
         )
 
-    def _starts(self, items: Sequence[WorkItem]) -> Iterator[tuple[int, int, int]]:
-        """Yield `Asked.starts` of these new items."""
-        data, state = self._config.data, self.state
-        if not data.solution_column:
-            return
-        for item in items:
-            if item.work < 0 or item.index or item.attempt:
-                continue
-            tokens = self._drawn(item.prompt, item.group, item.step)
-            if item.step >= data.solution_starts and data.solution_after_failure:
-                successes, failures = state.allocator.evidence(item.prompt)
-                if failures and not successes:
-                    most = most_tokens(self._prompts[item.prompt], data.max_prompt_tokens)
-                    tokens = state.starts.next_length(item.prompt, most)
-            yield item.step, item.group, tokens
+    def _choices(self, items: Sequence[WorkItem]) -> tuple[tuple[int, int, int], ...]:
+        """Return `Asked.choices` of these new items."""
+        if not (method := self.state.methods.prompts):
+            return ()
+        return tuple(
+            (item.step, item.group, method.choose(item, *_ids(self._prompts[item.prompt]), self.state.allocator))
+            for item in items
+            if kind_of(item.work) is SampleKind.TRAINING and not item.index and not item.attempt
+        )
 
-    def _drawn(self, prompt: str, group: int, step: int) -> int:
-        data = self._config.data
-        return drawn_length(self._prompts[prompt], group, step, steps=data.solution_starts, room=data.max_prompt_tokens)
+    def _prepared(self, prompt: Prompt, step: int, group: int) -> bytes:
+        method = self.state.methods.prompts
+        return method.prepare_prompt(step, group, *_ids(prompt)).astype("<i4").tobytes() if method else prompt.tokens
 
-    def _given(self, prompt: str, group: int, step: int) -> bytes:
-        """Return the part of the solution after which the rollouts of a visit start."""
-        tokens = self.state.starts.length(step, group)
-        if tokens is None:  # the visit was begun by an older version, or there are no solutions
-            tokens = self._drawn(prompt, group, step)
-        return self._prompts[prompt].solution[: 4 * tokens]
+
+def _ids(prompt: Prompt) -> tuple[Int32, Int32]:
+    return np.frombuffer(prompt.tokens, "<i4"), np.frombuffer(prompt.solution, "<i4")
 
 
 def _entropy(payload: Payload, sampled: int) -> float | None:

@@ -38,6 +38,11 @@ def check_hello(identity: bytes, hello: Hello, agreed: dict[str, str]) -> None:
                 raise StreamError(
                     f"its configuration has {key} = {theirs}, the allocator's has {ours}: they must be the same"
                 )
+    if unknown := sorted(hello.agreed.keys() - agreed.keys() - content.keys()):
+        raise StreamError(
+            f"its methods depend on {unknown[0]} = {hello.agreed[unknown[0]]}, and the allocator's do not: all "
+            "processes need the same value, and a class of your own must be on all machines"
+        )
     agreed.update(content | agreed)
 
 

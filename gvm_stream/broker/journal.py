@@ -23,9 +23,8 @@ class Asked(_Entry, tag="ask", frozen=True, array_like=True, gc=False):
     issued: int
     """Number of work items that it got. If a replay gives another number, the journal does not fit the
     configuration."""
-    starts: tuple[tuple[int, int, int], ...] = ()
-    """The visits that began with these items, as (batch, group, tokens of the solution after which its rollouts start).
-    Empty if the prompts have no solutions, and in journals of older versions."""
+    choices: tuple[tuple[int, int, int], ...] = ()
+    """For the groups that began with these items: (batch, group, the number from `PromptMethod.choose`)."""
 
 
 class Result(_Entry, frozen=True, array_like=True, gc=False):

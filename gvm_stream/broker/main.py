@@ -22,6 +22,7 @@ from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import Config
 from gvm_stream.config.file import agreed_values, written
+from gvm_stream.config.rules import check_user_classes
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
@@ -45,6 +46,7 @@ def main(config: Config, *, resume: bool, supervised: bool) -> None:
 async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
     """Run the allocator until the run ends, then write report.json. Raise StreamError if the run failed."""
     folder = Path(config.run.dir)
+    check_user_classes(config)
     if resume:
         for change in await trio.to_thread.run_sync(check_resume, config, folder):
             log.info("changed: %s", change)

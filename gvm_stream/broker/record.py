@@ -14,9 +14,9 @@ import zmq
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.selection.census import Census
 from gvm_stream.allocator.types import Fate
-from gvm_stream.broker.diagnosis import SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.broker.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.diagnosis import SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
 
@@ -160,7 +160,9 @@ class Record(msgspec.Struct):
     def diagnose_evaluation(self, result: EvalRound, max_tokens: int, of_rewards: str = "") -> str:
         """Do the same with the responses of the evaluation before training."""
         if result.step == 0:
-            self.diagnosis = _both(of_rewards, evaluation_diagnosis(result, max_tokens))
+            self.diagnosis = _both(
+                of_rewards, evaluation_diagnosis(result.rewards, result.accuracy, result.cut, max_tokens)
+            )
         return self._news()
 
     def _news(self) -> str:

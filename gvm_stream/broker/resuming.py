@@ -14,6 +14,7 @@ import msgspec
 from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.files import checkpoint_folders
 
 SPOOL = Path("allocator") / "spool.sqlite"
 """Path of the spool within the run directory."""
@@ -28,6 +29,7 @@ FIXED = (
     "environment.heldout_args",
     "environment.size",
     "verifier.kind",
+    "verifier.options",
     "verifier.weights",
     "verifier.answer_marker",
     "verifier.function",
@@ -124,14 +126,6 @@ def way_on(config: Config, folder: Path) -> str:
     except StreamError:
         return _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
     return f"continue with: gvm-stream run --resume {folder}"
-
-
-def checkpoint_folders(root: Path) -> list[tuple[int, Path]]:
-    """Return the steps and folders of all checkpoints in `root`, oldest first, including damaged ones."""
-    if not root.is_dir():
-        return []
-    names = ((path.name.removeprefix("step-"), path) for path in root.glob("step-*"))
-    return sorted((int(step), path) for step, path in names if step.isdecimal())
 
 
 def _new_run(config: Config, folder: Path, checkpoints: list[tuple[int, Path]]) -> str:

@@ -46,8 +46,9 @@ from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import visit_frequencies
 from gvm_stream.data.prompts import set_of
-from gvm_stream.data.starts import Starts
 from gvm_stream.errors import StreamError
+from gvm_stream.methods import load_methods
+from gvm_stream.sample import SampleKind, kind_of
 from gvm_stream.verify.flaky import FlakyPrompts
 from gvm_stream.verify.rejected import RejectedAnswers
 from gvm_stream.verify.reward.history import PartMeans
@@ -85,7 +86,8 @@ class RunState:
     ) -> None:
         """`prompt_tokens` gives the length of each training prompt in tokens, if it is known."""
         self._config = config
-        settings = allocator_settings(config.allocation, max_tokens=config.most_cost, steps=config.run.steps)
+        self.methods = load_methods(config, "shared")
+        settings = allocator_settings(config.allocation, max_tokens=self.methods.max_cost, steps=config.run.steps)
         ranks_last = config.verifier.overlong.mode != "score"
         settings = msgspec.structs.replace(settings, truncated_last=ranks_last)
         self.allocator = OnlineAllocator(settings, seed=config.run.seed)
@@ -104,7 +106,6 @@ class RunState:
         )
         self.flaky = FlakyPrompts(config.verifier.flaky_share)
         self.record = Record()
-        self.starts = Starts()
         self.rejected = RejectedAnswers()
         self.owners: dict[int, str] = {}
         """Maps the id of each work item in hand to the identity of its producer."""
@@ -137,7 +138,7 @@ class RunState:
                         f"the journal does not fit the configuration: {entry.issued} rollouts were issued, now "
                         f"{len(items)} would be; resume the run once with the configuration it had"
                     )
-                self.apply_starts(entry.starts)
+                self.apply_choices(entry.choices)
             case Reported():
                 self.apply_reported(entry)
             case Lost():
@@ -164,12 +165,10 @@ class RunState:
             self.owners[item.work] = owner
         return items
 
-    def apply_starts(self, starts: Sequence[tuple[int, int, int]]) -> None:
-        """Note where the rollouts of new visits start, as in `Asked.starts`."""
-        for step, group, tokens in starts:
-            self.starts.begin(step, group, tokens)
-            if tokens:
-                self.allocator.assist(group)
+    def apply_choices(self, choices: Sequence[tuple[int, int, int]]) -> None:
+        if method := self.methods.prompts:
+            for step, group, choice in choices:
+                method.group_began(step, group, choice, self.allocator)
 
     def apply_reported(self, entry: Reported) -> Effects:
         self.heard[entry.owner], self.seconds = entry.seq, entry.seconds
@@ -203,7 +202,6 @@ class RunState:
         for work, energy in done.energies.items():
             allocator.observe_energy(work, energy)
         allocator.settle(done.step, done.version, {Fate(name): works for name, works in done.fates.items()})
-        self.starts.settle(done.step)
         self._steps[done.version] = allocator.settled_steps
         oldest = allocator.settled_steps - self._config.allocation.max_lag
         self._steps = {version: step for version, step in self._steps.items() if step >= oldest}
@@ -235,10 +233,13 @@ class RunState:
         """Newest known policy version; -1 if there is none."""
         return max(self._steps, default=-1)
 
+    def item(self, work: int) -> WorkItem | None:
+        """Return the running attempt at a rollout, or None if there is none."""
+        return (self.evaluation if kind_of(work) is SampleKind.EVALUATION else self.allocator).ledger.item(work)
+
     def attempt_of(self, work: int) -> int:
         """Return the running attempt of a work item in hand."""
-        ledger = self.evaluation.ledger if work < 0 else self.allocator.ledger
-        item = ledger.item(work)
+        item = self.item(work)
         assert item is not None, "work in somebody's hands is running"
         return item.attempt
 
@@ -278,8 +279,8 @@ class RunState:
             "ended": self.ended,
             "steps": self._steps,
             "lost_batches": self.lost_batches,
-            "starts": self.starts.state_dict(),
             "rejected": msgspec.to_builtins(self.rejected),
+            **(self.methods.prompts.state_dict() if self.methods.prompts else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -299,7 +300,8 @@ class RunState:
         self.started, self.ended = state["started"], state["ended"]
         self._steps = dict(state["steps"])
         self.lost_batches = state.get("lost_batches", 0)
-        self.starts.load_state_dict(state.get("starts", {}))
+        if self.methods.prompts:
+            self.methods.prompts.load_state_dict(state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
 
     def continue_from(self, before: RunState) -> None:
@@ -309,18 +311,18 @@ class RunState:
         if self.allocator.planner.two_stage != before.allocator.planner.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_unsettled()
-            self.owners = {work: owner for work, owner in self.owners.items() if work < 0}
+            self.owners = {work: owner for work, owner in self.owners.items() if kind_of(work) is SampleKind.EVALUATION}
 
     # --- internal ---
 
     def _tell(self, result: Result, effects: Effects) -> int | None:
         """Record an outcome. Return the batch that needs the payload of this rollout, or None if none does."""
         work, attempt, outcome = result.work, result.attempt, result.outcome
-        ledger = self.evaluation.ledger if work < 0 else self.allocator.ledger
-        item, kept = ledger.item(work), False
+        held_out, method = kind_of(work) is SampleKind.EVALUATION, self.methods.prompts
+        item, kept = (self.evaluation if held_out else self.allocator).ledger.item(work), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
             self._watch_reward(item, outcome, result)
-        if work < 0:
+        if held_out:
             reception, finished = self.evaluation.tell(work, attempt, outcome)
             if finished is not None:
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
@@ -331,11 +333,13 @@ class RunState:
             told = self.allocator.take(work, attempt, outcome)
             reception, kept = told.reception, told.kept
             if kept and item is not None and isinstance(outcome, Scored):
-                self.starts.observe(item.step, item.group, outcome.accepted)
+                if method:
+                    method.rollout_scored(item, outcome)
                 if result.rejected:
                     self.rejected.observe(item.prompt, result.rejected)
-            for group in told.closed:
-                self.starts.end(group.step, group.group, group.prompt)
+            if method:
+                for group in told.closed:
+                    method.group_closed(group)
             if told.closed:
                 effects.cancel += told.cancel
                 effects.closed += told.closed
@@ -359,7 +363,7 @@ class RunState:
             rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
         if not result.parts:
             return
-        if item.work < 0 and self.evaluation.current:
+        if kind_of(item.work) is SampleKind.EVALUATION and self.evaluation.current:
             self.evaluation.current.parts.add(result.parts)
         elif item.step >= self.allocator.settled_steps:
             rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
@@ -368,7 +372,11 @@ class RunState:
         """Look for prompts whose verdicts cannot be trusted, and quarantine them if the configuration says so."""
         reward = result.outcome.reward if isinstance(result.outcome, Scored) else None
         self.flaky.observe(item.prompt, result.digest, reward)
-        if self._config.verifier.quarantine_flaky and item.work > 0 and self.flaky.is_flaky(item.prompt):
+        if (
+            self._config.verifier.quarantine_flaky
+            and kind_of(item.work) is SampleKind.TRAINING
+            and self.flaky.is_flaky(item.prompt)
+        ):
             log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)
             self.allocator.quarantine(item.prompt)
 

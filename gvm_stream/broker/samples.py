@@ -19,6 +19,7 @@ from gvm_stream.allocator.types import PromptId, Scored, Unscorable
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.errors import DataError
 from gvm_stream.files import write_atomically
+from gvm_stream.sample import SampleKind, kind_of
 from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.messages import Rollout
 from gvm_stream.wire.payload import unpack
@@ -82,8 +83,7 @@ class Samples:
                 kind = "unscorable"
             else:
                 continue
-            evaluation = work < 0
-            item = (state.evaluation if evaluation else state.allocator).ledger.item(work)
+            evaluation, item = kind_of(work) is SampleKind.EVALUATION, state.item(work)
             if item is None or item.attempt != rollout.attempt or (item.step < settled and not evaluation):
                 continue
             kept, rank = self._kept[item.step, evaluation, kind], hash((self._seed, work))

@@ -18,10 +18,10 @@ from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.record import set_row
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
 from gvm_stream.config import Config
-from gvm_stream.config.model_content import token_ids
 from gvm_stream.config.rules import check_template
 from gvm_stream.data.prompts import Prompt, measured
 from gvm_stream.errors import plain
+from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
 from gvm_stream.process import run_process
 from gvm_stream.producers.engine import Completion, Engine, Request

@@ -6,16 +6,17 @@ from functools import cache
 from typing import NamedTuple
 
 from gvm_stream.config import Config
+from gvm_stream.methods import load_methods
 from gvm_stream.models.files import is_adapter
 
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 TRAINING_BYTES = 16
 """Bytes per parameter in the learner: master weights, gradient and AdamW's two moments in float32."""
 REFERENCE_BYTES = 4
-"""Bytes per parameter of a frozen model: the start model, which is kept if learner.kl_coefficient is above 0, and the
-teacher."""
+"""Bytes per parameter of a frozen model: the start model, which is kept if learner.kl_coefficient is above 0, and those
+of methods."""
 LOGITS = 1 << 27
-"""Number of logits that the learner computes at a time (`learner.logprobs.CHUNK`)."""
+"""Number of logits that the learner computes at a time (`models.logprobs.CHUNK`)."""
 LOGITS_BYTES = 12
 """Bytes per logit: its value, its probability and its gradient in float32."""
 CONTEXT_BYTES = 1 << 30
@@ -79,13 +80,12 @@ def learner_memory(config: Config, shape: Shape) -> LearnerMemory:
     if learner.lora_rank:  # frozen weights, as much again as room for the adapter and its sums, and a start model
         reference = bool(learner.kl_coefficient) and is_adapter(config.model.source)
         state = (2 + reference) * DTYPE_BYTES[config.model.dtype]
-    teacher = learner.teacher and not learner.teacher.startswith("http")
+    frozen = sum(shape_of(source, key).parameters for key, source in load_methods(config, "shared").models().items())
     layer = layer_bytes(shape, low=low)
     tokens = learner.micro_batch_tokens
     kept = layer + shape.layers * 4 * shape.hidden if learner.gradient_checkpointing else shape.layers * layer
     return LearnerMemory(
-        state=shape.parameters * state
-        + (REFERENCE_BYTES * shape_of(learner.teacher_source, "learner.teacher").parameters if teacher else 0),
+        state=shape.parameters * state + REFERENCE_BYTES * frozen,
         activations=tokens * kept,
         logits=LOGITS_BYTES * min(LOGITS, tokens * shape.vocabulary),
     )

@@ -96,7 +96,7 @@ def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Place]:
         places["learner"] = Place((learner,), "" if number is None else "learner.device")
         busy[learner] += 1
     producer, needed = config.producer, engine_devices(config)
-    if producer.engine == "vllm" or (producer.engine == "transformers" and producer.device != "cpu"):
+    if producer.engine == "vllm" or (not producer.uses_vllm and producer.device != "cpu"):
         if needed > len(gpus):
             raise ConfigError(f"a producer's engine is to run on {needed} GPUs, and there are {len(gpus)}")
         first = _named("producer.device", producer.device, gpus, needed)

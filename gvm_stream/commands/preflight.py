@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
 
 from gvm_stream.config import Config
-from gvm_stream.config.rules import check_models, check_settings, models_of
+from gvm_stream.config.rules import check_models, check_settings, check_user_classes, models_of
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.estimators.routed import RoutedLoss
-from gvm_stream.learner.objective import Objective
+from gvm_stream.methods import load_methods
 from gvm_stream.models.files import is_adapter, text_settings
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 TESTED = {
     *("llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_next", "gemma2", "gemma3_text"),
@@ -18,24 +22,41 @@ TESTED = {
 """Types of the text models in docs/models.md."""
 
 
-def preflight(config: Config) -> None:
-    """Raise ConfigError if settings and models do not go together."""
+def preflight(config: Config, *, learner_only: bool = False) -> None:
+    """Raise ConfigError if settings and models do not go together. A learner's machine need not have the user's
+    policy, verifier and engine."""
     try:
         check_settings(config)
         check_models(config)
-        routed = isinstance(Objective.of(config).loss, RoutedLoss)
+        if not learner_only:
+            check_user_classes(config)
+        if ":" in config.verifier.kind and not learner_only:
+            from gvm_stream.verify.external import own_verifier
+
+            own_verifier(config.verifier)
+        if ":" in config.producer.engine and not learner_only:
+            from gvm_stream.producers.engine import own_engine
+
+            own_engine(config.producer.engine)
+        for method in load_methods(config, "all").learner:
+            method.validate_models(partial(_skeleton, config.model.source))
         for key, source in models_of(config).items():
             kind = text_settings(source).get("model_type")
-            parts = key == "model.path" and (routed or config.learner.lora_rank or ":" in config.learner.optimizer)
+            parts = key == "model.path" and (config.learner.lora_rank or ":" in config.learner.optimizer)
             if kind and (parts or kind not in TESTED or is_adapter(source)):  # importing torch takes seconds
-                _assemble(config, key, source, routed=routed)
+                _assemble(config, key, source)
     except ModelError as error:
         raise ConfigError(error.args[0]) from error
 
 
-def _assemble(config: Config, key: str, source: str, *, routed: bool) -> None:
+def _skeleton(source: str) -> PreTrainedModel | None:
+    from gvm_stream.models.loading import load_skeleton
+
+    return load_skeleton(source, "model.path") if text_settings(source).get("model_type") else None
+
+
+def _assemble(config: Config, key: str, source: str) -> None:
     """Put the learner's parts on a model without weights. Each raises what it would raise in the learner."""
-    from gvm_stream.learner.hooks.routers import Routers
     from gvm_stream.learner.lora import add_adapter
     from gvm_stream.learner.optimizers.imported import check_imported
     from gvm_stream.models.adapters import load_adapter
@@ -51,8 +72,6 @@ def _assemble(config: Config, key: str, source: str, *, routed: bool) -> None:
                 raise ConfigError(f"{key} = {source!r} ({type(model).__name__}) {problem}")
     if policy and config.producer.engine == "transformers" and (problem := batching_problem(model)):
         raise ConfigError(f"{key} = {source!r}: {problem}")
-    if policy and routed:
-        Routers(model, learner.loss)
     if policy and ":" in learner.optimizer:
         check_imported(learner)
     if policy and learner.lora_rank:

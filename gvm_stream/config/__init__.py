@@ -30,10 +30,11 @@ from gvm_stream.config.verifier import PatternSection as PatternSection
 from gvm_stream.config.verifier import VerifierKind as VerifierKind
 from gvm_stream.config.verifier import VerifierSection as VerifierSection
 from gvm_stream.config.verifier import reward_problem, used_kinds, verifier_problem
+from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import with_revision
 
 if TYPE_CHECKING:
-    from gvm_stream.estimators.base import Advantage, ExtraAnswers
+    from gvm_stream.methods import Methods
 
 VLLM_TEMPERATURES = (0.01, 2.0)
 """Lowest and highest temperature of vLLM. It raises lower ones to the lowest without a word, and refuses higher
@@ -75,6 +76,10 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
             "0: none are kept.",
         ),
     ] = 64
+    methods: Annotated[
+        tuple[str, ...],
+        Meta(description="Methods of your own, as module:Class. Every process imports them (docs/extending.md)."),
+    ] = ()
 
 
 class ModelSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -166,14 +171,15 @@ class StreamSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 class ProducerSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     engine: Annotated[
-        Literal["transformers", "vllm", "vllm-server"],
+        str,
         Meta(
-            description="Inference engine: transformers, vLLM in the producer's process, or external `vllm serve` "
-            "processes."
+            pattern="^(transformers|vllm|vllm-server|.+:.+)$",
+            description="Inference engine: transformers, vLLM in the producer's process, external `vllm serve` "
+            "processes, or a class of your own as module:Class.",
         ),
     ] = "transformers"
     engine_options: Annotated[
-        dict[str, Any], Meta(description='Further arguments of vLLM\'s `EngineArgs`, for engine "vllm".')
+        dict[str, Any], Meta(description="Further arguments of vLLM's `EngineArgs`, or of an engine as module:Class.")
     ] = {}
     servers: Annotated[
         tuple[str, ...],
@@ -218,6 +224,10 @@ class ProducerSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=
             "forward pass, and refuse to run if they differ. It takes one pass over 250 tokens on the CPU."
         ),
     ] = True
+
+    @property
+    def uses_vllm(self) -> bool:
+        return self.engine in ("vllm", "vllm-server")
 
 
 class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -274,7 +284,13 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
             dtype = "bfloat16" if self.learner.device.startswith("cuda") else "float32"
             msgspec.structs.force_setattr(self, "model", msgspec.structs.replace(self.model, dtype=dtype))
         self._check_learner()
-        self._check_allocation()
+        from gvm_stream.methods import load_methods  # imports numpy, so only when a configuration is made
+
+        try:
+            methods = load_methods(self, "none")
+        except ConfigError as error:
+            raise ValueError(error.args[0]) from error
+        self._check_allocation(methods)
         self._check_engine()
         if self.stream.silence_s < 3 * self.stream.heartbeat_s:
             raise ValueError(
@@ -303,30 +319,6 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 f"{self.sampling.max_tokens}"
             )
 
-    @property
-    def most_cost(self) -> int | None:
-        """Largest cost of a rollout, in tokens; None if environments may add any amount."""
-        environment, extra = self.environment, self.extra_answers
-        if environment.second_cost or environment.turn_cost:
-            return None
-        most = self.sampling.max_tokens
-        return most * (1 + extra.greedy) + len(extra.cuts) * min(extra.max_tokens, most)
-
-    @property
-    def extra_answers(self) -> ExtraAnswers:
-        """The answers that producers make beside each rollout, because the advantage needs them. Raise ValueError if
-        its options are wrong."""
-        return self._advantage().extra_answers(self.sampling.max_tokens)
-
-    def _advantage(self) -> Advantage:
-        """Return the advantage, or the base class for one of the user. Only the learner imports classes of the user; it
-        refuses those with extra answers."""
-        from gvm_stream.estimators.advantages import ADVANTAGES, Advantage  # imports numpy
-
-        learner = self.learner
-        own = ":" in learner.advantage
-        return Advantage() if own else ADVANTAGES.make(learner.advantage, learner.advantage_options)
-
     def _check_environment(self) -> None:
         environment, data = self.environment, self.data
         for key in ("train", "heldout", "train_sets", "heldout_sets", "solution_column"):
@@ -343,7 +335,7 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def _check_engine(self) -> None:
         producer = self.producer
-        if producer.engine_options and producer.engine != "vllm":
+        if producer.engine_options and producer.engine != "vllm" and ":" not in producer.engine:
             raise ValueError(f'producer.engine_options are for producer.engine = "vllm", not "{producer.engine}"')
         if bool(producer.servers) != (producer.engine == "vllm-server"):
             raise ValueError(
@@ -351,7 +343,7 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 f'"vllm-server", and only then; producer.engine is "{producer.engine}"'
             )
         low, high = VLLM_TEMPERATURES
-        if producer.engine != "transformers" and not low <= self.sampling.temperature <= high:
+        if producer.uses_vllm and not low <= self.sampling.temperature <= high:
             raise ValueError(
                 f"sampling.temperature = {self.sampling.temperature:g} must lie between {low:g} and {high:g}: vLLM "
                 f'(producer.engine = "{producer.engine}") samples at no other'
@@ -360,8 +352,8 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f'producer.servers has "{url}", expected http://HOST:PORT or https://HOST:PORT')
         if producer.weights == "nccl":
-            if producer.engine == "transformers":
-                raise ValueError('producer.weights = "nccl" is for vLLM; producer.engine is "transformers"')
+            if not producer.uses_vllm:
+                raise ValueError(f'producer.weights = "nccl" is for vLLM; producer.engine is "{producer.engine}"')
             if not self.stream.nccl_address:
                 raise ValueError('producer.weights = "nccl" needs stream.nccl_address, where the learner listens')
         if self.stream.nccl_address and not self.learner.device.startswith("cuda"):
@@ -379,47 +371,9 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 f"learner.publish_every = {learner.publish_every} must be at most allocation.max_lag + 1 = "
                 f"{self.allocation.max_lag + 1}: no batch could be sampled by weights that are new enough"
             )
-        # These import numpy, so only when a configuration is made.
-        from gvm_stream.estimators.choice import check_teacher, choose
-        from gvm_stream.estimators.demonstrations import DEMONSTRATIONS
 
-        # Only the learner imports classes of the user, so their names are replaced by the defaults here.
-        plain = LearnerSection()
-        if ":" in learner.advantage:
-            learner = msgspec.structs.replace(
-                learner, advantage=plain.advantage, advantage_options=plain.advantage_options
-            )
-        if ":" in learner.loss:
-            learner = msgspec.structs.replace(learner, loss=plain.loss, loss_options=plain.loss_options)
-        _, loss = choose(learner.advantage, learner.advantage_options, learner.loss, learner.loss_options)
-        if ":" not in self.learner.loss:
-            check_teacher(learner.loss, loss, learner.teacher)
-        if learner.teacher.startswith("http") and self.sampling.temperature != 1:
-            raise ValueError(
-                f"sampling.temperature = {self.sampling.temperature:g} must be 1 if learner.teacher is a server, which "
-                "gives log-probs at that temperature only"
-            )
-        extra = self.extra_answers.count
-        if extra and self.environment.id:
-            raise ValueError(
-                f'learner.advantage = "{learner.advantage}" needs extra answers to every prompt, which rollouts in an '
-                f'environment (environment.id = "{self.environment.id}") do not have'
-            )
-        if ":" not in learner.demonstrations:
-            shown = DEMONSTRATIONS.make(learner.demonstrations, learner.demonstrations_options)
-            if extra and shown.compared:
-                raise ValueError(
-                    f'learner.demonstrations = "{learner.demonstrations}" compares solutions with rollouts, and '
-                    f'learner.advantage = "{learner.advantage}" needs extra answers, which solutions do not have'
-                )
-        if learner.demonstrations != plain.demonstrations and not self.data.solution_column:
-            raise ValueError(
-                f'learner.demonstrations = "{learner.demonstrations}" needs data.solution_column, the column with a '
-                "worked solution of each prompt"
-            )
-
-    def _check_allocation(self) -> None:
-        a, advantage = self.allocation, self.learner.advantage
+    def _check_allocation(self, methods: Methods) -> None:
+        a = self.allocation
         if not a.min_rollouts <= a.rollouts_per_prompt <= a.max_rollouts:
             raise ValueError(
                 f"allocation.rollouts_per_prompt = {a.rollouts_per_prompt:g} must lie between "
@@ -427,19 +381,30 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
             )
         if min(a.prior) <= 0:
             raise ValueError(f"allocation.prior = {list(a.prior)} must hold two numbers above 0")
-        from gvm_stream.allocator.policies import Policy  # imports numpy
-        from gvm_stream.config.allocator_settings import allocator_settings
+        if ":" not in a.policy:  # reading a configuration imports no code of the user
+            self.check_policy(methods.max_cost)
+        self.check_estimator(single=methods.advantage.single or ":" in self.learner.advantage)
 
-        try:
-            settings = allocator_settings(a, max_tokens=self.most_cost, steps=self.run.steps)
-        except ValueError as error:
-            raise ValueError(f"[allocation]: {error}") from error
-        alone = a.coefficient == "reinforce" and self._advantage().single
+    def check_estimator(self, *, single: bool) -> None:
+        """Raise ValueError if the allocation is planned for another estimator. `single` is that of the advantage."""
+        a, advantage = self.allocation, self.learner.advantage
+        alone = a.coefficient == "reinforce" and single
         if (advantage == "raft") != (a.coefficient in ("raft", "reinforce")) and advantage != "allocated" and not alone:
             raise ValueError(
                 f'learner.advantage = "{advantage}" does not go with allocation.coefficient = "{a.coefficient}": the '
                 "numbers of rollouts are planned for the estimator in use"
             )
+
+    def check_policy(self, max_cost: int | None) -> None:
+        """Raise ValueError if the allocation policy does not go with the other keys."""
+        from gvm_stream.allocator.policies import Policy  # imports numpy
+        from gvm_stream.config.allocator_settings import allocator_settings
+
+        a, advantage = self.allocation, self.learner.advantage
+        try:
+            settings = allocator_settings(a, max_tokens=max_cost, steps=self.run.steps)
+        except ValueError as error:
+            raise ValueError(f"[allocation]: {error}") from error
         policy = settings.make_policy()
         shares = any(own.share for own in self.data.train_sets.values())
         if shares and type(policy).select is not Policy.select:

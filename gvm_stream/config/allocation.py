@@ -14,7 +14,8 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Meta(
             description="Policy that decides how many rollouts each prompt gets: elimination, uniform, neyman, "
             "cochran, gvm, raft_risk, rollout_gdro, prompt_gdro, knapsack, dapo, vade, cures, mmr1, vi_curl, "
-            "gvm_two_stage, reinforce_ada_pos, reinforce_ada_balance, reinforce_ada_est (docs/allocator.md)."
+            "gvm_two_stage, reinforce_ada_pos, reinforce_ada_balance, reinforce_ada_est (docs/allocator.md), "
+            "or a class of your own as module:Class."
         ),
     ] = "neyman"
     options: Annotated[

@@ -245,9 +245,6 @@ def _source(data: DataSection, split: Split, name: str, own: HeldoutSet) -> Prom
 
 def data_problem(data: DataSection) -> str:
     """Return a sentence about keys that do not go together, or an empty string."""
-    for key in ("solution_starts", "solution_after_failure"):
-        if (value := getattr(data, key)) and not data.solution_column:
-            return f"data.{key} = {str(value).lower()} needs data.solution_column, the column with the solutions"
     if data.source == "reasoning_gym":
         if data.train_sets or data.heldout_sets:
             return 'data.train_sets and data.heldout_sets do not go with data.source = "reasoning_gym"'

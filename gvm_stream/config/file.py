@@ -6,6 +6,7 @@ from __future__ import annotations
 import difflib
 import math
 import os
+import re
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -14,9 +15,9 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from gvm_stream.config import Config
-from gvm_stream.config.model_content import model_content
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError, plain
+from gvm_stream.models.content import model_content
 from gvm_stream.models.tokens import read_template
 
 AGREED = (
@@ -26,6 +27,7 @@ AGREED = (
     "sampling.max_tokens",
     "run.steps",
     "verifier.kind",
+    "verifier.options",
     "verifier.weights",
     "verifier.answer_marker",
     "verifier.function",
@@ -157,15 +159,18 @@ def _nearest(name: str, known: Sequence[str]) -> str:
 def agreed_values(config: Config) -> dict[str, str]:
     """Return the values of the keys in `AGREED`, and the content of the model under names that begin with `MODEL`, as
     text. A hub model is looked up, which may take seconds."""
+    from gvm_stream.methods import load_methods  # imports numpy
+
     built = msgspec.to_builtins(config)
     built["verifier"] = msgspec.to_builtins(with_function_files(config.verifier, os.path.basename))
     values = {}
     for key in AGREED:
         section, name = key.split(".")
         values[key] = str(built[section][name])
-    if config.extra_answers.count:  # producers make what the learner's advantage needs
-        values["learner.advantage"] = config.learner.advantage
-        values["learner.advantage_options"] = str(config.learner.advantage_options)
+    if config.run.methods:
+        values["run.methods"] = ", ".join(map(os.path.basename, config.run.methods))
+    for method in load_methods(config, "shared").all:
+        values |= method.shared_config()
     # Only the name of the folder, for processes that do not know the content of their model.
     values["model.path"] = Path(config.model.path).name
     content = model_content(config.model.source, config.data.chat_template)
@@ -273,10 +278,10 @@ def _sentence(error: msgspec.ValidationError, raw: dict[str, Any], source: str, 
     text, _, where = str(error).partition(" - at `$")
     text, _, table = text.partition(" - at `key` in `$.")
     if table:
-        names = raw
+        found = raw
         for part in table.rstrip("`").split("."):
-            names = names[part]
-        return f"{table.rstrip('`')} {place(table)} has the names {_toml(list(names))}: {text[0].lower() + text[1:]}"
+            found = found[part]
+        return f"{table.rstrip('`')} {place(table)} has the names {_toml(list(found))}: {text[0].lower() + text[1:]}"
     key = _with_name(where.rstrip("`").lstrip("."), raw)
     _, missing, name = text.partition(" missing required field ")
     if missing:
@@ -289,7 +294,10 @@ def _sentence(error: msgspec.ValidationError, raw: dict[str, Any], source: str, 
         value = value.get(part) if isinstance(value, dict) else value
         hint = _entry_type(hint) or get_type_hints(hint).get(part, hint)
     allowed = get_args(hint) if get_origin(hint) is Literal else ()
-    expected = f"expected {' or '.join(_toml(a) for a in allowed)}" if allowed else text[0].lower() + text[1:]
+    names = [_toml(one) for one in allowed]
+    if own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
+        names = [*map(_toml, own[1].split("|")), "a class as module:Class"]
+    expected = f"expected {' or '.join(names)}" if names else text[0].lower() + text[1:]
     return f"{key} = {_toml(value)} {place(key)}: {expected}"
 
 

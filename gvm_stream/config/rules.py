@@ -10,15 +10,15 @@ import logging
 import re
 from collections.abc import Mapping
 from difflib import get_close_matches
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from gvm_stream.config import Config, LearnerSection
-from gvm_stream.config.model_content import token_ids
-from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.errors import ConfigError
+from gvm_stream.estimators.base import Advantage
+from gvm_stream.methods import load_methods
 from gvm_stream.models.files import (
     ADAPTER,
     holder_of,
@@ -28,7 +28,7 @@ from gvm_stream.models.files import (
     split_revision,
     text_settings,
 )
-from gvm_stream.models.tokens import load_tokenizer, own_template, read_template
+from gvm_stream.models.tokens import own_template, read_template
 
 log = logging.getLogger(__name__)
 
@@ -48,27 +48,34 @@ LORA_VARIANTS = ("use_dora", "use_qalora", "lora_bias", "modules_to_save", "trai
 def check_settings(config: Config) -> None:
     """Apply the rules that need no model."""
     check_learner(config.learner)
-    check_engine_options(config.producer.engine_options)
+    if config.producer.uses_vllm:
+        check_engine_options(config.producer.engine_options)
     _check_revisions(config)
 
 
 def check_models(config: Config) -> None:
-    """Apply the rules about the files of model and teacher. Files that are not to be had break no rule."""
+    """Apply the rules about the files of the models. Files that are not to be had break no rule."""
     for key, source in models_of(config).items():
         _check_files(key, source)
     check_room(config, max_positions(text_settings(config.model.source)))
     check_template(config)
     _check_adapter(config)
     _check_vllm(config)
-    if "learner.teacher" in models_of(config) and all(small_files(one).is_dir() for one in models_of(config).values()):
-        check_tokens(config)
 
 
 def models_of(config: Config) -> dict[str, str]:
     """Return the sources of the models that the learner loads, by their keys."""
-    teacher = config.learner.teacher_source
-    local = teacher and not teacher.startswith(("http://", "https://"))
-    return {"model.path": config.model.source} | ({"learner.teacher": teacher} if local else {})
+    return {"model.path": config.model.source} | load_methods(config, "shared").models()
+
+
+def check_user_classes(config: Config) -> None:
+    """Apply the rules about the user's policy and advantage, which are not imported when a configuration is read."""
+    methods = load_methods(config, "shared")
+    try:
+        config.check_policy(methods.max_cost)
+        config.check_estimator(single=methods.advantage.single or type(methods.advantage) is Advantage)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
 
 
 def check_learner(learner: LearnerSection) -> None:
@@ -110,19 +117,6 @@ def check_room(config: Config, window: int | None) -> None:
             f"data.max_prompt_tokens = {prompt} and sampling.max_tokens = {response} make {prompt + response} tokens, "
             f"but the context window of model.path = {config.model.path!r} has {window}"
         )
-
-
-def check_tokens(config: Config) -> None:
-    """Raise ModelError if the teacher has another token for an id of the model, since its scores would then be of
-    other texts."""
-    own, other = (token_ids(one) or load_tokenizer(one, key=key).get_vocab() for key, one in models_of(config).items())
-    for token, number in sorted(own.items(), key=itemgetter(1)):
-        if other.get(token) != number:
-            raise ModelError(
-                f"learner.teacher = {config.learner.teacher!r} has other tokens than model.path = "
-                f"{config.model.path!r}: {token!r} is {number} for the model and {other.get(token, 'unknown')} for the "
-                "teacher. Only models with the same tokenizer can teach each other"
-            )
 
 
 def _check_files(key: str, source: str) -> None:
@@ -231,8 +225,7 @@ def needs_bfloat16_on_vllm(source: str) -> bool:
 
 
 def _check_vllm(config: Config) -> None:
-    vllm = config.producer.engine != "transformers"
-    if vllm and config.model.dtype == "float32" and needs_bfloat16_on_vllm(config.model.source):
+    if config.producer.uses_vllm and config.model.dtype == "float32" and needs_bfloat16_on_vllm(config.model.source):
         raise ConfigError(
             f'model.dtype = "float32" does not go with producer.engine = "{config.producer.engine}" for model.path = '
             f'{config.model.path!r}: vLLM computes its linear attention in "bfloat16" only'

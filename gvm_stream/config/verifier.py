@@ -90,7 +90,13 @@ class OverlongSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    kind: Annotated[VerifierKind, Meta(description="Verifier of rows that do not name one of their own.")] = "exact"
+    kind: Annotated[
+        str,
+        Meta(
+            pattern=f"^({'|'.join(get_args(VerifierKind))}|.+:.+)$",
+            description="Verifier of rows that do not name one, or a class of your own as module:Class.",
+        ),
+    ] = "exact"
     weights: Annotated[
         dict[VerifierKind, float],
         Meta(
@@ -165,6 +171,7 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     recycle_after: Annotated[
         int, Meta(ge=1, description="Number of verdicts after which a verifier process is replaced.")
     ] = 100_000
+    options: Annotated[dict[str, Any], Meta(description="Fields of a `kind` that is given as module:Class.")] = {}
 
 
 VERIFIER_KINDS: tuple[VerifierKind, ...] = get_args(VerifierKind)
@@ -176,7 +183,7 @@ _NAME = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
 _FUNCTION = re.compile(rf"({_NAME}|.+\.py):{_NAME}")
 
 
-def used_kinds(verifier: VerifierSection) -> tuple[VerifierKind, ...]:
+def used_kinds(verifier: VerifierSection) -> tuple[str, ...]:
     """Return the verifiers of rows that do not name a verifier of their own."""
     return (*verifier.weights, "python") if verifier.functions else tuple(verifier.weights) or (verifier.kind,)
 
@@ -193,14 +200,16 @@ def functions_of(verifier: VerifierSection) -> dict[str, tuple[str, float]]:
 
 
 def with_function_files(verifier: VerifierSection, change: Callable[[str], str]) -> VerifierSection:
-    """Return the section with `change` applied to the path of each file that holds a function."""
+    """Return the section with `change` applied to the path of each file that holds a function or class."""
 
     def changed(path: str) -> str:
         file, _, name = path.rpartition(":")
         return f"{change(file)}:{name}" if file.endswith(".py") else path
 
     functions = {changed(path): weight for path, weight in verifier.functions.items()}
-    return msgspec.structs.replace(verifier, function=changed(verifier.function), functions=functions)
+    return msgspec.structs.replace(
+        verifier, kind=changed(verifier.kind), function=changed(verifier.function), functions=functions
+    )
 
 
 def reward_problem(verifier: VerifierSection, *, other_parts: bool) -> str:
@@ -215,6 +224,10 @@ def reward_problem(verifier: VerifierSection, *, other_parts: bool) -> str:
             f'verifier.kind = "{verifier.kind}" has no effect beside verifier.functions: add it to them with '
             f'verifier.weights = {{ {verifier.kind} = 1.0 }}, or set it to "python"'
         )
+    if ":" in verifier.kind and weights:
+        return f'verifier.kind = "{verifier.kind}" has no effect beside verifier.weights: leave one of them out'
+    if verifier.options and ":" not in verifier.kind:
+        return f'verifier.options = {verifier.options} are for a class as module:Class, not for "{verifier.kind}"'
     if len(functions_of(verifier)) < len(functions):
         return f"verifier.functions = {functions} has two functions with the same names of file and function"
     if verifier.function_kwargs and not functions_of(verifier):
@@ -224,7 +237,7 @@ def reward_problem(verifier: VerifierSection, *, other_parts: bool) -> str:
 
 def _success_problem(verifier: VerifierSection) -> str:
     kinds, threshold = used_kinds(verifier), verifier.success_threshold
-    built_in = {"python", "http"}.isdisjoint(kinds)
+    built_in = set(kinds) <= {*ANSWER_KINDS, "format"}
     summands = [*verifier.weights, *functions_of(verifier)]
     parts = summands if verifier.weights or len(summands) > 1 else [*kinds] if built_in else []
     if parts and verifier.success and not any(f"{verifier.success}.".startswith(f"{part}.") for part in parts):

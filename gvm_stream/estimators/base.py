@@ -12,6 +12,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import SAME_REWARD, success_mask
 from gvm_stream.estimators.registry import Registry
+from gvm_stream.sample import SampleGroup
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,6 +42,25 @@ class Group:
     def accepted(self) -> Bools:
         """Which rollouts are right: `successes`, or without them those with a reward of at least 0.5."""
         return success_mask(self.rewards, self.successes)
+
+
+def group_of(group: SampleGroup, max_tokens: int, num_extra_rewards: int = 0) -> Group:
+    """Return what an advantage sees of the samples that have none yet."""
+    samples = [sample for sample in group.samples if sample.advantage is None]
+    answers = np.full((len(samples), num_extra_rewards), np.nan)
+    for row, sample in zip(answers, samples, strict=True) if num_extra_rewards else ():
+        found = sample.extra_rewards[: row.size]  # after the advantage was changed, some batches have others, or none
+        row[: len(found)] = found  # None becomes NaN
+    return Group(
+        rewards=np.array([sample.reward for sample in samples]),
+        lengths=np.array([float(sample.num_loss_tokens) for sample in samples]),
+        coefficients=np.array([sample.score_weight for sample in samples]),
+        size=len(group.rollouts),
+        prior=group.prior,
+        answers=answers,
+        successes=np.array([sample.success for sample in samples]),
+        max_tokens=max_tokens,
+    )
 
 
 class ExtraAnswers(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,21 +14,13 @@ def choose(
     """Return the advantage and the loss. Raise ValueError for unknown names and options, and for two that cannot be
     combined."""
     chosen = ADVANTAGES.make(advantage, advantage_options), LOSSES.make(loss, loss_options)
-    if (chosen[0].measured == "token" or chosen[0].by_token) and chosen[1].peers:
-        raise ValueError(
-            f'learner.loss = "{loss}" compares whole responses, but learner.advantage = "{advantage}" gives each token '
-            "an advantage of its own"
-        )
+    check_pair(advantage, chosen[0], loss, chosen[1])
     return chosen
 
 
-def check_teacher(name: str, loss: Loss, teacher: str) -> None:
-    """Raise ValueError if `loss`, called `name`, and `learner.teacher` do not go together."""
-    uses_it = loss.needs_lesson or loss.taught
-    if uses_it and not teacher:
-        raise ValueError(f'learner.loss = "{name}" needs learner.teacher, a model that scores the responses')
-    if teacher and not uses_it:
+def check_pair(advantage_name: str, advantage: Advantage, loss_name: str, loss: Loss) -> None:
+    if (advantage.measured == "token" or advantage.by_token) and loss.peers:
         raise ValueError(
-            f'learner.teacher = "{teacher}" is of no use to learner.loss = "{name}"; the losses '
-            "distill, distill_top_k and pg_top_k use it"
+            f'learner.loss = "{loss_name}" compares whole responses, but learner.advantage = "{advantage_name}" gives '
+            "each token an advantage of its own"
         )

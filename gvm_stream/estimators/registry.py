@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from gvm_stream import estimators
-from gvm_stream.user_code import NotImportable, import_path
+from gvm_stream.user_code import import_class, subclass, with_options
 
 T = TypeVar("T", bound=msgspec.Struct)
 C = TypeVar("C", bound=type[msgspec.Struct])
@@ -41,7 +41,7 @@ class Registry(Generic[T]):
         def add(cls: C) -> C:
             if name in self._classes:
                 raise ValueError(f"{self._key} {name!r} is registered already")
-            self._classes[name] = self._checked(cls, name)
+            self._classes[name] = subclass(self._key, name, cls, self._base)
             return cls
 
         return add
@@ -51,7 +51,7 @@ class Registry(Generic[T]):
         hyper-parameters. Those that are left out have their defaults. Raise ValueError for an unknown name, a path that
         cannot be imported, or a bad option."""
         if ":" in name:
-            found = self._imported(name)
+            found = import_class(self._key, name, self._base)
         elif name in self.classes:
             found = self.classes[name]
         elif name in self._elsewhere:
@@ -59,24 +59,7 @@ class Registry(Generic[T]):
         else:
             known = ", ".join(sorted(self.classes))
             raise ValueError(f'{self._key} = "{name}" is unknown; there are {known}, or your own as "module:Class"')
-        try:
-            return msgspec.convert(options, found)
-        except msgspec.ValidationError as error:
-            text, _, where = str(error).partition(" - at `$")
-            fields = ", ".join(found.__struct_fields__) or "no options"
-            raise ValueError(f'{self._key}_options{where.rstrip("`")}: {text}; "{name}" has {fields}') from error
-
-    def _imported(self, path: str) -> type[T]:
-        try:
-            found = import_path(path)
-        except NotImportable as error:
-            raise ValueError(f'{self._key} = "{path}" cannot be imported: {error}') from error
-        return self._checked(found, path)
-
-    def _checked(self, found: object, name: str) -> type[T]:
-        if not isinstance(found, type) or not issubclass(found, self._base):
-            raise ValueError(f'{self._key} = "{name}" must be a subclass of {self._base.__name__}, got {found!r}')
-        return found
+        return with_options(found, name, f"{self._key}_options", options)
 
 
 @functools.cache

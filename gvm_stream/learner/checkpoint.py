@@ -31,8 +31,8 @@ from torch.distributed.checkpoint.state_dict_saver import save
 from torch.utils._pytree import tree_leaves, tree_map_only
 from transformers import GenerationConfig, PreTrainedModel
 
-from gvm_stream.broker.resuming import checkpoint_folders
 from gvm_stream.errors import ModelError
+from gvm_stream.files import checkpoint_folders
 from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
 from gvm_stream.models.description import description, write_description

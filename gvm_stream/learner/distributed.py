@@ -22,10 +22,10 @@ from torch.distributed.rendezvous import rendezvous
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import GvmStreamError, StreamError
-from gvm_stream.learner.batch import Row
 from gvm_stream.learner.feed import Feed
 from gvm_stream.models.adapters import has_adapter, iter_weights, whole
 from gvm_stream.models.loading import text_model
+from gvm_stream.sample import Sample
 from gvm_stream.wire.messages import Batch, Stop, ToAllocator
 
 T = TypeVar("T")
@@ -140,13 +140,13 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str) -> PreT
     return model
 
 
-def balance(rows: Sequence[Row], ranks: Ranks) -> list[Row]:
+def balance(rows: Sequence[Sample], ranks: Ranks) -> list[Sample]:
     """Return this rank's rows. The longest rows are assigned first, each to the rank with the fewest tokens so far."""
     tokens = [0] * ranks.size
-    mine: list[Row] = []
-    for row in sorted(rows, key=lambda r: r.tokens.size, reverse=True):
+    mine: list[Sample] = []
+    for row in sorted(rows, key=lambda r: r.length, reverse=True):
         least = tokens.index(min(tokens))
-        tokens[least] += row.tokens.size
+        tokens[least] += row.length
         if least == ranks.rank:
             mine.append(row)
     return mine

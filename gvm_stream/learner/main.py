@@ -19,19 +19,19 @@ import torch
 from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Fate
-from gvm_stream.broker.diagnosis import SEVERAL, diagnosis
 from gvm_stream.config import Config
 from gvm_stream.config.file import agreed_values
+from gvm_stream.diagnosis import SEVERAL, diagnosis
 from gvm_stream.errors import ConfigError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.checkpoint import Checkpoint, Saver, complete_checkpoints, read_trainer_state, set_aside
 from gvm_stream.learner.distributed import Ranks, SharedFeed, join_ranks
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.model import load_and_shard
-from gvm_stream.learner.objective import Objective
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.trainer import StepResult, Trainer
 from gvm_stream.logs import set_version
+from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
@@ -51,7 +51,7 @@ def main(config: Config, *, resume: bool) -> None:
     torch.set_num_threads(config.learner.threads)
     torch.set_float32_matmul_precision("high")  # TF32 on GPUs, several times as fast; nothing else on CPUs
     torch.manual_seed(config.run.seed)
-    Objective.of(config)  # raises an error for a user's class that cannot be imported, before anything waits
+    load_methods(config, "all")  # raises an error for a user's class that cannot be imported, before anything waits
     with join_ranks(config.learner.device) as ranks, ExitStack() as stack:
         root = Path(config.run.dir)
         checkpoints = ranks.share(_checkpoints(root, resume=resume) if ranks.first else [])

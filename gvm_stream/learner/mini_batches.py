@@ -4,40 +4,42 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from gvm_stream.learner.batch import BatchPlan, Row
-from gvm_stream.learner.gradient import Part
+from msgspec.structs import replace
+
+from gvm_stream.learner.batch_plan import BatchPlan
+from gvm_stream.learner.forward_backward import Part
 from gvm_stream.learner.variance import random_parts
-from gvm_stream.wire.messages import TrainGroup
+from gvm_stream.sample import Sample, SampleGroup
 
 
 @dataclass(frozen=True, eq=False)
 class MiniBatch:
-    """Some whole groups of a batch. The coefficients are scaled so that the mean gradient of all mini-batches is that
+    """Some whole groups of a batch. The loss weights are scaled so that the mean gradient of all mini-batches is that
     of the batch."""
 
-    groups: list[TrainGroup]
-    rows: list[Row]
+    groups: list[SampleGroup]
+    rows: list[Sample]
 
 
-def deal(groups: Sequence[TrainGroup], plan: BatchPlan, most: int, seed: int) -> list[MiniBatch]:
-    """Return up to `most` mini-batches, drawn at random. Each has about the same number of groups to train on, and of
-    groups without signal. There are fewer mini-batches if there are fewer groups to train on, and none for a batch
+def deal(groups: Sequence[SampleGroup], plan: BatchPlan, max_count: int, seed: int) -> list[MiniBatch]:
+    """Return up to `max_count` mini-batches, drawn at random. Each has about the same number of groups to train on, and
+    of groups without signal. There are fewer mini-batches if there are fewer groups to train on, and none for a batch
     without rows."""
-    kept = [group for group in groups if group.group in plan.shares]
-    trained = {row.group for row in plan.rows}
-    count = min(most, len(trained))
+    kept = [group for group in groups if group.id in plan.shares]
+    trained = {row.group_id for row in plan.rows}
+    count = min(max_count, len(trained))
     if count > 1:
         random.Random(seed).shuffle(kept)
-        kept.sort(key=lambda group: group.group not in trained)
+        kept.sort(key=lambda group: group.id not in trained)
     mini_batches = []
     for k in range(count):
         members = kept[k::count]
-        chosen = {group.group for group in members}
-        rows = [row for row in plan.rows if row.group in chosen]
+        chosen = {group.id for group in members}
+        rows = [row for row in plan.rows if row.group_id in chosen]
         if count > 1:
-            rows = [replace(row, coefficient=count * row.coefficient) for row in rows]
+            rows = [replace(row, loss_weight=count * row.loss_weight) for row in rows]
         mini_batches.append(MiniBatch(members, rows))
     return mini_batches
 
@@ -46,15 +48,15 @@ def parts_of(mini_batch: MiniBatch, plan: BatchPlan, *, divided: bool, seed: int
     """Return the mini-batch as one part, or divided at random into many parts of whole groups."""
     groups = mini_batch.groups
     dealt = random_parts([group.shadow for group in groups], seed=seed) if divided else [list(range(len(groups)))]
-    total = sum(plan.shares[group.group] for group in groups)
+    total = sum(plan.shares[group.id] for group in groups)
     parts = []
     for members in dealt:
-        part = {groups[i].group: groups[i] for i in members}
+        part = {groups[i].id: groups[i] for i in members}
         parts.append(
             Part(
-                rows=[row for row in mini_batch.rows if row.group in part],
+                rows=[row for row in mini_batch.rows if row.group_id in part],
                 share=sum(plan.shares[group] for group in part) / total,
-                tokens=sum(len(r.tokens) // 4 for g in part.values() for r in g.rollouts),
+                tokens=sum(r.response_ids.size for g in part.values() for r in g.rollouts),
                 shadow=any(g.shadow for g in part.values()),
             )
         )

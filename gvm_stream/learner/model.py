@@ -1,4 +1,4 @@
-"""The causal LM of the learner: loading it, and computing the log-probs of responses with it."""
+"""Loads the causal LM of the learner."""
 
 from __future__ import annotations
 
@@ -7,21 +7,17 @@ from typing import Any
 
 import torch
 from safetensors import SafetensorError
-from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError
-from gvm_stream.learner.batch import MicroBatch
 from gvm_stream.learner.distributed import Ranks, shard
-from gvm_stream.learner.energy import lm_head_energies
-from gvm_stream.learner.logprobs import token_energies, token_logprobs
 from gvm_stream.learner.lora import add_adapter
 from gvm_stream.models.adapters import merge_adapter
 from gvm_stream.models.files import base_of, is_adapter
-from gvm_stream.models.head import head_of, head_problem
+from gvm_stream.models.head import head_problem
 from gvm_stream.models.loading import first_line, load_base, text_model
 
 
@@ -78,105 +74,6 @@ def checkpoint_layers(model: PreTrainedModel) -> None:
         layer.gradient_checkpointing = True
         layer._gradient_checkpointing_func = partial(checkpoint, use_reentrant=False)
         layer.training = True
-
-
-def response_states(model: PreTrainedModel, batch: MicroBatch) -> Tensor:
-    """Return the last hidden states from which the response tokens of `batch` are predicted, [N, d], in the order of
-    its index.
-
-    The whole model runs its forward pass, because FSDP gathers parameters in it, but the lm_head gets no positions.
-    """
-    row, _, position = batch.index
-    states: list[Tensor] = []
-    hook = model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0]))
-    try:
-        no_logits = model(input_ids=batch.tokens, use_cache=False, logits_to_keep=position[:0]).logits
-    finally:
-        hook.remove()
-    if no_logits.requires_grad and not states[0].requires_grad:
-        # The lm_head alone is trained. FSDP sums gradients only if the backward pass goes through an output.
-        states[0] = states[0] + no_logits.sum()
-    return states[0].flatten(0, 1).index_select(0, row * batch.tokens.shape[1] + position - 1)
-
-
-def response_logprobs(model: PreTrainedModel, batch: MicroBatch, temperature: float) -> Tensor:
-    """Return the log-probs of the response tokens under softmax(logits / temperature), float32 [B, T], 0 in the
-    padding, in nats.
-
-    Logits are computed for response tokens only, and never all at once (see `logprobs`).
-    """
-    return logprobs_and_entropies(model, batch, response_states(model, batch), temperature)[0]
-
-
-def logprobs_and_entropies(
-    model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float
-) -> tuple[Tensor, Tensor]:
-    """Return the log-probs of the response tokens, and the entropies of the distributions from which they were drawn,
-    float32 [B, T] each, 0 in the padding, in nats. `states` come from `response_states`, which must run first: under
-    FSDP it gathers the weight of the lm_head."""
-    hidden, weight, softcap = head_of(model, states)
-    logprobs, entropies = token_logprobs(hidden, weight, response_tokens(batch), temperature, softcap)
-    return padded(logprobs, batch), padded(entropies, batch)
-
-
-def compared_logprobs(
-    model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float, others: Tensor
-) -> tuple[Tensor, Tensor, Tensor]:
-    """Return what `logprobs_and_entropies` returns, and the log-probs of `others`, int64 [N, K], which could have stood
-    in place of the response tokens, float32 [B, T, K]."""
-    tokens = torch.cat([response_tokens(batch)[:, None], others], 1)
-    hidden, weight, softcap = head_of(model, states)
-    logprobs, entropies = token_logprobs(hidden, weight, tokens, temperature, softcap)
-    everything = padded(logprobs, batch)
-    return everything[..., 0], padded(entropies, batch), everything[..., 1:]
-
-
-def response_token_energies(model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float) -> Tensor:
-    """Return `logprobs.token_energies` of the response tokens, float32 [B, T], 0 in the padding."""
-    hidden, weight, softcap = head_of(model, states)
-    return padded(token_energies(hidden, weight, response_tokens(batch), temperature, softcap), batch)
-
-
-def response_energies(
-    model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float, seed: int
-) -> Tensor:
-    """Return the squared norm of the gradient of every response's log-prob in the lm_head, float32 [B]. `states` come
-    from `response_states`."""
-    hidden, weight, softcap = head_of(model, states)
-    return lm_head_energies(
-        hidden,
-        weight,
-        response_tokens(batch),
-        batch.mask.sum(1).tolist(),
-        temperature=temperature,
-        seed=seed,
-        softcap=softcap,
-    )
-
-
-def lm_head_weight(model: PreTrainedModel) -> Tensor:
-    """Return the weight of the lm_head, [V, d]."""
-    weight: Tensor = model.get_output_embeddings().weight
-    return weight
-
-
-def response_tokens(batch: MicroBatch) -> Tensor:
-    """Return the ids of the response tokens, int64 [N], in the order of the batch's index."""
-    row, _, position = batch.index
-    return batch.tokens[row, position]
-
-
-def padded(values: Tensor, batch: MicroBatch) -> Tensor:
-    """Return a tensor [B, T, ...], 0 in the padding, from values [N, ...] of the response tokens."""
-    row, place, _ = batch.index
-    return values.new_zeros((*batch.mask.shape, *values.shape[1:])).index_put((row, place), values)
-
-
-def load_reference(config: Config, ranks: Ranks) -> PreTrainedModel:
-    """Load `model.path` as the reference model, without gradients. It is divided among the ranks like the policy and
-    computed in the same types. As long as the weights of both are equal, their log-probs are therefore equal bit for
-    bit. Raise ModelError if it cannot be loaded."""
-    return load_and_shard(config.model.source, config, ranks).requires_grad_(False)
 
 
 def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpointing: bool = False) -> PreTrainedModel:

@@ -16,18 +16,20 @@ from transformers import PreTrainedModel
 from gvm_stream.allocator.types import Fate
 from gvm_stream.config import Config
 from gvm_stream.learner import random_states
-from gvm_stream.learner.batch import BatchPlan, copies, plan_batch
+from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
 from gvm_stream.learner.distributed import Ranks
-from gvm_stream.learner.figures import Figures, Skip, named
-from gvm_stream.learner.first_pass import LateAdvantages
-from gvm_stream.learner.gradient import Gradient, Prepared
+from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
+from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.mini_batches import deal, parts_of
-from gvm_stream.learner.objective import Objective
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
+from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.variance import GradientNoise
+from gvm_stream.methods import load_methods
 from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.precision import fast_products
+from gvm_stream.sample import SampleGroup
 from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
+from gvm_stream.wire.samples import decode_group
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +55,7 @@ class StepResult(msgspec.Struct, frozen=True, kw_only=True):
 class _Done(NamedTuple):
     """The result of one mini-batch."""
 
-    figures: Figures
+    metrics: StepMetrics
     norm: float
     """Norm of the gradient before clipping."""
     padding: float
@@ -74,11 +76,11 @@ class Trainer:
 
     def __init__(self, config: Config, model: PreTrainedModel, ranks: Ranks | None = None) -> None:
         self._config = config
-        self._objective = Objective.of(config)
+        self._methods = load_methods(config, "all")
+        self._objective = TrainingObjective.of(self._methods)
         self._model = model
         self._ranks = ranks or Ranks()
-        self._late = LateAdvantages(self._objective.advantage, model)
-        self._gradient = Gradient(config, self._objective, model, self._ranks, self._late)
+        self._gradient = ForwardBackward(self._objective, self._methods, model, self._ranks)
         self._device = next(model.parameters()).device
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
@@ -96,12 +98,13 @@ class Trainer:
         that break the protocol.
         """
         started = time.monotonic()
-        plan = plan_batch(groups, self._objective, self._config.allocation.max_lag, step)
+        decoded = [decode_group(group) for group in groups]
+        plan = plan_batch(decoded, self._objective, self._methods, self._config.allocation.max_lag, step)
         learner = self._config.learner
         measured = bool(learner.measure_every) and step % learner.measure_every == 0
         parts = [
             parts_of(mini_batch, plan, divided=(measured and not k) or bool(learner.gradient_agreement), seed=step)
-            for k, mini_batch in enumerate(deal(groups, plan, learner.mini_batches, seed=step))
+            for k, mini_batch in enumerate(deal(decoded, plan, learner.mini_batches, seed=step))
         ]
         done: list[_Done] = []
         for prepared in self._gradient.prepare(parts, on_progress):
@@ -110,59 +113,61 @@ class Trainer:
             done.append(
                 self._mini_batch(step, prepared, plan, on_progress, measured=measured and not done, first=not done)
             )
-        self._late.batch_ends()
-        figures = Figures.joined([d.figures for d in done])
+        for method in self._methods.learner:
+            method.after_batch()
+        metrics = StepMetrics.joined([d.metrics for d in done])
         skips = [d for d in done if d.skipped]
         learned = {work for d in done if not d.skipped for work in d.works}
-        skipped = _nothing_usable(plan, groups) or (done[0].skipped if len(skips) == len(done) else None)
+        skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
         self.skipped_in_a_row = self.skipped_in_a_row + 1 if skipped else 0
-        self._warn(step, figures, skipped, skips)
-        rollouts = [rollout for group in groups for rollout in group.rollouts]
+        self._warn(step, metrics, skipped, skips)
+        rollouts = [sample for group in decoded for sample in group.rollouts]
         stats = StepStats(
-            loss=_mean([d.figures.total_loss for d in done]),
+            loss=_mean([d.metrics.total_loss for d in done]),
             grad_norm=_mean([d.norm for d in done]),
             reward_mean=_mean([r.reward for r in rollouts]),
             zero_signal_groups=plan.zero_signal_groups,
             groups=len(groups),
             mean_lag=_mean(plan.lags),
             max_lag=max(plan.lags, default=0),
-            mismatch=figures.mismatch,
-            effective_sample_size=figures.effective_sample_size,
+            mismatch=metrics.mismatch,
+            effective_sample_size=metrics.effective_sample_size,
             seconds=time.monotonic() - started,
             padding_share=_mean([d.padding for d in done]),
             noise=done[0].noise if done else None,
-            entropy=_entropy(figures, plan),
-            kl=figures.kl,
-            response_tokens=_mean([sum(stop - start for v, start, stop in r.spans if v >= 0) for r in rollouts]),
+            entropy=_entropy(metrics, plan),
+            kl=metrics.kl,
+            response_tokens=_mean([r.num_loss_tokens for r in rollouts]),
             cut_share=_mean([r.truncated for r in rollouts]),
-            unsolved_groups=sum(not any(r.accepted for r in group.rollouts) for group in groups),
-            copies=sum(copies(group) for group in groups),
+            unsolved_groups=sum(not any(r.success for r in group.rollouts) for group in decoded),
+            copies=sum(copies(group) for group in decoded),
         )
         energies = {}
         if self._config.learner.energies == "lm_head" and not skipped:
-            energies = dict(zip(figures.work.astype(int).tolist(), figures.energy.tolist(), strict=True))
+            energies = dict(zip(metrics.rollout_ids.astype(int).tolist(), metrics.grad_sq_norms.tolist(), strict=True))
         return StepResult(
             trained=not skipped,
             reason=skipped.reason if skipped else "",
             cause=skipped.cause if skipped else None,
-            fates=_without(plan.fates, {row.work for row in plan.rows} - learned),
+            fates=_without(plan.fates, {row.rollout_id for row in plan.rows} - learned),
             energies=energies,
             stats=stats,
-            clamped_tokens=int(figures.clamped.sum()),
+            clamped_tokens=int(metrics.clamped.sum()),
         )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimiser's moments (the tensors in use, not copies), the counters, from which the learning rate
         follows, and the random states of this rank. With an average, the state includes the weights that are not in the
-        model: the average, or the trained weights while `averaged`. The critic of the advantage is in it, too."""
+        model: the average, or the trained weights while `averaged`. The states of the methods are in it, too."""
         state = {
             "optimizer": self._optimizers.state_dict(dict(self._model.named_parameters())),
             "trained_steps": self.trained_steps,
             "skipped_in_a_row": self.skipped_in_a_row,
             f"random_{self._ranks.rank}": random_states.capture(self._device),
         }
-        state |= self._rates.state_dict() | self._late.state_dict()
-        return state | (self._average.state_dict() if self._average else {})
+        for method in self._methods.learner:
+            state |= method.state_dict()
+        return state | self._rates.state_dict() | (self._average.state_dict() if self._average else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a state that was saved while `averaged`. The model must have the weights that were saved with it. A rank
@@ -172,7 +177,8 @@ class Trainer:
         if content := state.get(f"random_{self._ranks.rank}"):
             random_states.restore(content, self._device)
         self._rates.load_state_dict(state)
-        self._late.load_state_dict(state)
+        for method in self._methods.learner:
+            method.load_state_dict(state)
         if self._average is not None:
             self._average.load_state_dict(state)
         self._optimizers.load_state_dict(state["optimizer"], dict(self._model.named_parameters()))
@@ -186,7 +192,7 @@ class Trainer:
     def _mini_batch(
         self,
         step: int,
-        prepared: Prepared,
+        prepared: PackedStep,
         plan: BatchPlan,
         on_progress: Callable[[], None],
         *,
@@ -202,34 +208,36 @@ class Trainer:
         norm = 0.0
         try:
             with fast_products(self._device, self._config.model.dtype):
-                figures = self._gradient.accumulate(prepared, plan.compared, chosen, self.trained_steps, on_progress)
+                metrics = self._gradient.accumulate(prepared, plan, chosen, self.trained_steps, on_progress)
             chosen.finish()
-            skipped = figures.problem(learner.max_logprob_mismatch if first else math.inf)
+            skipped = metrics.problem(learner.max_logprob_mismatch if first else math.inf)
             if not skipped:
-                norm, skipped = self._step(figures)
+                norm, skipped = self._step(metrics)
         finally:
             self._optimizers.zero_grad()
         found = noise.result() if noise and not skipped else None
         if found:
             self._rates.measured(found)
-        works = [row.work for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows]
-        return _Done(figures, norm, prepared.padding, found, skipped, tuple(works))
+        works = [
+            row.rollout_id for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows
+        ]
+        return _Done(metrics, norm, prepared.padding, found, skipped, tuple(works))
 
-    def _step(self, figures: Figures) -> tuple[float, Skip | None]:
+    def _step(self, metrics: StepMetrics) -> tuple[float, Skip | None]:
         """Clip the gradient and make a step. Return the gradient norm before clipping, and why the step was skipped if
         it was."""
         norm = clip_gradient(self._model.parameters(), self._config.learner.max_grad_norm)
         if not math.isfinite(norm) or not norm:  # momentum and weight decay would still move the weights
             cause: SkipCause = "not_finite" if norm else "zero_gradient"
-            return norm, Skip(cause, f"the gradient norm is {norm} over {named(figures.groups)}")
-        self._optimizers.step(self._rates.scale(self.trained_steps, figures))
+            return norm, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
+        self._optimizers.step(self._rates.scale(self.trained_steps, metrics))
         self.trained_steps += 1
         if self._average is not None:
             self._average.update()
         return norm, None
 
-    def _warn(self, step: int, figures: Figures, skipped: Skip | None, skips: Sequence[_Done]) -> None:
-        clamped, tokens = int(figures.clamped.sum()), int(figures.tokens.sum())
+    def _warn(self, step: int, metrics: StepMetrics, skipped: Skip | None, skips: Sequence[_Done]) -> None:
+        clamped, tokens = int(metrics.clamped.sum()), int(metrics.tokens.sum())
         if skipped:
             log.warning("batch %d skipped: %s", step, skipped.reason)
         else:
@@ -239,25 +247,25 @@ class Trainer:
             log.warning("batch %d: the log-ratio of %d of %d tokens was clamped", step, clamped, tokens)
 
 
-def _nothing_usable(plan: BatchPlan, groups: Sequence[TrainGroup]) -> Skip | None:
+def _nothing_usable(plan: BatchPlan, groups: Sequence[SampleGroup]) -> Skip | None:
     """Return why the batch is skipped if it has no rows to train on, and None otherwise."""
     if plan.rows:
         return None
     stale, silent = len(plan.fates[Fate.STALE]), len(plan.fates[Fate.ZERO_SIGNAL])
-    which = f" ({named([g.group for g in groups])})" if groups else ""
+    which = f" ({named([g.id for g in groups])})" if groups else ""
     return Skip(
         "no_signal",
         f"no usable token: of {stale + silent} rollouts {stale} are stale and {silent} give no signal{which}",
     )
 
 
-def _entropy(figures: Figures, plan: BatchPlan) -> float:
+def _entropy(metrics: StepMetrics, plan: BatchPlan) -> float:
     """Return the mean entropy per response token. It is exact for tokens with a forward pass. For the other tokens
     -log-prob at sampling is used, whose mean is the entropy. If they were left out, the prompts on which all samples
     agree would not count."""
-    surprise, tokens = plan.surprise
-    total = tokens + float(figures.tokens.sum())
-    return (surprise + float(figures.entropies.sum())) / total if total else 0.0
+    surprise, tokens = plan.untrained
+    total = tokens + float(metrics.tokens.sum())
+    return (surprise + float(metrics.entropies.sum())) / total if total else 0.0
 
 
 def _without(fates: dict[str, tuple[int, ...]], left: set[int]) -> dict[str, tuple[int, ...]]:

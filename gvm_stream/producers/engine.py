@@ -6,17 +6,21 @@ weight update therefore falls between two tokens, and the version of every token
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from inspect import isfunction
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol, cast
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 
+from gvm_stream.errors import ConfigError
+from gvm_stream.sample import Float32 as Float32
+from gvm_stream.sample import Int32 as Int32
+from gvm_stream.sample import SampleKind
+from gvm_stream.user_code import import_class
 from gvm_stream.verify.verdict import Verdict, VerifyItem
-
-Int32 = npt.NDArray[np.int32]
-Float32 = npt.NDArray[np.float32]
+from gvm_stream.wire.payload import sampled_spans
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +37,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     ignore it."""
     stop_token_ids: tuple[int, ...] = ()
     """Tokens that end this response, beside the end tokens of the engine."""
+    kind: SampleKind = SampleKind.TRAINING
+    attempt: int = 0
+    submitted_at: float = 0.0
+    """These three are the producer's own notes. Engines ignore them."""
 
 
 class Completion(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,21 +64,17 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     extra_cost: float = 0.0
     """What its environment has cost, in tokens."""
     answers: tuple[float | None, ...] = ()
-    """Rewards of its extra answers; None for those without a verdict."""
+    """Rewards of its extra requests; None for those without a verdict."""
     extra_tokens: int = 0
-    """Number of tokens generated for extra answers."""
+    """Number of tokens generated for extra requests."""
 
     @property
     def sampled(self) -> Float32:
         """Log-probs of the tokens that the engine has sampled, without those of an environment."""
-        if all(version >= 0 for version, _, _ in self.spans):
+        spans = sampled_spans(self.spans)
+        if len(spans) == len(self.spans):
             return self.logprobs
-        return np.concatenate(
-            [
-                np.zeros(0, np.float32),
-                *(self.logprobs[start:stop] for version, start, stop in self.spans if version >= 0),
-            ]
-        )
+        return np.concatenate([self.logprobs[:0], *(self.logprobs[start:stop] for _, start, stop in spans)])
 
 
 class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,3 +146,16 @@ class Engine(Protocol):
     def close(self) -> None:
         """Forget all requests, end all processes of the engine and free its memory."""
         ...
+
+
+def own_engine(path: str) -> Callable[..., Engine]:
+    """Return the user's engine class at `module:Class`. Raise ConfigError if it lacks something of `Engine`."""
+    try:
+        found: Any = import_class("producer.engine", path, object)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    if missing := [
+        name for name, part in vars(Engine).items() if isfunction(part) and name[0] != "_" and not hasattr(found, name)
+    ]:
+        raise ConfigError(f'producer.engine = "{path}" has no {", ".join(missing)}; expected the methods of Engine')
+    return cast("Callable[..., Engine]", found)

@@ -16,14 +16,15 @@ import trio
 
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.file import agreed_values
+from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
 from gvm_stream.process import meanwhile, run_process, set_on_signal
-from gvm_stream.producers.engine import Engine
+from gvm_stream.producers.engine import Engine, own_engine
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.episodes import run_environments
-from gvm_stream.producers.extra_answers import run_extra_answers
+from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.verify.pool import VerifierPool
@@ -85,12 +86,12 @@ async def relayed(
     decode: Callable[[Sequence[int]], str],
 ) -> AsyncIterator[tuple[EngineThread | Relay, trio.MemoryReceiveChannel[Event]]]:
     """Give the engine and its events, or what stands before them if the rollouts are made in an environment or need
-    extra answers."""
+    extra requests."""
     if config.environment.id:
         async with run_environments(config, engine, events) as episodes:
             yield episodes, episodes.events
-    elif config.extra_answers.count:
-        async with run_extra_answers(config, engine, events, pool, decode) as answering:
+    elif method := load_methods(config, "shared").requests:
+        async with run_extra_requests(method, engine, events, pool, decode) as answering:
             yield answering, answering.events
     else:
         yield engine, events
@@ -177,19 +178,18 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
         return vllm_server
     from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 
-    def transformers() -> Engine:
-        return TransformersEngine(
-            path,
-            slots=producer.slots,
-            max_length=max_length,
-            end_tokens=end_tokens,
-            dtype=config.model.dtype,
-            device=producer.device,
-            kv_policy=producer.kv_policy,
-            seed=seed_of(config.run.seed, name),
-        )
-
-    return transformers
+    return partial(
+        own_engine(producer.engine) if ":" in producer.engine else TransformersEngine,
+        path,
+        slots=producer.slots,
+        max_length=max_length,
+        end_tokens=end_tokens,
+        dtype=config.model.dtype,
+        device=producer.device,
+        kv_policy=producer.kv_policy,
+        seed=seed_of(config.run.seed, name),
+        **producer.engine_options,
+    )
 
 
 def seed_of(seed: int, name: str) -> int:

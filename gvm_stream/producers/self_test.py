@@ -18,11 +18,12 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import ModelError
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.model import response_logprobs
+from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.loading import model_config
+from gvm_stream.models.packing import micro_batch
 from gvm_stream.producers.engine import Completion, Engine, Float32, Request
 from gvm_stream.producers.reference import reference_logits
+from gvm_stream.sample import Sample
 from gvm_stream.weights.canary import canary_tokens
 
 TEMPERATURES = (0.5, 1.0, 1.5)
@@ -149,15 +150,6 @@ def _evidence(gains: Tensor) -> float:
 @torch.no_grad()
 def learner_logprobs(model: PreTrainedModel, request: Request, completion: Completion) -> Float32:
     """Return the log-probs of a response, float32 [T], as the learner computes them for its loss."""
-    row = Row(
-        group=0,
-        work=request.id,
-        prompt_length=len(request.prompt_tokens),
-        tokens=np.concatenate([request.prompt_tokens, completion.tokens]),
-        logprobs=completion.logprobs,
-        advantage=0.0,
-        coefficient=0.0,
-    )
-    (batch,) = pack([row], len(row.tokens))
+    batch = micro_batch([Sample.of(request.prompt_tokens, completion.tokens, completion.logprobs)])
     logprobs: Float32 = response_logprobs(model, batch, request.temperature)[0].float().numpy()
     return logprobs[: len(completion.tokens)]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 import numpy as np
 import trio
@@ -28,30 +27,17 @@ from gvm_stream.producers.engine import Completion, Request
 from gvm_stream.producers.engine_thread import Completed, EngineDied, EngineThread, Event, WeightsFailed, WeightsLoaded
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.weight_updates import WeightUpdates
+from gvm_stream.sample import kind_of
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.link import Link
-from gvm_stream.wire.payload import pack
+from gvm_stream.wire.payload import pack, sampled_spans
 
 log = logging.getLogger(__name__)
 
 Decode = Callable[[Sequence[int]], str]
-
-
-@dataclass(frozen=True)
-class Order:
-    """A work item that the engine or the verifier is working on."""
-
-    work: int
-    attempt: int
-    judged: VerifyItem
-    """What the verifier needs beside the response."""
-    since: float
-
-
-Finished = tuple[Order, Completion]
 
 
 class Session:
@@ -69,8 +55,8 @@ class Session:
     ) -> None:
         self._config, self._link, self._engine, self._events = config, link, engine, events
         self._pool, self._decode, self._metrics, self._health = pool, decode, metrics, health
-        self._orders: dict[int, Order] = {}
-        """Orders in the engine, by work id."""
+        self._requests: dict[int, Request] = {}
+        """Requests in the engine, by work id."""
         self._next: dict[int, m.WorkOrder] = {}
         """Orders whose work id is still in the engine with an earlier attempt, which the allocator has given up as
         lost."""
@@ -121,7 +107,7 @@ class Session:
                 case m.Work():
                     self._submit(message.orders)
                 case m.Cancel():
-                    self._engine.abort([work for work in message.works if work in self._orders])
+                    self._engine.abort([work for work in message.works if work in self._requests])
                 case m.Received():
                     self._delivery.received(message.seq)
                 case m.Welcome():
@@ -137,24 +123,24 @@ class Session:
         async for event in self._events:
             match event:
                 case Completed(completions):
-                    verdicts.start_soon(self._verify, [(self._orders.pop(c.id), c) for c in completions])
+                    verdicts.start_soon(self._verify, [(self._requests.pop(c.id), c) for c in completions])
                     self._start([self._next.pop(c.id) for c in completions if c.id in self._next])
                 case WeightsLoaded() | WeightsFailed():
                     await self._updates.take(event)
                 case EngineDied(error):
                     await self._engine_died(error)
 
-    async def _verify(self, finished: list[Finished]) -> None:
+    async def _verify(self, finished: list[tuple[Request, Completion]]) -> None:
         """Judge responses that ended together, and report each as soon as its verdict is known, since one verdict may
         take long."""
         judged = []
-        for order, completion in finished:
-            if completion.finish not in ("stop", "length") or self._is_spoilt(order, completion):
-                self._delivery.put(self._ended(order, completion))
+        for request, completion in finished:
+            if completion.finish not in ("stop", "length") or self._is_spoilt(request, completion):
+                self._delivery.put(self._ended(request, completion))
             elif completion.verdict is not None:
-                self._delivery.put(self._judged(order, completion, completion.verdict))
+                self._delivery.put(self._judged(request, completion, completion.verdict))
             else:
-                judged.append((order, completion))
+                judged.append((request, completion))
         if not judged:
             return
         started = trio.current_time()
@@ -182,7 +168,7 @@ class Session:
 
     def _submit(self, orders: Sequence[m.WorkOrder]) -> None:
         self._delivery.take(orders)
-        again = {order.work: order for order in orders if order.work in self._orders}
+        again = {order.work: order for order in orders if order.work in self._requests}
         self._next |= again
         self._engine.abort(list(again))
         self._start([order for order in orders if order.work not in again])
@@ -205,7 +191,6 @@ class Session:
                 step=self._updates.version,
                 max_steps=self._config.run.steps,
             )
-            self._orders[order.work] = Order(work=order.work, attempt=order.attempt, judged=judged, since=now)
             requests.append(
                 Request(
                     id=order.work,
@@ -213,8 +198,12 @@ class Session:
                     max_tokens=sampling.max_tokens,
                     temperature=sampling.temperature,
                     judged=judged,
+                    kind=kind_of(order.work),
+                    attempt=order.attempt,
+                    submitted_at=now,
                 )
             )
+        self._requests.update((request.id, request) for request in requests)
         self._engine.submit(requests)
         if self._leaving or self._quarantined:  # these orders were sent before the allocator knew
             self._engine.abort([request.id for request in requests])
@@ -231,8 +220,8 @@ class Session:
         """Return the running work and take no more. The running work may have tokens that were sampled with the wrong
         weights."""
         self._quarantined = reason
-        self._spoilt.update((work, (version, reason)) for work in self._orders)
-        self._engine.abort(list(self._orders))
+        self._spoilt.update((work, (version, reason)) for work in self._requests)
+        self._engine.abort(list(self._requests))
         await self._link.send(m.Ask(slots=0, version=version))
 
     async def _rejoin(self, welcome: m.Welcome) -> None:
@@ -246,7 +235,7 @@ class Session:
         """End everything in hand as `end`, and then the session. Only the first call has an effect."""
         if not self._leaving:
             self._leaving, self._end = reason, end
-            self._engine.abort(list(self._orders))
+            self._engine.abort(list(self._requests))
             nursery.start_soon(self._say_goodbye, nursery.cancel_scope)
 
     async def _say_goodbye(self, scope: trio.CancelScope) -> None:
@@ -264,23 +253,23 @@ class Session:
         reason = str(error) if isinstance(error, ModelError) else f"the engine died: {error}"
         await self._delivery.send(
             [
-                m.Rollout(work=o.work, attempt=o.attempt, outcome=Failed(reason=reason, tokens=self._tokens_of(o.work)))
-                for o in self._orders.values()
+                m.Rollout(work=o.id, attempt=o.attempt, outcome=Failed(reason=reason, tokens=self._tokens_of(o.id)))
+                for o in self._requests.values()
             ]
         )
         raise ModelError(reason) from error
 
-    def _item(self, order: Order, completion: Completion) -> VerifyItem:
+    def _item(self, request: Request, completion: Completion) -> VerifyItem:
         return replace(
-            order.judged,
+            request.judged,
             response=self._decode(completion.tokens.tolist()),
             truncated=completion.finish == "length",
             tokens=len(completion.tokens),
-            token_ids=completion.tokens.tolist() if order.judged.columns else (),
+            token_ids=completion.tokens.tolist() if request.judged.columns else (),
         )
 
-    def _judged(self, order: Order, completion: Completion, verdict: Verdict) -> m.Rollout:
-        seconds = trio.current_time() - order.since
+    def _judged(self, request: Request, completion: Completion, verdict: Verdict) -> m.Rollout:
+        seconds = trio.current_time() - request.submitted_at
         self._metrics.observe("gvm_rollout_seconds", seconds)
         tokens, cut = completion.sampled.size, completion.finish == "length"
         payload = pack(
@@ -296,15 +285,15 @@ class Session:
             self._metrics.count("gvm_unscorable", label=verdict.cause)
             outcome = Unscorable(reason=verdict.reason, tokens=tokens, seconds=seconds)
             return m.Rollout(
-                work=order.work, attempt=order.attempt, outcome=outcome, payload=payload, extra_tokens=extra
+                work=request.id, attempt=request.attempt, outcome=outcome, payload=payload, extra_tokens=extra
             )
-        versions = [version for version, _, _ in completion.spans if version >= 0] or [self._updates.version]
+        versions = [version for version, _, _ in sampled_spans(completion.spans)] or [self._updates.version]
         self._metrics.observe("gvm_response_tokens", tokens)
         self._metrics.count("gvm_rollouts_truncated", cut)
         self._metrics.count("gvm_verdicts", label="right" if verdict.accepted else "wrong")
         return m.Rollout(
-            work=order.work,
-            attempt=order.attempt,
+            work=request.id,
+            attempt=request.attempt,
             outcome=Scored(
                 reward=verdict.reward,
                 success=verdict.accepted,
@@ -323,13 +312,13 @@ class Session:
             rejected="" if verdict.accepted else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
         )
 
-    def _ended(self, order: Order, completion: Completion) -> m.Rollout:
+    def _ended(self, request: Request, completion: Completion) -> m.Rollout:
         """Return the rollout for a request that was aborted or that the engine could not complete."""
         tokens = completion.sampled.size
         outcome: Cancelled | Failed
         if completion.finish == "error":
             outcome = Failed(reason=completion.error, tokens=tokens)
-        elif spoilt := self._spoilt.pop(order.work, None):
+        elif spoilt := self._spoilt.pop(request.id, None):
             outcome = Failed(reason=spoilt[1], tokens=tokens)
         elif self._leaving:
             outcome = self._end(reason=self._leaving, tokens=tokens)
@@ -337,17 +326,19 @@ class Session:
             outcome = Failed(reason=self._quarantined, tokens=tokens)
         else:
             outcome = Cancelled(reason="cancelled by the allocator", tokens=tokens)
-        return m.Rollout(work=order.work, attempt=order.attempt, outcome=outcome, extra_tokens=completion.extra_tokens)
+        return m.Rollout(
+            work=request.id, attempt=request.attempt, outcome=outcome, extra_tokens=completion.extra_tokens
+        )
 
-    def _is_spoilt(self, order: Order, completion: Completion) -> bool:
+    def _is_spoilt(self, request: Request, completion: Completion) -> bool:
         """Return True if the request was running when wrong weights were loaded, and has tokens that were sampled with
         them."""
-        if order.work not in self._spoilt:
+        if request.id not in self._spoilt:
             return False
-        version, _ = self._spoilt[order.work]
+        version, _ = self._spoilt[request.id]
         if any(version == found for found, _, _ in completion.spans):
             return True
-        del self._spoilt[order.work]
+        del self._spoilt[request.id]
         return False
 
     def _heartbeat(self) -> m.Heartbeat:
@@ -370,7 +361,7 @@ class Session:
             waiting = "weights" if self._updates.wanted else "the learner's first weights"
         elif not self._delivery.in_hand:
             waiting = "work"
-        elif not self._orders and self._pool.stats.waiting + self._pool.stats.running:
+        elif not self._requests and self._pool.stats.waiting + self._pool.stats.running:
             waiting = "verdicts"
         self._health.waiting_for = "" if waiting in ("work", "verdicts") else waiting
         if waiting:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import math
 import random
 import time
 import urllib.error
@@ -15,10 +16,12 @@ from msgspec.structs import replace
 
 from gvm_stream.config import HttpSection, VerifierSection
 from gvm_stream.config.verifier import functions_of
+from gvm_stream.errors import ConfigError
+from gvm_stream.user_code import import_class, with_options
 from gvm_stream.verify.reward.result import figures, read_result
 from gvm_stream.verify.reward.sums import weighted_sum
 from gvm_stream.verify.reward_function import call
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem, failed
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, Verifier, VerifyItem, failed
 
 RETRIED = frozenset({408, 429})
 """Status codes after which a request is repeated, besides all from 500 on."""
@@ -119,3 +122,19 @@ def _read_reply(url: str, reply: bytes) -> Verdict:
         return read_result(others | {"score": reward}, f"{url} replied")
     except msgspec.DecodeError as error:
         return VerdictUnscorable(f'{url}: the reply is not JSON with a number "reward": {error}', "external")
+
+
+def own_verifier(settings: VerifierSection) -> Verifier:
+    """Return the user's verifier `verifier.kind`. Raise ConfigError if it cannot be made."""
+    try:
+        found = import_class("verifier.kind", settings.kind, Verifier)
+        return with_options(found, settings.kind, "verifier.options", settings.options)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+
+
+def own_verdict(settings: VerifierSection, item: VerifyItem) -> Verdict:
+    verdict: object = own_verifier(settings).verify(item)
+    if isinstance(verdict, VerdictUnscorable) or (isinstance(verdict, VerdictScored) and math.isfinite(verdict.reward)):
+        return verdict
+    raise TypeError(f"it returned {verdict!r}, expected a VerdictScored with a finite reward or a VerdictUnscorable")

@@ -18,6 +18,7 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.verify import code
 from gvm_stream.verify.answers import UnreadableGold, gold_text
 from gvm_stream.verify.choice import read_choice_gold
+from gvm_stream.verify.external import own_verifier
 from gvm_stream.verify.extraction.boxes import boxed_answers
 from gvm_stream.verify.extraction.extract import gold_answer
 from gvm_stream.verify.extraction.prose import is_prose
@@ -138,5 +139,7 @@ def require_settings(settings: VerifierSection, kind: str) -> None:
         raise ConfigError(problem)
     if kind == "python":
         load_functions(settings)
+    elif ":" in kind:
+        own_verifier(settings)
     elif kind == "reasoning_gym" and find_spec("reasoning_gym") is None:
         raise ConfigError('the verifier "reasoning_gym" needs an optional package; install gvm-stream[reasoning-gym]')

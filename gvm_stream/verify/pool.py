@@ -104,7 +104,7 @@ class VerifierPool:
         self._slow = anyio.Semaphore(settings.workers)
         self._idle: list[Worker] = []
         self._mean_s = CHUNK_S
-        self._keeps_slow = bool(functions_of(settings))
+        self._keeps_slow = bool(functions_of(settings)) or ":" in settings.kind
         """Users' functions may load a model or start a process with their first item, so a new worker would be slow
         again. Such workers get one item at a time, keep their priority, and are used again."""
 

@@ -16,7 +16,7 @@ from gvm_stream.config.verifier import ANSWER_KINDS, used_kinds, verifier_proble
 from gvm_stream.verify.answers import NO_MARKER, UnreadableGold, answer_text, exact, regex, response_format, unreadable
 from gvm_stream.verify.choice import choice
 from gvm_stream.verify.code import verify_code
-from gvm_stream.verify.external import function_verdicts, http_service, python
+from gvm_stream.verify.external import function_verdicts, http_service, own_verdict, python
 from gvm_stream.verify.golds import alternatives, says_nothing
 from gvm_stream.verify.gym import reasoning_gym
 from gvm_stream.verify.json_answer import json_answer
@@ -70,7 +70,7 @@ def _cut_off(settings: VerifierSection, item: VerifyItem) -> VerdictScored:
     """Return a failure with the lowest reward. That of a function or a service is not known, so they are asked about
     the response and about an empty one. The allocator lowers it further if another of its group has less."""
     lowest = 0.0 if item.kind else sum((min(weight, 0.0) for weight in settings.weights.values()), 0.0)
-    if {"python", "http"}.intersection(_kinds(settings, item)):
+    if not {*ANSWER_KINDS, "format"}.issuperset(_kinds(settings, item)):
         verdicts = [_by_best_gold(settings, one) for one in (item, replace(item, response=""))]
         scored = [verdict for verdict in verdicts if isinstance(verdict, VerdictScored)]
         rewards = [verdict.reward for verdict in scored]
@@ -90,7 +90,7 @@ def _best(verdicts: Sequence[Verdict]) -> Verdict:
 
 def judge_by(kind: str, settings: VerifierSection, item: VerifyItem) -> Verdict:
     """Return the verdict of one verifier."""
-    verify = VERIFIERS.get(kind)
+    verify = own_verdict if ":" in kind and kind == settings.kind else VERIFIERS.get(kind)  # no row names code
     if verify is None:
         return VerdictUnscorable(f"there is no verifier {kind!r}")
     if problem := verifier_problem(settings, (kind,)):

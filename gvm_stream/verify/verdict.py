@@ -75,5 +75,13 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
 Verdict = VerdictScored | VerdictUnscorable
 
 
+class Verifier(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Base class of a verifier that `verifier.kind` names as `module:Class`. Its fields are `verifier.options`."""
+
+    def verify(self, item: VerifyItem) -> Verdict:
+        """Judge a response. This runs in a process that is killed after `verifier.timeout_s`."""
+        raise NotImplementedError
+
+
 def failed(kind: str, error: Exception) -> VerdictUnscorable:
     return VerdictUnscorable(f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}")

@@ -32,6 +32,7 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import functions_of
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import rules
+from gvm_stream.verify.external import own_verifier
 from gvm_stream.verify.frames import READY, frame, read_frame
 from gvm_stream.verify.reward_function import load_functions
 from gvm_stream.verify.verdict import VerifyItem
@@ -102,14 +103,16 @@ def prepare_template(settings: VerifierSection, kind: str) -> None:
 
 def prepare_worker(settings: VerifierSection, kinds: set[str]) -> None:
     """Import the user's own modules. This must happen after the fork, because they may have threads and connections."""
-    if "python" in kinds:
-        with contextlib.suppress(ConfigError):  # the verdicts will say so
+    with contextlib.suppress(ConfigError):  # the verdicts will say so
+        if "python" in kinds:
             load_functions(settings)
+        if ":" in settings.kind:
+            own_verifier(settings)
 
 
 def judge_for(settings: VerifierSection, connection: socket.socket) -> None:
     """Judge the items that arrive on a connection until it ends. The first frame that is sent holds the process id."""
-    has_functions = bool(functions_of(settings))
+    has_functions = bool(functions_of(settings)) or ":" in settings.kind
     with open(os.devnull, "w") as nowhere, connection.makefile("rwb") as stream:
         stream.write(frame(os.getpid()))
         stream.flush()

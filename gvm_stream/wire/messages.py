@@ -140,7 +140,7 @@ class WeightsInfo(Message, frozen=True, kw_only=True):
     size: int
     """Size of the file in bytes."""
     checksum: str
-    """Blake2b-128 checksum of the file, in hexadecimal."""
+    """`xxh3:` and the XXH3-128 checksum of the file, in hexadecimal. Without the prefix, it is Blake2b-128."""
     address: str
     """Address at which the file is served to other hosts; empty if it is not served."""
     canary: Canary | None = None

@@ -23,6 +23,11 @@ CONTEXT = -2
 tokens after them have seen nothing else."""
 
 
+def sampled_spans(spans: Iterable[Span]) -> list[Span]:
+    """Return the spans that a policy has sampled."""
+    return [span for span in spans if span[0] >= 0]
+
+
 class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Payload of a scored rollout. Its arrays are views of the bytes that it was unpacked from."""
 

@@ -1,9 +1,9 @@
 """The interface of a policy: a value per prompt, a plan made from the values and, in the adaptive designs, a stopping
 rule.
 
-A policy of your own subclasses `Policy`, usually with only `values`, and is registered by `register`:
+A policy of your own subclasses `Policy`, usually with only `values`, and is named as `module:Class` or
+registered by `register`:
 
-    @register("mine")
     class Mine(Policy, frozen=True, kw_only=True):
         exponent: float = 0.5                                  # a hyper-parameter, checked on construction
 
@@ -31,6 +31,7 @@ from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
 from gvm_stream.allocator.stopping import StoppingRule
+from gvm_stream.user_code import import_class
 
 Design = Literal["planned", "sequential", "reference"]
 """How the numbers of rollouts are decided. `planned`: they are fixed before the first rollout. `sequential`: rounds
@@ -211,11 +212,12 @@ def register(name: str) -> Callable[[P], P]:
 
 
 def make_policy(name: str, options: dict[str, Any]) -> Policy:
-    """Return the policy `name` with these hyper-parameters. Raise ValueError for an unknown name, key or a bad
-    value."""
-    if name not in POLICIES:
-        raise ValueError(f"policy {name!r} is unknown; there are {', '.join(sorted(POLICIES))}")
+    """Return the policy `name`, or that at `module:Class`, with these hyper-parameters. Raise ValueError for an unknown
+    name, key or a bad value."""
+    if ":" not in name and name not in POLICIES:
+        known = ", ".join(sorted(POLICIES))
+        raise ValueError(f'policy {name!r} is unknown; there are {known}, or your own as "module:Class"')
     try:
-        return msgspec.convert(options, POLICIES[name])
+        return msgspec.convert(options, POLICIES.get(name) or import_class("policy", name, Policy))
     except msgspec.ValidationError as error:
         raise ValueError(f"options of policy {name!r}: {error}") from error

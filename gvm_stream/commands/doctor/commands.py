@@ -6,6 +6,7 @@ import argparse
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -68,8 +69,8 @@ def checks(config: Config | None) -> Mapping[str, Check]:
     }
     if "python" in used_kinds(config.verifier) and not config.environment.id:
         table["reward"] = lambda: reward.reward(config)
-    if teacher := models_of(config).get("learner.teacher"):
-        table["teacher"] = lambda: content.model(teacher, "learner.teacher")
+    for key, source in list(models_of(config).items())[1:]:
+        table[key.rpartition(".")[2]] = partial(content.model, source, key)
     if stream.weights_address:
         table["weights"] = lambda: network.address("stream.weights_address", stream.weights_address)
     if stream.nccl_address:

@@ -13,12 +13,11 @@ from gvm_stream.config import ProducerSection
 
 def engine(producer: ProducerSection) -> Finding:
     match producer.engine:
-        case "transformers":
-            return Finding("ok", "transformers, in the producer")
         case "vllm":
             return _installed()
         case "vllm-server":
             return _servers(producer.servers)
+    return Finding("ok", f"{producer.engine}, in the producer")
 
 
 def _installed() -> Finding:

@@ -13,7 +13,7 @@ import msgspec
 
 from gvm_stream.commands.init.code import are_tests
 from gvm_stream.commands.init.draft import Draft
-from gvm_stream.config import DataSection, VerifierKind, VerifierSection
+from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.code_rows import TEST_COLUMNS
 from gvm_stream.data.files import Row
@@ -38,7 +38,7 @@ class Form(NamedTuple):
     """What the answers of a data set are, and what follows from it."""
 
     reason: str
-    kind: VerifierKind
+    kind: str
     pattern: str
     """Regular expression for such an answer."""
     share: float = 0.95

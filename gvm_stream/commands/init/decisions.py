@@ -81,7 +81,7 @@ def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
     check_template(draft.config())
     if rank := read_settings(source, ADAPTER).get("r"):
         draft.decide("learner.lora_rank", rank, "the model is an adapter, which is trained on; 0 would merge it")
-    if draft.config().producer.engine != "transformers" and needs_bfloat16_on_vllm(source):
+    if draft.config().producer.uses_vllm and needs_bfloat16_on_vllm(source):
         draft.decide("model.dtype", "bfloat16", "vLLM computes linear attention in no other")
     config = draft.config()
     reader = config.verifier

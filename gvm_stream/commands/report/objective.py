@@ -22,6 +22,7 @@ from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.stopping import Counts, Rule, StoppingRule, Weights, implied_objective, pool_baseline
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
+from gvm_stream.methods import load_methods
 
 POINTS = np.linspace(0.02, 0.98, 49)
 UNBIASED = ("rloo", "opo", "opob", "otb", "shrunken", "raft", "dr_grpo", "remax", "poise")
@@ -40,6 +41,8 @@ def implied(config: Config, design: str) -> Implied:
     used."""
     allocation, advantage = config.allocation, config.learner.advantage
     n = max(2, round(allocation.rollouts_per_prompt))
+    if ":" in allocation.policy:  # a report runs no code that a run directory names
+        return Implied((), f'What the policy "{allocation.policy}" does to the weights of prompts is not known.')
     if advantage == "grpo":
         curve = _under(Rule(n), _standardised)
         text = (
@@ -53,7 +56,7 @@ def implied(config: Config, design: str) -> Implied:
         return Implied(
             (), f'What the advantage "{advantage}" does to the weights of prompts is not known in closed form.'
         )
-    settings = allocator_settings(allocation, max_tokens=config.most_cost, steps=config.run.steps)
+    settings = allocator_settings(allocation, max_tokens=load_methods(config, "none").max_cost, steps=config.run.steps)
     if allocation.objective != "own":
         curve = curve * weights(settings.objective, POINTS, allocation.coefficient)
         text += f" The objective {allocation.objective} weights them by their expected acceptance rate on top."

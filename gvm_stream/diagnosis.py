@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.wire.messages import StepStats
 
 SEVERAL = 3
@@ -44,15 +43,15 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int) -> str:
     return "" if any(stats.unsolved_groups for stats in last) else ALL_ACCEPTED
 
 
-def evaluation_diagnosis(result: EvalRound, max_tokens: int) -> str:
+def evaluation_diagnosis(rewards: Sequence[float], accuracy: float, truncated: int, max_tokens: int) -> str:
     """Return the same for the responses of an evaluation."""
-    if len(result.rewards) < LEAST_RESPONSES:
+    if len(rewards) < LEAST_RESPONSES:
         return ""
-    if result.cut >= CUT_SHARE * len(result.rewards):
+    if truncated >= CUT_SHARE * len(rewards):
         return _all_cut(max_tokens)
-    if len(set(result.rewards)) > 1:  # there is something to learn from
+    if len(set(rewards)) > 1:  # there is something to learn from
         return ""
-    return {0.0: NONE_ACCEPTED, 1.0: ALL_ACCEPTED}.get(result.accuracy, "")
+    return {0.0: NONE_ACCEPTED, 1.0: ALL_ACCEPTED}.get(accuracy, "")
 
 
 def _all_cut(max_tokens: int) -> str:

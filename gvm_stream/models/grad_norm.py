@@ -34,7 +34,7 @@ CPUs."""
 
 
 @torch.no_grad()
-def lm_head_energies(
+def lm_head_grad_sq_norms(
     hidden: Tensor,
     weight: Tensor,
     tokens: Tensor,
@@ -81,19 +81,6 @@ def cheaper(lengths: Sequence[int], vocabulary: int, width: int) -> Literal["exa
         exact += total * vocabulary * width
     sketch = FOLDING * total * vocabulary + sum(_products(t, BUCKETS, width) for t in lengths)
     return "exact" if exact <= sketch else "sketch"
-
-
-def parameter_energies(logprobs: Tensor, parameters: Sequence[Tensor]) -> Tensor:
-    """Return the energies in any parameters, such as the `embed_tokens` of GVM (arXiv 2505.02391), float32 [R].
-
-    `logprobs` [R] are differentiable sums over responses. This is slow: every rollout takes a backward pass over the
-    graph of all of them, so only a few should be given at a time. The graph is kept.
-    """
-    energies = []
-    for total in logprobs:
-        gradients = torch.autograd.grad(total, parameters, retain_graph=True)
-        energies.append(torch.stack([g.float().square().sum() for g in gradients]).sum())
-    return torch.stack(energies)
 
 
 def _exact(

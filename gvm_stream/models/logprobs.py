@@ -51,7 +51,9 @@ def likeliest_tokens(hidden: Tensor, weight: Tensor, most: int, temperature: flo
 
 
 @torch.no_grad()
-def token_energies(hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float, softcap: float = 0.0) -> Tensor:
+def token_grad_sq_norms(
+    hidden: Tensor, weight: Tensor, tokens: Tensor, temperature: float, softcap: float = 0.0
+) -> Tensor:
     """Return the squared norm of the gradient of each token's log-prob with respect to the logits, ||e(y) - pi||^2 /
     temperature^2, float32 [N]. The arguments are those of `token_logprobs`. Source: the logit-gradient proxy of arXiv
     2602.07078."""

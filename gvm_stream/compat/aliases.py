@@ -1,15 +1,6 @@
-"""Old import paths. What was written against the first release (1b29820) finds each module where it was then:
-`from gvm_stream.learner.advantages import Advantage` gives the class of `gvm_stream.estimators.advantages`."""
+"""All old import paths and names. `finder.py` serves them."""
 
 from __future__ import annotations
-
-import sys
-from collections.abc import Sequence
-from importlib import import_module
-from importlib.abc import InspectLoader, Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
-from types import CodeType, ModuleType
 
 
 def _folder(old: str, new: str, names: str) -> dict[str, str]:
@@ -37,7 +28,7 @@ MOVED = {
     **_folder("learner.", "estimators", "advantages losses registry"),
     "learner.optimizer": "learner.optimizers",
     "learner.reference": "learner.model",
-    "learner.survey": "learner.first_pass",
+    "learner.survey": "learner.forward_backward",
     **_folder("", "metrics", "dashboards health http_endpoints trackers"),
     **_folder("dashboards.", "metrics.dashboards", "__main__ boards panels parts queries shared"),
     "canary": "weights.canary",
@@ -69,58 +60,33 @@ MOVED = {
     "evaluate": "commands.eval",
     "keys_command": "commands.keys",
     "watching": "commands.watch.commands",
+    "moved": "compat.aliases",
+    "broker.diagnosis": "diagnosis",
+    "config.model_content": "models.content",
+    "data.starts": "methods.solution_prefix",
+    "learner.__main__": "compat.learner_main",
+    "learner.batch": "compat.learner_batch",
+    "learner.objective": "compat.learner_objective",
+    "learner.energy": "models.grad_norm",
+    "learner.figures": "learner.step_metrics",
+    "learner.gradient": "learner.forward_backward",
+    "learner.logprobs": "models.logprobs",
+    "learner.optimizers.rates": "learner.optimizers.lr_schedule",
+    "producers.extra_answers": "producers.extra_requests",
 }
 """Old path -> new path, both within gvm_stream."""
-RENAMED = {
-    "allocator.estimates": {"SUCCESS_REWARD": "rewards.SUCCESS_REWARD"},
-    "allocator.roster": {"Roster": "allocator.prompts.Prompts"},
-    "producers.following": {"Following": "producers.weight_updates.WeightUpdates"},
+
+RENAMED: dict[str, dict[str, str]] = {
+    "allocator.statistics.estimates": {"SUCCESS_REWARD": "rewards.SUCCESS_REWARD"},
+    "allocator.prompts": {"Roster": "Prompts"},
+    "producers.weight_updates": {"Following": "WeightUpdates"},
+    "learner.model": {
+        "response_logprobs": "models.forward.response_logprobs",
+        "response_states": "models.forward.response_states",
+        "logprobs_and_entropies": "models.forward.logprobs_and_entropies",
+        "response_energies": "models.forward.response_grad_sq_norms",
+    },
+    "config": {"Config.most_cost": "compat.config.most_cost", "Config.extra_answers": "compat.config.extra_answers"},
 }
-"""Old path -> old name of what a module had -> where it is found instead."""
-
-
-class OldPaths(MetaPathFinder, Loader):
-    """Finds modules by the paths in `MOVED`, for `import` and for `python -m`; they are not loaded twice."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        package, _, old = fullname.partition(".")
-        if package != __package__ or old not in MOVED:
-            return None
-        found = find_spec(self._new(fullname))
-        is_package = found is not None and found.submodule_search_locations is not None
-        return ModuleSpec(fullname, self, is_package=is_package)
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = import_module(self._new(spec.name))
-        for old, new in RENAMED.get(spec.name.partition(".")[2], {}).items():
-            setattr(module, old, find(new))
-        spec.loader_state = module.__spec__
-        return module
-
-    def exec_module(self, module: ModuleType) -> None:
-        """It has run already; only the import system has just given it the spec of its old path."""
-        assert module.__spec__ is not None
-        module.__spec__ = module.__spec__.loader_state
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        """For `python -m`."""
-        found = find_spec(self._new(fullname))
-        assert found is not None
-        assert isinstance(found.loader, InspectLoader)
-        return found.loader.get_code(found.name)
-
-    @staticmethod
-    def _new(fullname: str) -> str:
-        return f"{__package__}.{MOVED[fullname.partition('.')[2]]}"
-
-
-def find(path: str) -> object:
-    """Return what has this path within gvm_stream: a module, a dot, and a name in it."""
-    module, _, name = path.rpartition(".")
-    return getattr(import_module(f"{__package__}.{module}"), name)
-
-
-def find_old_paths() -> None:
-    sys.meta_path.insert(0, OldPaths())
+"""Module -> old name -> what stands for it: a name in the same module, or a path within gvm_stream. `Class.name` is a
+member, for which the new one is in the same class."""

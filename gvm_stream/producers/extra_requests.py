@@ -1,5 +1,5 @@
-"""Extra answers beside the rollouts, whose rewards the advantage needs (`estimators.base.ExtraAnswers`). To the
-session, this is an engine whose responses come with these rewards."""
+"""Generates and judges the extra requests of a `RequestMethod`. To the session, this is an engine whose responses come
+with their rewards."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ import numpy as np
 import trio
 from msgspec.structs import replace
 
-from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError
-from gvm_stream.models.tokens import load_tokenizer
+from gvm_stream.methods import ExtraRequest, RequestMethod
 from gvm_stream.producers.engine import Completion, Int32, Request
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.relay import Relay
+from gvm_stream.sample import SampleKind
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import VerdictScored
 from gvm_stream.wire.messages import Canary
@@ -26,19 +25,17 @@ from gvm_stream.wire.messages import Canary
 log = logging.getLogger(__name__)
 
 FIRST_ID = 1 << 62
-"""Ids of the requests for extra answers begin here, above those of all work."""
+"""Ids of the requests for extra responses begin here, above those of all work."""
 COMPLETE = ("stop", "length")
-FINAL_ANSWER = "\n\n**Final Answer**\n"
-"""Text that forces an answer if the verifier expects no marker, as published with BRPO."""
 
 
-class Answers:
-    """Extra answers that are generated and judged together."""
+class ExtraResponses:
+    """Extra responses that are generated and judged together."""
 
     def __init__(self, ids: list[int]) -> None:
         self.ids = ids
         """Ids of their requests."""
-        self.rollouts: list[Rollout] = []
+        self.rollouts: list[RolloutInFlight] = []
         """The rollouts that need them."""
         self.ended = trio.Event()
         self.rewards: tuple[float | None, ...] = ()
@@ -52,45 +49,43 @@ class Answers:
         return found
 
 
-class Rollout:
-    """A rollout that goes on."""
+class RolloutInFlight:
+    """State of a rollout and its extra responses."""
 
     def __init__(self, request: Request) -> None:
         self.request = request
         self.tokens = 0
         """Length of the response once it is complete."""
         self.aborted = False
-        self.answers: list[Answers] = []
+        self.answers: list[ExtraResponses] = []
 
-    def needs(self, answers: Answers) -> None:
+    def needs(self, answers: ExtraResponses) -> None:
         self.answers.append(answers)
         answers.rollouts.append(self)
 
 
-class WithAnswers(Relay):
-    """Rollouts of the training with their extra answers. Those of evaluations have none."""
+class WithExtraRequests(Relay):
+    """Rollouts of the training with their extra responses. Those of evaluations have none."""
 
     def __init__(
         self,
-        config: Config,
-        forcing: Int32,
+        method: RequestMethod,
         engine: EngineThread,
         nursery: trio.Nursery,
         pool: VerifierPool,
         decode: Callable[[Sequence[int]], str],
     ) -> None:
-        """`forcing` are the tokens after which the model answers."""
         super().__init__(engine, nursery)
-        self._wanted, self._forcing, self._pool, self._decode = config.extra_answers, forcing, pool, decode
-        self._rollouts: dict[int, Rollout] = {}
-        self._greedy: dict[tuple[str, bytes], Answers] = {}
-        """Greedy answers of the weights in use, by prompt."""
+        self._method, self._pool, self._decode = method, pool, decode
+        self._rollouts: dict[int, RolloutInFlight] = {}
+        self._shared: dict[tuple[str, bytes], ExtraResponses] = {}
+        """The responses to `prompt_requests` under the weights in use, by prompt."""
         self._numbers = count(FIRST_ID)
         self._problems: set[str] = set()
 
     @property
     def progress(self) -> dict[int, int]:
-        """Tokens of a rollout so far, with those of its extra answers."""
+        """Tokens of a rollout so far, with those of its extra responses."""
         return {
             work: rollout.tokens
             + self._tokens(work)
@@ -100,9 +95,11 @@ class WithAnswers(Relay):
 
     def submit(self, requests: list[Request]) -> None:
         for request, end in zip(requests, self._generate(requests), strict=True):
-            rollout = self._rollouts[request.id] = Rollout(request)
-            if self._wanted.greedy and request.id > 0:
-                rollout.needs(self._greedy_answer(request))
+            rollout = self._rollouts[request.id] = RolloutInFlight(request)
+            if request.kind is SampleKind.TRAINING and (wanted := self._method.prompt_requests()):
+                if (prompt := _prompt(request)) not in self._shared:
+                    self._shared[prompt] = self._answers(request, wanted)
+                rollout.needs(self._shared[prompt])
             self._nursery.start_soon(self._run, rollout, end)
 
     def abort(self, ids: list[int]) -> None:
@@ -114,25 +111,24 @@ class WithAnswers(Relay):
             for answers in rollout.answers:
                 if all(other.aborted for other in answers.rollouts):
                     unwanted += answers.ids
-                    self._greedy.pop(_prompt(rollout.request), None)
+                    self._shared.pop(_prompt(rollout.request), None)
         self._engine.abort(unwanted)
 
     def load_weights(self, path: Path, version: int, canary: Canary | None) -> None:
-        self._greedy.clear()  # the engine makes later requests with the new weights
+        self._shared.clear()  # the engine makes later requests with the new weights
         super().load_weights(path, version, canary)
 
-    async def _run(self, rollout: Rollout, end: trio.MemoryReceiveChannel[Completion]) -> None:
-        """Report a rollout once all its extra answers have ended, so that their tokens are reported, too. An aborted
-        one waits for a greedy answer that other rollouts still need."""
+    async def _run(self, rollout: RolloutInFlight, end: trio.MemoryReceiveChannel[Completion]) -> None:
+        """Report a rollout once all its extra responses have ended, so that their tokens are reported, too. An aborted
+        one waits for a shared response that other rollouts still need."""
         request, response = rollout.request, await end.receive()
         rollout.tokens = response.tokens.size
         if response.finish not in COMPLETE:
             self.abort([request.id])
-        elif request.id > 0 and not rollout.aborted:
-            cuts = [cut for cut in self._wanted.cuts if cut < response.tokens.size]
-            if cuts:
-                starts = [np.concatenate([response.tokens[:cut], self._forcing]) for cut in cuts]
-                rollout.needs(self._answers(request, starts, request.temperature, self._wanted.max_tokens))
+        elif request.kind is SampleKind.TRAINING and not rollout.aborted:
+            wanted = self._method.response_requests(response.tokens)
+            if wanted:
+                rollout.needs(self._answers(request, wanted))
         for answers in rollout.answers:
             await answers.ended.wait()
         del self._rollouts[request.id]
@@ -144,34 +140,28 @@ class WithAnswers(Relay):
         )
         self._out.send_nowait(Completed([whole]))
 
-    def _greedy_answer(self, request: Request) -> Answers:
-        """Return the greedy answer to this prompt, which is made once for each version of the weights."""
-        prompt = _prompt(request)
-        if prompt not in self._greedy:
-            self._greedy[prompt] = self._answers(request, [np.zeros(0, np.int32)], 0.0, request.max_tokens)
-        return self._greedy[prompt]
-
-    def _answers(self, request: Request, starts: list[Int32], temperature: float, most: int) -> Answers:
-        """Begin an answer to the prompt of `request` after each of `starts`, of at most `most` tokens."""
+    def _answers(self, request: Request, wanted: Sequence[ExtraRequest]) -> ExtraResponses:
+        """Begin these responses to the prompt of `request`."""
+        prefixes = [extra.prefix_ids for extra in wanted]
         requests = [
             replace(
                 request,
                 id=next(self._numbers),
-                prompt_tokens=np.concatenate([request.prompt_tokens, start]),
-                max_tokens=min(most, request.max_tokens - start.size),
-                temperature=temperature,
+                prompt_tokens=np.concatenate([request.prompt_tokens, extra.prefix_ids]),
+                max_tokens=min(extra.max_tokens, request.max_tokens - extra.prefix_ids.size),
+                temperature=extra.temperature,
             )
-            for start in starts
+            for extra in wanted
         ]
-        answers = Answers([request.id for request in requests])
-        self._nursery.start_soon(self._judge, answers, request, starts, self._generate(requests))
+        answers = ExtraResponses([request.id for request in requests])
+        self._nursery.start_soon(self._judge, answers, request, prefixes, self._generate(requests))
         return answers
 
     async def _judge(
         self,
-        answers: Answers,
+        answers: ExtraResponses,
         request: Request,
-        starts: list[Int32],
+        prefixes: list[Int32],
         ends: list[trio.MemoryReceiveChannel[Completion]],
     ) -> None:
         """Wait for these answers and have them judged as responses."""
@@ -179,7 +169,7 @@ class WithAnswers(Relay):
         answers.tokens = sum(completion.tokens.size for completion in found)
         rewards: list[float | None] = [None] * len(found)
         complete = [number for number, completion in enumerate(found) if completion.finish in COMPLETE]
-        ids = {number: [*starts[number].tolist(), *found[number].tokens.tolist()] for number in complete}
+        ids = {number: [*prefixes[number].tolist(), *found[number].tokens.tolist()] for number in complete}
         items = [
             replace(
                 request.judged,
@@ -205,33 +195,17 @@ def _prompt(request: Request) -> tuple[str, bytes]:
 
 
 @asynccontextmanager
-async def run_extra_answers(
-    config: Config,
+async def run_extra_requests(
+    method: RequestMethod,
     engine: EngineThread,
     events: trio.MemoryReceiveChannel[Event],
     pool: VerifierPool,
     decode: Callable[[Sequence[int]], str],
-) -> AsyncIterator[WithAnswers]:
-    """Make extra answers until the block ends."""
-    forcing = await trio.to_thread.run_sync(_forcing, config)
+) -> AsyncIterator[WithExtraRequests]:
+    """Make extra responses until the block ends."""
+    await trio.to_thread.run_sync(method.setup_producer)
     async with trio.open_nursery() as nursery:
-        answering = WithAnswers(config, forcing, engine, nursery, pool, decode)
+        answering = WithExtraRequests(method, engine, nursery, pool, decode)
         nursery.start_soon(answering.pass_on, events)
         yield answering
         nursery.cancel_scope.cancel()
-
-
-def _forcing(config: Config) -> Int32:
-    """Return the tokens of the text that forces an answer. Raise ConfigError if no answer could follow it."""
-    wanted, most = config.extra_answers, config.sampling.max_tokens
-    if not wanted.cuts:
-        return np.zeros(0, np.int32)
-    marker = config.verifier.answer_marker
-    text = wanted.text or (f"\n{marker}" if marker else FINAL_ANSWER)
-    tokens = load_tokenizer(config.model.source).encode(text, add_special_tokens=False)
-    if wanted.cuts[-1] + len(tokens) >= most:
-        raise ConfigError(
-            f"learner.advantage_options: after {wanted.cuts[-1]} tokens of a response and the {len(tokens)} of "
-            f"{text!r}, sampling.max_tokens = {most} leaves no room for an answer; choose smaller budgets"
-        )
-    return np.array(tokens, np.int32)

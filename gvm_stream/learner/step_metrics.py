@@ -1,4 +1,4 @@
-"""The figures that a training step records for every rollout, and the check whether the step may be used."""
+"""What an optimiser step records for every rollout, and the check whether the step may be used."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.metrics.labels import SkipCause
 
-COLUMNS = 11
-
 
 class Skip(NamedTuple):
     """The reason for not training on a batch or mini-batch."""
@@ -24,10 +22,11 @@ class Skip(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Figures:
-    """Figures of the R rows of a step, over all ranks: group ids [R], and one column [R] for each figure."""
+class StepMetrics:
+    """One column [R] for each figure of the R sampled rows of a step, over all ranks."""
 
-    groups: Floats
+    group_ids: Floats
+    rollout_ids: Floats
     loss: Floats
     tokens: Floats
     distance: Floats
@@ -42,23 +41,12 @@ class Figures:
     divergences: Floats
     """Sum over the tokens of exp(-l) - 1 + l, where l is the log-ratio to the reference model; 0 without a reference
     model."""
-    energy: Floats
-    """Gradient energy in the lm_head; NaN if `learner.energies` is off."""
-    work: Floats
+    grad_sq_norms: Floats
+    """Squared gradient norms in the lm_head; NaN if `learner.energies` is off."""
 
     @classmethod
-    def of(cls, parts: Sequence[tuple[Sequence[int], Floats]]) -> Figures:
-        """Create the figures from the groups and the table [B, COLUMNS] of every part. Demonstrations, whose work ids
-        are negative, are left out, because nobody sampled them."""
-        groups = np.array([group for part, _ in parts for group in part], np.float64)
-        table = np.concatenate([np.zeros((0, COLUMNS)), *(table for _, table in parts)])
-        sampled = table[:, -1] >= 0
-        return cls(groups[sampled], *table[sampled].T)
-
-    @classmethod
-    def joined(cls, of_mini_batches: Sequence[Figures]) -> Figures:
-        columns = zip(*([getattr(f, field.name) for field in fields(cls)] for f in of_mini_batches), strict=True)
-        return cls(*map(np.concatenate, columns)) if of_mini_batches else cls.of([])
+    def joined(cls, parts: Sequence[StepMetrics]) -> StepMetrics:
+        return cls(*(np.concatenate([[], *(getattr(part, field.name) for part in parts)]) for field in fields(cls)))
 
     @property
     def total_loss(self) -> float:
@@ -94,10 +82,10 @@ class Figures:
     def problem(self, max_mismatch: float) -> Skip | None:
         """Return why the step must not be used, or None if it may be."""
         if not math.isfinite(self.total_loss):
-            groups = named(self.groups[~np.isfinite(self.loss)])
+            groups = named(self.group_ids[~np.isfinite(self.loss)])
             return Skip("not_finite", f"the loss is {self.total_loss} because of {groups}")
         if self.mismatch > max_mismatch:
-            beyond = self.groups[self.distance > max_mismatch * self.tokens]
+            beyond = self.group_ids[self.distance > max_mismatch * self.tokens]
             return Skip(
                 "mismatch",
                 f"the log-probs are {self.mismatch:.3g} nats from those at sampling, more than "
@@ -106,8 +94,8 @@ class Figures:
         return None
 
 
-def named(groups: Iterable[float], most: int = 20) -> str:
+def named(groups: Iterable[float], limit: int = 20) -> str:
     """Return the group ids as text for users."""
     numbers = sorted({int(group) for group in groups})
-    more = f" and {len(numbers) - most} more" if len(numbers) > most else ""
-    return f"group{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers[:most]))}{more}"
+    more = f" and {len(numbers) - limit} more" if len(numbers) > limit else ""
+    return f"group{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers[:limit]))}{more}"

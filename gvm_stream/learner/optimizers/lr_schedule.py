@@ -8,7 +8,7 @@ from typing import Any
 
 from gvm_stream.config import Config, LearnerSection
 from gvm_stream.config.rules import check_learner
-from gvm_stream.learner.figures import Figures
+from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
 
 MEMORY = 0.9
@@ -34,11 +34,11 @@ class LearningRates:
         self._signal = self._total = 0.0
         check_learner(config.learner)
 
-    def scale(self, step: int, figures: Figures) -> float:
-        """Return the factor at optimiser step `step`, whose mini-batch has these figures."""
+    def scale(self, step: int, metrics: StepMetrics) -> float:
+        """Return the factor at optimiser step `step`, whose mini-batch has these metrics."""
         scale = rate_scale(self._learner, step, self._steps)
         if self._learner.ess_scaling:
-            scale *= min(1.0, figures.effective_rollouts / self._learner.ess_scaling) ** 0.5
+            scale *= min(1.0, metrics.effective_rollouts / self._learner.ess_scaling) ** 0.5
         if self._learner.snr_scaling and self._total > 0:
             scale *= min(1.0, max(LEAST, self._signal / self._total / self._learner.snr_scaling))
         return scale
@@ -55,15 +55,9 @@ class LearningRates:
         self._signal, self._total = state.get("signal", 0.0), state.get("signal_and_noise", 0.0)
 
 
-def learning_rate(learner: LearnerSection, step: int, steps: int) -> float:
-    """Return the learning rate of AdamW at optimiser step `step` of `steps`. Steps count from 0, without skipped ones.
-    The rate rises linearly in the warm-up; after that it is constant, or follows half a cosine that reaches 0 at the
-    end."""
-    return learner.lr * rate_scale(learner, step, steps)
-
-
 def rate_scale(learner: LearnerSection, step: int, steps: int) -> float:
-    """Return the factor of the learning rates at this step."""
+    """Return the factor of the learning rates at optimiser step `step` of `steps`. Steps count from 0, without skipped
+    ones. It rises linearly in the warm-up; after that it is 1, or follows half a cosine that reaches 0 at the end."""
     warmup = learner.warmup_steps
     if step < warmup:
         return (step + 1) / warmup

@@ -1,0 +1,220 @@
+"""Computes the gradient of an optimiser step: forward and backward passes over its rows, one micro-batch after the
+other, on every rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import reduce
+from typing import TypeVar
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+from torch.distributed.fsdp import FSDPModule
+from transformers import PreTrainedModel
+
+from gvm_stream.allocator.arrays import Floats
+from gvm_stream.estimators.losses import MAX_LOG_RATIO, Responses, kl_terms
+from gvm_stream.learner.batch_plan import BatchPlan
+from gvm_stream.learner.distributed import Ranks, balance
+from gvm_stream.learner.lora import has_adapter, without_adapter
+from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.learner.model import load_and_shard
+from gvm_stream.learner.step_metrics import StepMetrics
+from gvm_stream.learner.variance import PartObserver
+from gvm_stream.methods import Forward, Methods, OptimizerStep
+from gvm_stream.models.files import is_adapter
+from gvm_stream.models.forward import logprobs_and_entropies, response_grad_sq_norms, response_logprobs, response_states
+from gvm_stream.models.packing import MicroBatch, micro_batch, pack, padding_share
+from gvm_stream.sample import Sample, SampleKey, SampleKind
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, eq=False)
+class Part:
+    """Some whole groups of a step. All parts together make up the step."""
+
+    rows: list[Sample]
+    share: float
+    """Share of the total weight of the step's prompts."""
+    tokens: int
+    shadow: bool
+
+
+@dataclass(frozen=True, eq=False)
+class PackedStep:
+    """The parts of a step as micro-batches. In each part, every rank has as many as the rank with the most. A rank
+    without further micro-batches has `idle` instead, a row of weight 0. The collective operations in the passes
+    therefore never depend on the data."""
+
+    parts: Sequence[Part]
+    passes: list[list[MicroBatch]]
+    """The micro-batches of this rank, for each part."""
+    idle: MicroBatch
+    padding: float
+    """Share of padding in all tokens of this rank."""
+
+    @property
+    def micro_batches(self) -> list[MicroBatch]:
+        return [batch for part in self.passes for batch in part]
+
+
+class ForwardBackward:
+    """Accumulates the gradient of `model` in its parameters. It is the `LearnerContext` of the methods."""
+
+    def __init__(self, objective: TrainingObjective, methods: Methods, model: PreTrainedModel, ranks: Ranks) -> None:
+        self._objective, self._methods, self.model, self._ranks = objective, methods, model, ranks
+        self._config = config = methods.config
+        self._device = next(model.parameters()).device
+        self.reference: PreTrainedModel | None = None
+        """The start model of the KL penalty; with a new adapter, the model without it. It is computed like the policy,
+        so their log-probs are equal bit for bit as long as their weights are."""
+        if config.learner.kl_coefficient:
+            new_adapter = has_adapter(model) and not is_adapter(config.model.source)
+            start = model if new_adapter else load_and_shard(config.model.source, config, ranks).requires_grad_(False)
+            self.reference = start
+        for method in methods.learner:
+            method.setup(self)
+
+    def load_frozen(self, source: str) -> PreTrainedModel:
+        whole = replace(self._config, learner=replace(self._config.learner, lora_rank=0))
+        return load_and_shard(source, whole, self._ranks).requires_grad_(False)
+
+    def gather(self, values: Mapping[SampleKey, T]) -> dict[SampleKey, T]:
+        return {key: value for part in self._ranks.gather(values) for key, value in part.items()}
+
+    def prepare(self, steps: Sequence[Sequence[Part]], on_progress: Callable[[], None]) -> list[PackedStep]:
+        """Pack the steps of a batch, each given as its parts, before the first of them changes the model.
+        `on_progress` is called after every forward pass."""
+
+        def run(batch: MicroBatch) -> None:
+            with torch.no_grad(), self._autocast():
+                response_states(self.model, batch)
+            on_progress()
+
+        packed = [self._pack(parts) for parts in steps]
+        for method in self._methods.learner:
+            method.before_batch([step.micro_batches for step in packed], run)
+            if isinstance(self.model, FSDPModule):
+                self.model.reshard()  # otherwise only a backward pass gives back its undivided parameters
+        return packed
+
+    def accumulate(
+        self, step: PackedStep, plan: BatchPlan, observer: PartObserver, seed: int, on_progress: Callable[[], None]
+    ) -> StepMetrics:
+        """Add up the gradient of a step, part by part. `on_progress` is called after every micro-batch."""
+        for batch in step.micro_batches if self._methods.first_pass else ():
+            with torch.no_grad(), self._autocast():
+                self._forward(Forward(batch, first_pass=True, seed=seed), {})
+            on_progress()
+        advantages = self._before_step(step, plan)
+        samples: list[Sample] = []
+        columns: list[dict[str, Tensor]] = []
+        for part, batches in zip(step.parts, step.passes, strict=True):
+            for batch in batches:
+                found = self._backward(Forward(batch, first_pass=False, seed=seed), advantages)
+                if batch is not step.idle:
+                    samples += batch.samples
+                    columns.append(found)
+                on_progress()
+            observer.part(part.share, part.tokens, part.shadow)
+        return StepMetrics.joined(self._ranks.gather(_metrics(samples, columns)))
+
+    def _pack(self, parts: Sequence[Part]) -> PackedStep:
+        max_tokens = self._config.learner.micro_batch_tokens
+        mine = [pack(balance(part.rows, self._ranks), max_tokens, self._device) for part in parts]
+        shortest = min((row for part in parts for row in part.rows), key=lambda row: row.length)
+        idle = micro_batch([replace(shortest, index=-1, loss_weight=0.0)], self._device)
+        counts = map(max, zip(*self._ranks.gather([len(part) for part in mine]), strict=True))
+        passes = [part + [idle] * (count - len(part)) for part, count in zip(mine, counts, strict=True)]
+        return PackedStep(parts, passes, idle, padding_share([batch for part in mine for batch in part]))
+
+    def _before_step(self, step: PackedStep, plan: BatchPlan) -> dict[SampleKey, Floats]:
+        if not self._methods.learner:
+            return {}
+        rows = [row for part in step.parts for row in part.rows]
+        group_ids = {row.group_id for row in rows}
+        compared = [(group, samples) for group, samples in plan.compared if samples[0].group_id in group_ids]
+        shown = OptimizerStep(step.micro_batches, rows, compared)
+        return {key: one for method in self._methods.learner for key, one in method.before_step(shown).items()}
+
+    def _autocast(self) -> torch.autocast:
+        return torch.autocast(self._device.type, torch.bfloat16, enabled=self._config.model.dtype == "bfloat16")
+
+    def _forward(self, forward: Forward, advantages: Mapping[SampleKey, Floats]) -> None:
+        batch, temperature = forward.batch, self._config.sampling.temperature
+        with ExitStack() as stack:
+            for method in self._methods.learner:
+                stack.enter_context(method.around_forward(forward))
+            states = forward.hidden_states = response_states(self.model, batch)
+            if forward.candidate_ids is None:
+                logprobs, forward.entropies = logprobs_and_entropies(self.model, batch, states, temperature)
+            else:
+                asked = torch.cat([batch.target_ids[:, None], forward.candidate_ids], 1)
+                found, forward.entropies = logprobs_and_entropies(self.model, batch, states, temperature, asked)
+                logprobs, forward.candidate_logprobs = found[..., 0], found[..., 1:]
+            used = _replaced(batch, advantages) if advantages else batch.advantages
+            zeros = torch.zeros_like(batch.loss_weights)
+            forward.responses = Responses.of(logprobs, batch.sampled(logprobs), batch.mask, used, zeros)
+
+    def _backward(self, forward: Forward, advantages: Mapping[SampleKey, Floats]) -> dict[str, Tensor]:
+        """Run the forward and backward pass of a micro-batch. Return the columns of `StepMetrics`, float64 [B]."""
+        batch, temperature, reference = forward.batch, self._config.sampling.temperature, None
+        norms = torch.full_like(batch.loss_weights, torch.nan)
+        with self._autocast():
+            if self.reference is not None:
+                with torch.no_grad(), without_adapter(self.model):
+                    reference = response_logprobs(self.reference, batch, temperature)
+            self._forward(forward, advantages)
+            if self._config.learner.energies == "lm_head":
+                norms[:, 0] = response_grad_sq_norms(
+                    self.model, batch, forward.hidden_states, temperature, forward.seed
+                )
+
+        def adjust(terms: Tensor) -> Tensor:
+            return reduce(lambda found, method: method.loss_terms(found, forward), self._methods.learner, terms)
+
+        responses = forward.responses
+        terms = self._objective.terms(responses, reference, forward.entropies, adjust) * batch.loss_weights
+        terms.sum().backward()  # type: ignore[no-untyped-call]
+        with torch.no_grad():
+            distance = (responses.logprobs - batch.logprobs).abs().double()
+            ratio = responses.ratio.double().where(batch.mask, 0.0)
+            kl = forward.kl if reference is None else kl_terms(responses, reference, "k3")
+            columns = {
+                "loss": terms,
+                "tokens": batch.mask,
+                "distance": distance,
+                "log_ratio": responses.log_ratio,
+                "ratio": ratio,
+                "ratio_squared": ratio**2,
+                "clamped": distance > MAX_LOG_RATIO,
+                "entropies": forward.entropies,
+                "divergences": torch.zeros_like(terms) if kl is None else kl,
+                "grad_sq_norms": norms,
+            }
+            return {name: column.double().sum(1) for name, column in columns.items()}
+
+
+def _replaced(batch: MicroBatch, advantages: Mapping[SampleKey, Floats]) -> Tensor:
+    """Return the advantages of a micro-batch, with these in place of those that its samples have."""
+    old = batch.advantages.tolist()
+    rows = [advantages.get(sample.key, np.array(own)) for sample, own in zip(batch.samples, old, strict=True)]
+    padded = np.zeros(batch.mask.shape if max(map(len, rows)) > 1 else (len(rows), 1), np.float32)
+    for target, row in zip(padded, rows, strict=True):
+        target[: len(row) if len(row) > 1 else None] = row  # a single value is that of all tokens
+    return batch.advantages.new_tensor(padded)
+
+
+def _metrics(samples: Sequence[Sample], columns: Sequence[dict[str, Tensor]]) -> StepMetrics:
+    """Return the metrics of this rank, which leave its device at once. Nobody sampled a demonstration: it has none."""
+    if not columns:
+        return StepMetrics.joined([])
+    table = torch.stack([torch.cat([part[name] for part in columns]) for name in columns[0]]).cpu().numpy()
+    sampled = np.array([sample.kind is SampleKind.TRAINING for sample in samples])
+    ids = np.array([(sample.group_id, sample.rollout_id) for sample in samples], np.float64)[sampled]
+    return StepMetrics(ids[:, 0], ids[:, 1], **dict(zip(columns[0], table[:, sampled], strict=True)))

@@ -1,1 +1,0 @@
-"""What the learner reads inside its model during a forward pass."""

@@ -1,0 +1,112 @@
+"""Optional methods, one in each file. Allocator, producers and learner know them only by the hooks in `base.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+from gvm_stream.errors import ConfigError
+from gvm_stream.estimators.advantages import ADVANTAGES, Advantage
+from gvm_stream.estimators.losses import LOSSES, Loss
+from gvm_stream.methods.base import (
+    ExtraRequest,
+    Forward,
+    LearnerContext,
+    LearnerMethod,
+    Method,
+    OptimizerStep,
+    PromptMethod,
+    RequestMethod,
+)
+from gvm_stream.methods.critic import CriticMethod
+from gvm_stream.methods.demonstrations import DemonstrationsMethod
+from gvm_stream.methods.distillation import DistillationMethod
+from gvm_stream.methods.extra_answers import ExtraAnswersMethod
+from gvm_stream.methods.gvpo import GvpoMethod
+from gvm_stream.methods.measured_advantage import MeasuredAdvantageMethod
+from gvm_stream.methods.router_shift import RouterShiftMethod
+from gvm_stream.methods.solution_prefix import SolutionPrefixMethod
+from gvm_stream.user_code import import_class
+
+if TYPE_CHECKING:
+    from gvm_stream.config import Config
+
+__all__ = [
+    "ExtraRequest",
+    "Forward",
+    "LearnerContext",
+    "LearnerMethod",
+    "Method",
+    "OptimizerStep",
+    "PromptMethod",
+    "RequestMethod",
+]
+
+M = TypeVar("M", bound=Method)
+
+BUILT_IN: tuple[type[Method], ...] = (
+    SolutionPrefixMethod,
+    ExtraAnswersMethod,
+    DemonstrationsMethod,
+    GvpoMethod,
+    MeasuredAdvantageMethod,
+    CriticMethod,
+    DistillationMethod,
+    RouterShiftMethod,
+)
+
+
+class Methods:
+    """The methods that a run uses, by their hooks."""
+
+    def __init__(self, config: Config, advantage: Advantage, loss: Loss, own: Sequence[type[Method]] = ()) -> None:
+        self.config, self.advantage, self.loss = config, advantage, loss
+        self.all = [method for kind in (*BUILT_IN, *own) if (method := kind(config, advantage, loss)).enabled]
+        self.learner = [method for method in self.all if isinstance(method, LearnerMethod)]
+        self.prompts, self.requests = self._only(PromptMethod), self._only(RequestMethod)
+        self.first_pass = any(method.first_pass for method in self.learner)
+        self.needs_solution = any(method.needs_solution for method in self.learner)
+        self.needs_no_reward = any(method.needs_no_reward for method in self.learner)
+        self._max_extra_tokens = self.requests.max_extra_tokens() if self.requests else ()
+        self.num_extra_requests = len(self._max_extra_tokens)
+
+    @property
+    def max_cost(self) -> int | None:
+        """Largest cost of a rollout, in tokens; None if environments may add any amount."""
+        if self.config.environment.second_cost or self.config.environment.turn_cost:
+            return None
+        return self.config.sampling.max_tokens + sum(self._max_extra_tokens)
+
+    def models(self) -> dict[str, str]:
+        """Return the sources of the models that the learner loads beside the policy, by their keys."""
+        return {key: source for method in self.learner for key, source in method.models().items()}
+
+    def _only(self, kind: type[M]) -> M | None:
+        found = [method for method in self.all if isinstance(method, kind)]
+        if len(found) > 1:
+            names = " and ".join(type(method).__name__ for method in found)
+            raise ValueError(f"run.methods: {names} are each a {kind.__name__}, expected at most one in a run")
+        return found[0] if found else None
+
+
+def load_methods(config: Config, user_code: Literal["none", "shared", "all"]) -> Methods:
+    """Return the methods of a run after their validation. Raise ConfigError if one refuses the configuration.
+
+    `user_code` says which of the user's classes are imported. `none`: reading a configuration runs no code. `shared`,
+    for allocator and producers: `run.methods`, and the advantage if it is on this machine. `all`: also the loss.
+    """
+    learner, advantage, loss = config.learner, Advantage(), Loss()
+    try:
+        if ":" not in learner.advantage or user_code != "none":
+            with suppress(*([ValueError] if ":" in learner.advantage and user_code == "shared" else [])):
+                advantage = ADVANTAGES.make(learner.advantage, learner.advantage_options)
+        if ":" not in learner.loss or user_code == "all":
+            loss = LOSSES.make(learner.loss, learner.loss_options)
+        own = [import_class("run.methods", path, Method) for path in config.run.methods if user_code != "none"]
+        methods = Methods(config, advantage, loss, own)
+        for method in methods.all:
+            method.validate()
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    return methods

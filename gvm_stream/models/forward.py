@@ -1,0 +1,58 @@
+"""The forward pass of a micro-batch. Logits are computed for trained tokens only, and never all at once."""
+
+from __future__ import annotations
+
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from gvm_stream.models.grad_norm import lm_head_grad_sq_norms
+from gvm_stream.models.head import head_of
+from gvm_stream.models.logprobs import token_logprobs
+from gvm_stream.models.packing import MicroBatch
+
+
+def response_states(model: PreTrainedModel, batch: MicroBatch) -> Tensor:
+    """Return the last hidden states from which the trained tokens of `batch` are predicted, [N, d].
+
+    The whole model runs its forward pass, because FSDP gathers parameters in it, but the lm_head gets no positions.
+    """
+    row, _, position = batch.index
+    states: list[Tensor] = []
+    hook = model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0]))
+    try:
+        no_logits = model(input_ids=batch.token_ids, use_cache=False, logits_to_keep=position[:0]).logits
+    finally:
+        hook.remove()
+    if no_logits.requires_grad and not states[0].requires_grad:
+        # The lm_head alone is trained. FSDP sums gradients only if the backward pass goes through an output.
+        states[0] = states[0] + no_logits.sum()
+    return states[0].flatten(0, 1).index_select(0, row * batch.token_ids.shape[1] + position - 1)
+
+
+def response_logprobs(model: PreTrainedModel, batch: MicroBatch, temperature: float) -> Tensor:
+    """Return the log-probs of the trained tokens under softmax(logits / temperature), float32 [B, T], 0 in the
+    padding, in nats."""
+    return logprobs_and_entropies(model, batch, response_states(model, batch), temperature)[0]
+
+
+def logprobs_and_entropies(
+    model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float, token_ids: Tensor | None = None
+) -> tuple[Tensor, Tensor]:
+    """Return the log-probs of the trained tokens, and the entropies of the distributions from which they were drawn,
+    float32 [B, T] each, 0 in the padding, in nats. Given `token_ids` [N, K], return their log-probs, [B, T, K].
+    `states` come from `response_states`, which must run first: under FSDP it gathers the weight of the lm_head."""
+    hidden, weight, softcap = head_of(model, states)
+    asked = batch.target_ids if token_ids is None else token_ids
+    logprobs, entropies = token_logprobs(hidden, weight, asked, temperature, softcap)
+    return batch.padded(logprobs), batch.padded(entropies)
+
+
+def response_grad_sq_norms(
+    model: PreTrainedModel, batch: MicroBatch, states: Tensor, temperature: float, seed: int
+) -> Tensor:
+    """Return the squared norm of the gradient of every response's log-prob in the lm_head, float32 [B]."""
+    hidden, weight, softcap = head_of(model, states)
+    lengths = [sample.num_loss_tokens for sample in batch.samples]
+    return lm_head_grad_sq_norms(
+        hidden, weight, batch.target_ids, lengths, temperature=temperature, seed=seed, softcap=softcap
+    )

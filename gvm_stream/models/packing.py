@@ -1,0 +1,118 @@
+"""Packs samples into padded micro-batches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from gvm_stream.sample import Sample
+
+PASS = 128
+"""Fixed cost of a forward and backward pass, as a number of tokens that take as long. On a CPU, 64 to 256 are equally
+good."""
+
+
+@dataclass(frozen=True, eq=False)
+class MicroBatch:
+    """B rows of L tokens, padded on the right. Each has at most T tokens that are trained on, and all have N."""
+
+    samples: tuple[Sample, ...]
+    token_ids: Tensor
+    """int64 [B, L], 0 in the padding. No attention mask is needed, because in a causal model no token sees the padding
+    after it."""
+    index: tuple[Tensor, Tensor, Tensor]
+    """For each trained token, int64 [N] each: its row, its column in tensors [B, T], and its column in `token_ids`."""
+    mask: Tensor
+    """bool [B, T], False in the padding."""
+    logprobs: Tensor
+    """Log-probs at sampling, float32 [B, T], 0 in the padding and NaN for demonstrations."""
+    advantages: Tensor
+    """float32 [B, 1], or [B, T] if every token has its own."""
+    loss_weights: Tensor
+    """float32 [B, 1]."""
+
+    @property
+    def target_ids(self) -> Tensor:
+        """Ids of the trained tokens, int64 [N]."""
+        return self.token_ids[self.index[0], self.index[2]]
+
+    def padded(self, values: Tensor) -> Tensor:
+        """Return a tensor [B, T, ...], 0 in the padding, from values [N, ...] of the trained tokens."""
+        return values.new_zeros((*self.mask.shape, *values.shape[1:])).index_put(self.index[:2], values)
+
+    def sampled(self, logprobs: Tensor) -> Tensor:
+        """Return the log-probs at sampling [B, T], given those of the learner. Demonstrations have the learner's own,
+        so that their ratio is 1."""
+        return self.logprobs.where(~self.logprobs.isnan(), logprobs.detach())
+
+
+def pack(samples: Sequence[Sample], max_tokens: int, device: torch.device | str = "cpu") -> list[MicroBatch]:
+    """Arrange samples of one context each in micro-batches of at most `max_tokens` tokens, including padding. A longer
+    sample gets its own.
+
+    The longest come first, so that a lack of memory shows at once. They are split where this takes the least time,
+    which is counted as the number of tokens, including padding, plus PASS for every micro-batch.
+    """
+    longest_first = sorted(samples, key=lambda sample: sample.length, reverse=True)
+    bounds = _split(np.array([sample.length for sample in longest_first]), max_tokens)
+    return [micro_batch(longest_first[first:stop], device) for first, stop in pairwise(bounds)]
+
+
+def padding_share(micro_batches: Sequence[MicroBatch]) -> float:
+    """Return the share of padding in all tokens of the forward passes, in [0, 1)."""
+    computed = sum(batch.token_ids.numel() for batch in micro_batches)
+    return 1 - sum(sample.length for batch in micro_batches for sample in batch.samples) / computed if computed else 0.0
+
+
+def micro_batch(samples: Sequence[Sample], device: torch.device | str = "cpu") -> MicroBatch:
+    lengths = np.array([sample.num_loss_tokens for sample in samples])
+    mask = np.arange(lengths.max()) < lengths[:, None]
+    token_ids = np.zeros((len(samples), max(sample.length for sample in samples)), np.int64)
+    trained, logprobs = np.zeros(token_ids.shape, np.bool_), np.zeros(mask.shape, np.float32)
+    by_token = any(isinstance(sample.advantage, np.ndarray) for sample in samples)
+    advantages = np.zeros(mask.shape if by_token else (len(samples), 1), np.float32)
+    for row, (sample, length) in enumerate(zip(samples, lengths.tolist(), strict=True)):
+        response = slice(sample.prompt_ids.size, sample.length)
+        token_ids[row, : response.start], token_ids[row, response] = sample.prompt_ids, sample.response_ids
+        trained[row, response] = sample.loss_mask
+        logprobs[row, :length] = sample.logprobs[sample.loss_mask]
+        advantages[row, :length] = 0.0 if sample.advantage is None else sample.advantage
+    rows, columns = mask.nonzero()
+
+    def tensor(array: npt.NDArray[np.generic]) -> Tensor:
+        return torch.from_numpy(array).to(device, non_blocking=True)
+
+    return MicroBatch(
+        samples=tuple(samples),
+        token_ids=tensor(token_ids),
+        index=(tensor(rows), tensor(columns), tensor(trained.nonzero()[1])),
+        mask=tensor(mask),
+        logprobs=tensor(logprobs),
+        advantages=tensor(advantages),
+        loss_weights=tensor(np.array([[sample.loss_weight] for sample in samples], np.float32)),
+    )
+
+
+def _split(lengths: npt.NDArray[np.int64], max_tokens: int) -> list[int]:
+    """Return the bounds at which to split rows of descending `lengths`, including both ends. They are found as the
+    shortest path over all possible bounds."""
+    cost = np.zeros(len(lengths) + 1, np.int64)
+    before = [0] * len(cost)
+    first = 0
+    for stop in range(1, len(cost)):
+        while first < stop - 1 and lengths[first] * (stop - first) > max_tokens:
+            first += 1
+        costs = cost[first:stop] + lengths[first:stop] * np.arange(stop - first, 0, -1)
+        cheapest = int(costs.argmin())
+        cost[stop] = costs[cheapest] + PASS
+        before[stop] = first + cheapest
+    bounds = [len(lengths)]
+    while bounds[0]:
+        bounds.insert(0, before[bounds[0]])
+    return bounds
