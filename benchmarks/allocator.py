@@ -19,7 +19,7 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from benchmarks.report import finish, machine, parser, say
-from gvm_stream.allocator import Fate, Features, OnlineAllocator, Rollouts, Scored, Settings
+from gvm_stream.allocator import Disposition, Features, OnlineAllocator, Rollouts, Scored, Settings
 
 SLOTS = 256
 
@@ -67,11 +67,11 @@ def pairs_per_second(a: OnlineAllocator, pairs: int) -> float:
         for item in a.ask(SLOTS, version[0]):
             a.tell(item.work, item.attempt, next(stream))
             done += 1
-        groups = a.batch(a.settled_steps)
+        groups = a.batch(a.committed_steps)
         if groups is not None:
             version[0] += 1
-            fates = {Fate.TRAINED: [member.work for group in groups for member in group.members]}
-            a.settle(a.settled_steps, version[0], fates)
+            fates = {Disposition.TRAINED: [member.work for group in groups for member in group.members]}
+            a.commit(a.committed_steps, version[0], fates)
             if not started:  # the first batch warms up
                 started, done = time.process_time(), 0
     return done / (time.process_time() - started)

@@ -14,7 +14,7 @@ from gvm_stream.broker.service import BATCH
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import StreamSection
 from gvm_stream.wire.codec import decode_to_allocator, encode
-from gvm_stream.wire.messages import Received, Rollouts
+from gvm_stream.wire.messages import Received, RolloutReport
 from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
@@ -27,7 +27,7 @@ async def serve(address: str) -> None:
         while True:
             for identity, content in await socket.recv_requests(BATCH):
                 message = decode_to_allocator(content)
-                seq = message.seq if isinstance(message, Rollouts) else 0
+                seq = message.seq if isinstance(message, RolloutReport) else 0
                 socket.try_send([identity, encode(Received(seq=seq))])
 
 

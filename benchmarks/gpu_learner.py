@@ -19,15 +19,18 @@ from typing import Any
 
 import numpy as np
 import torch
+from msgspec import structs
 from torch.nn.utils import clip_grad_norm_
 from torch.profiler import profile
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks.report import finish, machine, parser, say
 from gvm_stream.estimators.losses import PolicyGradient, Responses
-from gvm_stream.learner.batch import MicroBatch, Row, pack, padding_share
-from gvm_stream.learner.energy import cheaper, lm_head_energies
-from gvm_stream.learner.model import checkpoint_layers, lm_head_weight, response_logprobs, response_states
+from gvm_stream.learner.model import checkpoint_layers
+from gvm_stream.models.forward import response_logprobs, response_states
+from gvm_stream.models.grad_norm import cheaper, lm_head_grad_sq_norms
+from gvm_stream.models.packing import MicroBatch, pack, padding_share
+from gvm_stream.sample import Sample
 
 # vocabulary, hidden, layers, heads, key-value heads, MLP; but for the smallest those of Qwen2.5
 SIZES = {
@@ -59,7 +62,7 @@ def make_model(size: str, device: str) -> LlamaForCausalLM:
     return model
 
 
-def make_rows(count: int, prompt: int, response: int, vocabulary: int) -> list[Row]:
+def make_rows(count: int, prompt: int, response: int, vocabulary: int) -> list[Sample]:
     """Rollouts with random tokens; responses of about `response` tokens on average and at most four times as many."""
     random = np.random.default_rng(0)
     rows = []
@@ -67,7 +70,8 @@ def make_rows(count: int, prompt: int, response: int, vocabulary: int) -> list[R
         length = int(np.clip(response * random.lognormal(-0.32, 0.8), 1, 4 * response))  # mean 1, median 0.73
         tokens = random.integers(0, vocabulary, prompt + length).astype(np.int32)
         logprobs = np.full(length, -np.log(vocabulary), np.float32)
-        rows.append(Row(i // 8, i, prompt, tokens, logprobs, 1.0 - 2.0 * (i % 2), 1 / count))
+        sample = Sample.of(tokens[:prompt], tokens[prompt:], logprobs)
+        rows.append(structs.replace(sample, advantage=1.0 - 2.0 * (i % 2), loss_weight=1 / count))
     return rows
 
 
@@ -76,22 +80,22 @@ def train_step(model: LlamaForCausalLM, optimizer: torch.optim.Optimizer, batch:
         with torch.autocast(device, torch.bfloat16):
             logprobs = response_logprobs(model, m, 1.0)
         r = Responses.of(logprobs, m.logprobs, m.mask, m.advantages, torch.zeros_like(m.advantages))
-        terms = PolicyGradient().terms(r) * m.coefficients
+        terms = PolicyGradient().terms(r) * m.loss_weights
         terms[m.mask].sum().backward()  # type: ignore[no-untyped-call]
     clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     optimizer.zero_grad()
 
 
-def flops(model: LlamaForCausalLM, rows: list[Row]) -> float:
+def flops(model: LlamaForCausalLM, rows: list[Sample]) -> float:
     """Of a forward and backward pass without padding or recomputation: 6 for each parameter and token, the embedding
     left out and the lm_head on responses only, and 6 x hidden x layers x length^2 for the attention of a row (PaLM,
     arXiv 2204.02311, appendix B, halved because attention is causal)."""
-    head = lm_head_weight(model).numel()
+    head = model.get_output_embeddings().weight.numel()
     body = sum(p.numel() for p in model.parameters()) - 2 * head  # the embedding is as large
-    tokens = sum(r.tokens.size for r in rows)
+    tokens = sum(r.length for r in rows)
     responses = sum(r.logprobs.size for r in rows)
-    squares = sum(r.tokens.size**2 for r in rows)
+    squares = sum(r.length**2 for r in rows)
     width: int = model.config.hidden_size * model.config.num_hidden_layers
     return 6.0 * (body * tokens + head * responses + width * squares)
 
@@ -128,7 +132,7 @@ def peak_gb(device: str) -> float:
 
 
 def measure(
-    model: LlamaForCausalLM, rows: list[Row], micro_batch_tokens: int, device: str, steps: int
+    model: LlamaForCausalLM, rows: list[Sample], micro_batch_tokens: int, device: str, steps: int
 ) -> dict[str, Any]:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, fused=True)
     batch = pack(rows, micro_batch_tokens, device)
@@ -141,10 +145,9 @@ def measure(
 
     def energies() -> None:
         for m, hidden in zip(batch, states, strict=True):
-            row, _, position = m.index
-            lm_head_energies(hidden, lm_head_weight(model), m.tokens[row, position], m.mask.sum(1).tolist())
+            lm_head_grad_sq_norms(hidden, model.get_output_embeddings().weight, m.target_ids, m.mask.sum(1).tolist())
 
-    tokens = sum(r.tokens.size for r in rows)
+    tokens = sum(r.length for r in rows)
     return {
         "tokens_per_second": tokens / step,
         "tflops": flops(model, rows) / step / 1e12,
@@ -174,8 +177,8 @@ def main() -> None:
         "device": name,
         "torch": torch.__version__,
         "size": options.size,
-        "tokens": sum(r.tokens.size for r in rows),
-        "padding_share": padding_share(rows, pack(rows, options.micro_batch_tokens)),
+        "tokens": sum(r.length for r in rows),
+        "padding_share": padding_share(pack(rows, options.micro_batch_tokens)),
         "energy_method": cheaper([r.logprobs.size for r in rows], *SIZES[options.size][:2]),
     }
     model = make_model(options.size, device)

@@ -28,9 +28,9 @@ from gvm_stream.config import StreamSection
 from gvm_stream.learner.publisher import canary_of
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.engines.vllm import environment
-from gvm_stream.weights.beside import beside
 from gvm_stream.weights.causal_lm import expected_shapes
 from gvm_stream.weights.publish import publish
+from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.messages import WeightsInfo
 
 Way = Literal["file", "nccl"]
@@ -73,7 +73,9 @@ def measure(way: Way, model_path: Path, folder: Path, infos: Sequence[WeightsInf
     section = msgspec.json.encode(stream).decode()
     with visible("0"):
         sender = (
-            beside("gvm_stream.weights.nccl_sender", str(folder), section, "cuda:0") if way == "nccl" else nullcontext()
+            sidecar("gvm_stream.weights.nccl_sender", str(folder), section, "cuda:0")
+            if way == "nccl"
+            else nullcontext()
         )
         sender.__enter__()
     try:

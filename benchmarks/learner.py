@@ -26,25 +26,27 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
 import torch
+from msgspec import structs
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
 
 from benchmarks.completions import EXAMPLE, LR, PER_PROMPT, Completed, peak_mb, resident_mb, rewards, sample
 from benchmarks.learner_trl import measure_trl
 from benchmarks.report import finish, machine, parser, say
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection
-from gvm_stream.learner.batch import Row, pack
 from gvm_stream.learner.distributed import Ranks, SharedFeed
-from gvm_stream.learner.energy import lm_head_energies
-from gvm_stream.learner.model import lm_head_weight, load_model, response_logprobs, response_states
+from gvm_stream.learner.model import load_model
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models.forward import response_logprobs, response_states
+from gvm_stream.models.grad_norm import lm_head_grad_sq_norms
+from gvm_stream.models.packing import pack
+from gvm_stream.sample import Sample
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
 
 MICRO_BATCH_TOKENS = 4096
@@ -109,8 +111,7 @@ def measure_ours(model: PreTrainedModel, work: list[Completed], steps: int) -> d
     states = [response_states(model, m).detach() for m in micro_batches]
     started = time.process_time()
     for m, hidden in zip(micro_batches, states, strict=True):
-        rows_of, _, position = m.index
-        lm_head_energies(hidden, lm_head_weight(model), m.tokens[rows_of, position], m.mask.sum(1).tolist())
+        lm_head_grad_sq_norms(hidden, model.get_output_embeddings().weight, m.target_ids, m.mask.sum(1).tolist())
     energy = time.process_time() - started
     return {
         **measured,
@@ -134,33 +135,33 @@ def measure_publishing(model: PreTrainedModel, config: Config, times: int) -> di
     return {"publish_seconds": statistics.median(publish[1:]), "announce_seconds": statistics.median(announce[1:])}
 
 
-def make_rows(work: list[Completed]) -> list[Row]:
-    """Numbered in order, with log-probs of zero."""
+def make_rows(work: list[Completed]) -> list[Sample]:
+    """Numbered in order, without log-probs."""
     pairs = [(g, c.prompt, response) for g, c in enumerate(work) for response in c.responses]
     return [
-        Row(g, i, len(prompt), np.array(prompt + response, np.int32), np.zeros(len(response), np.float32), 1.0, 1.0)
+        structs.replace(Sample.of(np.int32(prompt), np.int32(response)), group_id=g, rollout_id=i)
         for i, (g, prompt, response) in enumerate(pairs)
     ]
 
 
 @torch.no_grad()
-def scored(model: PreTrainedModel, rows: list[Row]) -> list[Row]:
+def scored(model: PreTrainedModel, rows: list[Sample]) -> list[Sample]:
     """With their log-probs under `model`."""
     values = [v for m in pack(rows, MICRO_BATCH_TOKENS) for v in response_logprobs(model, m, 1.0).numpy()]
-    by_length = sorted(rows, key=lambda row: row.tokens.size, reverse=True)  # as `pack` lays them out
-    known = [replace(row, logprobs=v[: row.logprobs.size]) for row, v in zip(by_length, values, strict=True)]
-    return sorted(known, key=lambda row: row.work)
+    by_length = sorted(rows, key=lambda row: row.length, reverse=True)  # as `pack` lays them out
+    known = [structs.replace(row, logprobs=v[: row.logprobs.size]) for row, v in zip(by_length, values, strict=True)]
+    return sorted(known, key=lambda row: row.rollout_id)
 
 
-def make_groups(rows: list[Row]) -> list[TrainGroup]:
+def make_groups(rows: list[Sample]) -> list[TrainGroup]:
     groups: dict[int, list[TrainRollout]] = {}
     prompts: dict[int, bytes] = {}
     for row, reward in zip(rows, rewards(len(rows)), strict=True):
-        response = row.tokens[row.prompt_length :]
-        prompts[row.group] = row.tokens[: row.prompt_length].tobytes()
-        groups.setdefault(row.group, []).append(
+        response = row.response_ids
+        prompts[row.group_id] = row.prompt_ids.tobytes()
+        groups.setdefault(row.group_id, []).append(
             TrainRollout(
-                work=row.work,
+                work=row.rollout_id,
                 reward=reward,
                 tokens=response.tobytes(),
                 logprobs=row.logprobs.tobytes(),

@@ -95,11 +95,11 @@ class Host:
 
     def turn(self, tally: Tally) -> float:
         """CPU time of a turn that takes a message of results."""
-        self.broker.work.tally = tally
+        self.broker.dispatcher.tally = tally
         orders, self._orders = self._orders[:TURN], self._orders[TURN:]
         rewards = (self._chance.random(len(orders)) < 0.5).tolist()
         results = tuple(map(self._rollout, orders, rewards))
-        return self._say("producer", m.Rollouts(seq=next(self._seq), rollouts=results))
+        return self._say("producer", m.RolloutReport(seq=next(self._seq), rollouts=results))
 
     def _rollout(self, order: m.WorkOrder, reward: bool) -> m.Rollout:
         length, tokens, logprobs = next(self._responses)
@@ -116,7 +116,7 @@ class Host:
         started = time.process_time()
         self.broker.receive(identity, decode_to_allocator([frame]), 0.0)
         self.broker.advance(0.0)
-        self.broker.work.take_changes()
+        self.broker.dispatcher.take_changes()
         said = [message for _, message in self.broker.outbox]
         self.broker.outbox.clear()
         for answer in said:

@@ -85,21 +85,21 @@ class Feeder:
                 self.slots = slots
             case m.Loaded(version=version):
                 self.loaded[version] = time.perf_counter()
-            case m.Rollouts(seq=seq, rollouts=rollouts):
+            case m.RolloutReport(seq=seq, rollouts=rollouts):
                 self.say(m.Received(seq=seq))
                 for rollout in rollouts:
                     if not isinstance(rollout.outcome, Scored):
                         raise RuntimeError(f"a rollout came back as {rollout.outcome}")
                     self.tokens += rollout.outcome.tokens
                 self.rollouts += len(rollouts)
-                self.in_hand -= len(rollouts)
+                self.in_flight -= len(rollouts)
             case _:
                 pass
 
     def give(self) -> None:
-        work = tuple(order for _, order in zip(range(self.slots - self.in_hand), self.orders, strict=False))
+        work = tuple(order for _, order in zip(range(self.slots - self.in_flight), self.orders, strict=False))
         if work:
-            self.in_hand += len(work)
+            self.in_flight += len(work)
             self.say(m.Work(orders=work))
 
     def say(self, message: m.ToPeer) -> None:
@@ -150,7 +150,7 @@ async def producer_round(feeder: Feeder, prompts: Sequence[Prompt], first: int) 
     feeder.orders, feeder.tokens = orders_of(prompts, first), 0
     started = time.perf_counter()
     feeder.give()
-    while feeder.in_hand:
+    while feeder.in_flight:
         await feeder.take()
         feeder.give()
     return feeder.tokens, time.perf_counter() - started

@@ -34,7 +34,7 @@ from benchmarks.report import finish, free_address, machine, parser, say
 from gvm_stream.allocator.types import Cancelled, Scored
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import Config
-from gvm_stream.config.file import agreed_values, load_config
+from gvm_stream.config.file import load_config, shared_config_of
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of
@@ -57,7 +57,7 @@ def prepared(payload_bytes: int) -> tuple[bytearray, int, int]:
         outcome=Scored(reward=1.0, tokens=tokens, seconds=0.5, oldest_version=0, newest_version=0),
         payload=pack(bytes(4 * tokens), bytes(4 * tokens), ((0, 0, tokens),), truncated=False),
     )
-    frame = bytearray(encode(m.Rollouts(seq=PLACE, rollouts=(rollout,))))
+    frame = bytearray(encode(m.RolloutReport(seq=PLACE, rollouts=(rollout,))))
     return frame, frame.index(PLACE.to_bytes(4, "big")), frame.index((PLACE + 1).to_bytes(4, "big"))
 
 
@@ -77,7 +77,7 @@ class Producer:
         self._seq += 1
         if work < 0:  # an evaluation's: too few to count
             failed = m.Rollout(work=work, attempt=0, outcome=Cancelled(reason="not measured"))
-            self.socket.send(encode(m.Rollouts(seq=self._seq, rollouts=(failed,))))
+            self.socket.send(encode(m.RolloutReport(seq=self._seq, rollouts=(failed,))))
             return
         self._frame[self._seq_at : self._seq_at + 4] = self._seq.to_bytes(4, "big")
         self._frame[self._work_at : self._work_at + 4] = work.to_bytes(4, "big")
@@ -146,7 +146,7 @@ class BareLoad(Load):
 class ServiceLoad(Load):
     def __init__(self, config: Config, producers: int, payload_bytes: int) -> None:
         super().__init__(config.stream.address, producers, payload_bytes)
-        self._agreed = agreed_values(config)
+        self._shared_config = shared_config_of(config)
         self._learner = self._context.socket(zmq.DEALER)
         self._learner.linger = 0
         self._learner.identity = identity_of("learner", "learner", 1)
@@ -182,14 +182,14 @@ class ServiceLoad(Load):
         super().close()
 
     def _join(self) -> None:
-        hello = m.Hello(protocol=m.PROTOCOL, role="learner", name="learner", epoch=1, agreed=self._agreed)
+        hello = m.Hello(protocol=m.PROTOCOL, role="learner", name="learner", epoch=1, agreed=self._shared_config)
         self._learner.send(encode(hello))
         assert isinstance(self._expect(self._learner), m.Welcome)
         weights = m.WeightsInfo(version=0, path="/none", size=0, checksum="", address="")
         self._learner.send(encode(m.Published(weights=weights, step=0)))
         self._learner.send(encode(m.BatchRequest(step=0)))
         for p in self.producers:
-            hello = m.Hello(protocol=m.PROTOCOL, role="producer", name=p.name, epoch=1, agreed=self._agreed)
+            hello = m.Hello(protocol=m.PROTOCOL, role="producer", name=p.name, epoch=1, agreed=self._shared_config)
             p.socket.send(encode(hello))
             assert isinstance(self._expect(p.socket), m.Welcome)
             p.socket.send(encode(m.Ask(slots=SLOTS // len(self.producers), version=0)))

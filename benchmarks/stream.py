@@ -115,7 +115,7 @@ async def watch(
     """Follow the run until all rollouts have been generated; rates from the first training rollout on."""
     marks: list[tuple[int, float, dict[str, float]]] = []
     paused, still = False, 0.0
-    async with open_link(config.stream, role="observer", name="benchmark", agreed={}, patience_s=120) as link:
+    async with open_link(config.stream, role="observer", name="benchmark", shared_config={}, timeout_s=120) as link:
         with trio.fail_after(600):
             while True:
                 status = await link.status()

@@ -33,7 +33,7 @@ class Host:
 
     async def sample(self) -> None:
         async with asyncio.TaskGroup() as rollouts:
-            while self.allocator.settled_steps < STEPS:
+            while self.allocator.committed_steps < STEPS:
                 self.more_to_launch.clear()
                 for item in self.allocator.ask(SLOTS - len(self.running), self.policy.version):
                     task = self.running[item.work, item.attempt] = rollouts.create_task(self.roll(item))
@@ -67,7 +67,7 @@ class Host:
                 self.rollout_ended.clear()
                 await self.rollout_ended.wait()
             fates = self.policy.train(groups)
-            self.allocator.settle(step, self.policy.version, fates)
+            self.allocator.commit(step, self.policy.version, fates)
             self.more_to_launch.set()
 
 

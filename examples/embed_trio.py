@@ -30,7 +30,7 @@ class Host:
         self.changed = trio.lowlevel.ParkingLot()
 
     async def sample(self) -> None:
-        while self.allocator.settled_steps < STEPS:
+        while self.allocator.committed_steps < STEPS:
             items = self.allocator.ask(1, self.policy.version)
             if items:
                 await self.roll(items[0])
@@ -64,7 +64,7 @@ class Host:
             while (groups := self.allocator.batch(step)) is None:
                 await self.changed.park()
             fates = self.policy.train(groups)
-            self.allocator.settle(step, self.policy.version, fates)
+            self.allocator.commit(step, self.policy.version, fates)
             self.changed.unpark_all()
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gvm_stream.allocator import ClosedGroup, Fate, OnlineAllocator, Scored, Told, WorkItem
+from gvm_stream.allocator import ClosedGroup, Disposition, OnlineAllocator, Scored, TellResult, WorkItem
 from gvm_stream.allocator.arrays import Floats
 
 LEARNING_RATE = 3.0
@@ -57,22 +57,22 @@ class TinyPolicy:
             energy=response.energy,
         )
 
-    def forget(self, item: WorkItem, told: Told) -> None:
+    def forget(self, item: WorkItem, told: TellResult) -> None:
         """Remove the answers that will not be trained on."""
         unused = {work for group in told.closed for work in group.unused}
         for work in unused if told.kept else unused | {item.work}:
             self.answers.pop(work, None)
 
-    def train(self, groups: tuple[ClosedGroup, ...]) -> dict[Fate, list[int]]:
+    def train(self, groups: tuple[ClosedGroup, ...]) -> dict[Disposition, list[int]]:
         """Make one step along the mean gradient of the groups, and return what became of each rollout. A learner whose
         rollouts are sampled far ahead would also correct for their age."""
         gradient = np.zeros_like(self.weights)
-        fates: dict[Fate, list[int]] = {Fate.TRAINED: [], Fate.ZERO_SIGNAL: []}
+        fates: dict[Disposition, list[int]] = {Disposition.TRAINED: [], Disposition.ZERO_SIGNAL: []}
         for group in groups:
             for member in group.members:
                 score = self._score(group.prompt, self.answers.pop(member.work))
                 gradient += group.weight * member.coefficient * score
-                fates[Fate.TRAINED if member.coefficient else Fate.ZERO_SIGNAL].append(member.work)
+                fates[Disposition.TRAINED if member.coefficient else Disposition.ZERO_SIGNAL].append(member.work)
         self.weights += LEARNING_RATE * gradient / max(len(groups), 1)
         self.version += 1
         return fates
@@ -92,7 +92,7 @@ class TinyPolicy:
 def report(allocator: OnlineAllocator, before: float, after: float) -> None:
     gain = allocator.gain
     fates = ", ".join(f"{count} {fate.value}" for fate, count in allocator.account.rollouts.items() if count)
-    print(f"mean reward: {before:.3f} before, {after:.3f} after {allocator.settled_steps} steps")
+    print(f"mean reward: {before:.3f} before, {after:.3f} after {allocator.committed_steps} steps")
     print(f"rollouts: {fates}")
     print(f"gain over uniform: {gain.gain:.2f}, 95 % interval {gain.low:.2f} to {gain.high:.2f}")
     print(allocator.explain("prompt-0"))

@@ -8,9 +8,9 @@ from gvm_stream.wire.messages import StepStats
 
 SEVERAL = 3
 """Number of batches in a row that must have the fault."""
-CUT_SHARE = 0.9
+TRUNCATED_SHARE = 0.9
 """Share of responses cut off at the length cap from which on nearly all of them are."""
-LEAST_RESPONSES = 32
+MIN_RESPONSES = 32
 """Number of responses in an evaluation from which on it can show a fault."""
 NONE_ACCEPTED = (
     "no response is accepted: change verifier.kind if `gvm-stream rollouts` shows right answers, or else take easier "
@@ -34,8 +34,8 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int) -> str:
         return ""
     if all(stats.copies for stats in last):
         return COPIES
-    if all(stats.cut_share >= CUT_SHARE for stats in last):
-        return _all_cut(max_tokens)
+    if all(stats.cut_share >= TRUNCATED_SHARE for stats in last):
+        return _all_truncated(max_tokens)
     if not all(stats.reward_mean in (0, 1) or stats.zero_signal_groups == stats.groups for stats in last):
         return ""
     if all(stats.unsolved_groups == stats.groups for stats in last):
@@ -45,16 +45,16 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int) -> str:
 
 def evaluation_diagnosis(rewards: Sequence[float], accuracy: float, truncated: int, max_tokens: int) -> str:
     """Return the same for the responses of an evaluation."""
-    if len(rewards) < LEAST_RESPONSES:
+    if len(rewards) < MIN_RESPONSES:
         return ""
-    if truncated >= CUT_SHARE * len(rewards):
-        return _all_cut(max_tokens)
+    if truncated >= TRUNCATED_SHARE * len(rewards):
+        return _all_truncated(max_tokens)
     if len(set(rewards)) > 1:  # there is something to learn from
         return ""
     return {0.0: NONE_ACCEPTED, 1.0: ALL_ACCEPTED}.get(accuracy, "")
 
 
-def _all_cut(max_tokens: int) -> str:
+def _all_truncated(max_tokens: int) -> str:
     return (
         f"nearly all responses are cut off at the length cap: raise sampling.max_tokens = {max_tokens}, or correct "
         "data.format if the model does not end its answers"

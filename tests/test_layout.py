@@ -1,109 +1,118 @@
-"""The folders of the package: imports go one way, and what has moved is still found where it was."""
+"""The structure of the package and of its tests."""
 
 import ast
-import os
-import subprocess
-import sys
-from importlib import import_module
+import re
+from collections import defaultdict
 from pathlib import Path
 
-import pytest
-
 import gvm_stream
-from gvm_stream.moved import MOVED, RENAMED, find
+from tests.support import ROOT
 
-ROOT = Path(gvm_stream.__path__[0])
+PACKAGE = Path(gvm_stream.__path__[0])
+SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
+TREES = {path: ast.parse(text) for path, text in SOURCES.items()}
 DOWNWARDS = (
-    ("cli", "vllm_plugin"),
-    ("commands",),
-    ("producers",),
-    ("learner",),
-    ("broker",),
-    ("weights",),
-    ("wire",),
-    ("metrics",),
-    ("data",),
-    ("environments",),
-    ("verify",),
-    ("config",),
-    ("models",),
-    ("estimators",),
-    ("integrations",),
-    ("allocator",),
-    (
-        "errors",
-        "files",
-        "installed",
-        "logs",
-        "process",
-        "program",
-        "rewards",
-        "user_code",
-        "moved",
-        "unmatched",
-        "children",
-    ),
+    "compat",
+    "cli vllm_plugin",
+    "commands",
+    "producers learner broker",
+    "diagnosis",
+    "weights",
+    "wire",
+    "metrics",
+    "data",
+    "environments",
+    "verify",
+    "config",
+    "methods",
+    "models",
+    "estimators",
+    "integrations",
+    "allocator",
+    "sample",
+    "files logs process program user_code unmatched children installed rewards",
+    "errors",
 )
 """The folders and modules of docs/architecture.md, each above those that it may import."""
-LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names}
-MOST_FILES = 22
+LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
+MAX_FILES = 22
 
 
-def imported(path: Path) -> set[str]:
-    """Folders and modules of the package that a file imports, whole or in parts, inside functions and for types too."""
+def folder_of(path: Path) -> str:
+    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+
+
+def imported(tree: ast.AST) -> set[str]:
+    """Modules that a file imports, whole or in parts, inside functions and for types too."""
     found = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
+            found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path} has a relative import"
-            names = [f"{node.module}.{alias.name}" for alias in node.names]
-        else:
-            continue
-        found |= {name.split(".")[1] for name in names if name.startswith("gvm_stream.")}
+            assert node.level == 0, "a relative import"
+            found |= {f"{node.module}.{alias.name}" for alias in node.names}
     return found
 
 
-def test_imports_go_downwards_only() -> None:
-    upwards = []
-    for path in ROOT.rglob("*.py"):
-        own = path.relative_to(ROOT).parts[0].removesuffix(".py")
-        if path.name == "__main__.py":
-            own = "cli"  # a program of its own, which nothing imports
-        if own == "__init__":
-            continue
-        upwards += [f"{path.relative_to(ROOT)} imports {n}" for n in imported(path) if LEVEL[n] < LEVEL[own]]
-    assert upwards == []
+def test_imports_go_downwards_only_and_no_process_imports_another():
+    wrong = []
+    for path, tree in TREES.items():
+        own = (
+            "cli"
+            if path == PACKAGE / "__main__.py"
+            else "compat"
+            if path == PACKAGE / "__init__.py"
+            else folder_of(path)
+        )
+        if own == "methods":  # they are handed a `Config`, and name its type
+            tree = ast.Module([node for node in tree.body if not isinstance(node, ast.If)], [])
+        others = {name.split(".")[1] for name in imported(tree) if name.startswith("gvm_stream.")} - {own}
+        upwards = [name for name in others if LEVEL[name] < LEVEL[own] + (own in ("producers", "learner", "broker"))]
+        wrong += [f"{path.relative_to(PACKAGE)} imports {name}" for name in upwards]
+    assert wrong == []
 
 
-def test_every_folder_has_its_place_and_can_be_taken_in() -> None:
-    folders = [folder for folder in ROOT.rglob("*") if folder.is_dir() and folder.name != "__pycache__"]
-    assert {folder.name for folder in folders if folder.parent == ROOT} <= LEVEL.keys()
-    assert {folder: n for folder in folders if (n := len(list(folder.glob("*.py")))) > MOST_FILES} == {}
-
-
-@pytest.mark.parametrize("old", MOVED)
-def test_an_old_import_path_leads_to_the_module_itself(old: str) -> None:
-    if "vllm" in MOVED[old] or "nccl" in MOVED[old]:
-        pytest.skip("needs vLLM: test_vllm_engine.py")
-    if old.endswith("__main__"):
-        pytest.skip("is run, not imported")
-    found, module = import_module(f"gvm_stream.{old}"), import_module(f"gvm_stream.{MOVED[old]}")
-    assert found is module
-    assert module.__spec__ is not None
-    assert module.__spec__.name == module.__name__ == f"gvm_stream.{MOVED[old]}"
-
-
-def test_an_old_module_can_be_run() -> None:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT.parent)}
-    done = subprocess.run(
-        [sys.executable, "-m", "gvm_stream.learner.weight_server"], capture_output=True, text=True, env=environment
+def test_the_processes_name_no_optional_method():
+    words = re.compile(
+        "teacher|distill|lesson|extra_?answer|remax|brpo|solution_(starts|after)|critic|rout(ers|ed)|gvpo"
     )
-    assert done.stderr.endswith("ValueError: not enough values to unpack (expected 2, got 0)\n")
+    found = set()
+    for path, tree in TREES.items():
+        if folder_of(path) in ("producers", "learner", "broker", "wire"):
+            names = {getattr(node, "id", "") or getattr(node, "attr", "") for node in ast.walk(tree)} | imported(tree)
+            found |= {(path.name, name) for name in names if words.search(name.lower()) or "demonstrations" in name}
+    assert found == set()
 
 
-def test_an_old_module_has_what_it_had_by_its_old_names() -> None:
-    for old, names in RENAMED.items():
-        module = import_module(f"gvm_stream.{old}")
-        for name, new in names.items():
-            assert getattr(module, name) is find(new)
+def test_signs_of_ids_and_of_span_versions_are_read_at_the_wire_only():
+    sign = re.compile(r"(rollout_id|\.work|\.id) (<|>|>=) 0|in [\w.]*spans if")
+    assert {folder_of(path) for path, text in SOURCES.items() if sign.search(text)} <= {"sample", "wire"}
+
+
+def test_no_two_classes_share_a_name():
+    files = defaultdict(list)
+    for path, tree in TREES.items():
+        for node in ast.walk(tree) if folder_of(path) != "compat" else ():
+            if isinstance(node, ast.ClassDef):
+                files[node.name].append(path.name)
+    assert {name: found for name, found in files.items() if len(found) > 1} == {}
+
+
+def test_every_folder_has_its_place_and_no_neighbours_that_differ_in_their_ending():
+    folders = {path.parent for path in SOURCES}
+    assert {folder.name for folder in folders if folder.parent == PACKAGE} <= LEVEL.keys()
+    for folder in folders:
+        names = [path.stem for path in (*SOURCES, *folders) if path.parent == folder]
+        assert len(list(folder.glob("*.py"))) <= MAX_FILES, folder
+        stems = [re.sub("(s|er|ed|ing|e|es)$", "", name) for name in names]
+        assert [name for name, stem in zip(names, stems, strict=True) if stems.count(stem) > 1] == []
+
+
+def test_tests_mirror_the_package_and_share_code_through_support_only():
+    for path in (ROOT / "tests").rglob("*.py"):
+        folder = path.parent.relative_to(ROOT / "tests")
+        if folder.parts[:1] != ("support",):
+            assert (PACKAGE / folder).is_dir() or folder.name in ("end_to_end", "docs"), path
+            assert path.stem.startswith("test_") or path.stem in ("__init__", "conftest"), path
+        shared = [name for name in imported(ast.parse(path.read_text())) if name.startswith("tests.")]
+        assert all(name.startswith("tests.support") for name in shared), path

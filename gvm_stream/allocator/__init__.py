@@ -1,24 +1,24 @@
 """The allocator library decides which prompt gets the next rollout. It needs only numpy and msgspec;
 `gvm_stream.broker` puts it behind a socket."""
 
-from gvm_stream.allocator.batches import BatchAllocator, Settled
+from gvm_stream.allocator.batches import BatchAllocator, CommittedBatch
 from gvm_stream.allocator.budget import Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.explain import Explanation
 from gvm_stream.allocator.fixed_n import Finished, FixedGroups
 from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.objectives import Log, Mean, Own, Power
-from gvm_stream.allocator.online import OnlineAllocator, Told
-from gvm_stream.allocator.policies import Outcomes, Plan, Policy, View, register
+from gvm_stream.allocator.online import OnlineAllocator, TellResult
+from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats, register
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
+    Disposition,
     Expired,
     Failed,
-    Fate,
     Member,
     Outcome,
     Scored,
@@ -30,10 +30,11 @@ __all__ = [
     "BatchAllocator",
     "Cancelled",
     "ClosedGroup",
+    "CommittedBatch",
+    "Disposition",
     "Expired",
     "Explanation",
     "Failed",
-    "Fate",
     "Features",
     "Finished",
     "FixedGroups",
@@ -50,18 +51,17 @@ __all__ = [
     "PosteriorRule",
     "Power",
     "Price",
+    "PromptStats",
     "Reception",
     "Rollouts",
     "Rule",
     "Scored",
     "Settings",
-    "Settled",
     "StoppingRule",
+    "TellResult",
     "Tokens",
-    "Told",
     "Unscorable",
     "Variance",
-    "View",
     "WorkItem",
     "implied_objective",
     "register",

@@ -1,4 +1,5 @@
-"""Accounts of the tokens and rollouts: by fate, and by the acceptance rate that was expected before the visit."""
+"""Accounts of the tokens and rollouts: by disposition, and by the acceptance rate that was expected before the
+visit."""
 
 from __future__ import annotations
 
@@ -6,30 +7,31 @@ from collections import Counter
 
 import msgspec
 
-from gvm_stream.allocator.types import ClosedGroup, Fate
+from gvm_stream.allocator.types import ClosedGroup, Disposition
 
 
 class TokenAccount:
-    """Tokens and rollouts by fate. Every generated token has exactly one fate, so the fates add up to all generated
-    tokens. `add` and `extend` enter tokens; `move` changes their fate, but never their number."""
+    """Tokens and rollouts by disposition. Every generated token has exactly one disposition, so the dispositions add up
+    to all generated tokens. `add` and `extend` enter tokens; `move` changes their disposition, but never their
+    number."""
 
     def __init__(self) -> None:
-        self.tokens: Counter[Fate] = Counter()
-        self.rollouts: Counter[Fate] = Counter()
+        self.tokens: Counter[Disposition] = Counter()
+        self.rollouts: Counter[Disposition] = Counter()
 
-    def add(self, fate: Fate, tokens: int) -> None:
-        """Record that a rollout, or a part of one, with `tokens` generated tokens ended as `fate`."""
+    def add(self, disposition: Disposition, tokens: int) -> None:
+        """Record that a rollout, or a part of one, with `tokens` generated tokens ended as `disposition`."""
         if tokens < 0:
             raise ValueError(f"a rollout cannot have {tokens} tokens")
-        self.tokens[fate] += tokens
-        self.rollouts[fate] += 1
+        self.tokens[disposition] += tokens
+        self.rollouts[disposition] += 1
 
-    def extend(self, fate: Fate, tokens: int) -> None:
+    def extend(self, disposition: Disposition, tokens: int) -> None:
         """Add more tokens of a rollout that is in the account already."""
-        self.tokens[fate] += tokens
+        self.tokens[disposition] += tokens
 
-    def move(self, source: Fate, target: Fate, tokens: int, rollouts: int = 1) -> None:
-        """Change the fate of `rollouts` rollouts that have `tokens` tokens in total."""
+    def move(self, source: Disposition, target: Disposition, tokens: int, rollouts: int = 1) -> None:
+        """Change the disposition of `rollouts` rollouts that have `tokens` tokens in total."""
         if not 0 <= tokens <= self.tokens[source] or not 1 <= rollouts <= self.rollouts[source]:
             raise ValueError(
                 f"cannot move {rollouts} rollouts of {tokens} tokens from {source}: it holds {self.rollouts[source]} "
@@ -44,23 +46,26 @@ class TokenAccount:
         return sum(self.tokens.values())
 
     def table(self) -> dict[str, int]:
-        """Return the number of tokens for every fate, and `generated`, their sum."""
-        return {**{fate.value: self.tokens[fate] for fate in Fate}, "generated": self.generated}
+        """Return the number of tokens for every disposition, and `generated`, their sum."""
+        return {
+            **{disposition.value: self.tokens[disposition] for disposition in Disposition},
+            "generated": self.generated,
+        }
 
     def state_dict(self) -> dict[str, dict[str, int]]:
         return {
-            "tokens": {fate.value: n for fate, n in self.tokens.items()},
-            "rollouts": {fate.value: n for fate, n in self.rollouts.items()},
+            "tokens": {disposition.value: n for disposition, n in self.tokens.items()},
+            "rollouts": {disposition.value: n for disposition, n in self.rollouts.items()},
         }
 
     def load_state_dict(self, state: dict[str, dict[str, int]]) -> None:
-        self.tokens = Counter({Fate(name): n for name, n in state["tokens"].items()})
-        self.rollouts = Counter({Fate(name): n for name, n in state["rollouts"].items()})
+        self.tokens = Counter({Disposition(name): n for name, n in state["tokens"].items()})
+        self.rollouts = Counter({Disposition(name): n for name, n in state["rollouts"].items()})
 
     def close(self) -> None:
         """Count all pending tokens and rollouts as cancelled, because no learner will ever take them."""
         for counter in (self.tokens, self.rollouts):
-            counter[Fate.CANCELLED] += counter.pop(Fate.PENDING, 0)
+            counter[Disposition.CANCELLED] += counter.pop(Disposition.PENDING, 0)
 
 
 BINS = 10

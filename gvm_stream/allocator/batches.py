@@ -19,7 +19,7 @@ from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED, down_sample
 from gvm_stream.allocator.learned.estimates import population_of
 from gvm_stream.allocator.learned.features import Features
-from gvm_stream.allocator.planner import PlannedVisit, Planner
+from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.selector import Selection
@@ -31,7 +31,7 @@ RECENT = 512
 """Number of prompts, those asked for last, among which the budget is divided when a few prompts are asked for."""
 
 
-class Settled(NamedTuple):
+class CommittedBatch(NamedTuple):
     """What the trainer needs, [N] each, in the order of the rollouts. Use one of the two fields, never both. Both are 0
     for a rollout without a verdict."""
 
@@ -48,7 +48,7 @@ class BatchAllocator:
 
         chosen = allocator.select(candidates, count)              # optional: indices of the prompts to sample
         sizes = allocator.sizes(prompts)                          # [B], now; nothing is reserved
-        advantages, _ = allocator.settle(ids, rewards, tokens)    # [N] each, one id for each rollout
+        advantages, _ = allocator.commit(ids, rewards, tokens)    # [N] each, one id for each rollout
 
     A prompt is known by any text that stays the same, and need not be added first. All methods may be called from
     several threads. Of the settings, those that plan steps and repeat failed attempts are not used.
@@ -126,36 +126,38 @@ class BatchAllocator:
         """Return the number of rollouts [B] that each prompt should get now.
 
         With `total`, the sum is exactly that. Without, `budget` holds on average over the prompts that the loop asks
-        for, so it may ask for one at a time. The answer stays the same until more results are settled or other prompts
-        are asked for. Raise ValueError for a total out of reach, and for a prompt that is not a text.
+        for, so it may ask for one at a time. The answer stays the same until more results are committed or other
+        prompts are asked for. Raise ValueError for a total out of reach, and for a prompt that is not a text.
         """
-        least, most, count = self.settings.min_rollouts, self.settings.max_rollouts, len(prompts)
-        if total is not None and not count * least <= total <= count * most:
-            raise ValueError(f"total = {total}: {count} prompts get from {count * least} to {count * most} rollouts")
+        min_rollouts, max_rollouts, count = self.settings.min_rollouts, self.settings.max_rollouts, len(prompts)
+        if total is not None and not count * min_rollouts <= total <= count * max_rollouts:
+            raise ValueError(
+                f"total = {total}: {count} prompts get from {count * min_rollouts} to {count * max_rollouts} rollouts"
+            )
         if not count:
             return np.zeros(0, np.int64)
         with self._lock:
             asked = self._positions(prompts)
             if total is not None:
                 plan = self._plan(asked, Rollouts(rollouts=total / count))
-                return np.array([visit.rollouts for visit in plan])
+                return np.array([group.rollouts for group in plan])
             self._recent = {**dict.fromkeys(asked), **self._recent}
             together = list(islice(self._recent, max(RECENT, len(set(asked)))))
             self._recent = dict.fromkeys(together)
             planned = self._plan(together)
-            size_of = {visit.prompt: visit.rollouts for visit in planned}
+            size_of = {group.prompt: group.rollouts for group in planned}
             return np.array([size_of[position] for position in asked])
 
-    def settle(
+    def commit(
         self,
         prompts: Sequence[PromptId],
         rewards: ArrayLike,
         tokens: ArrayLike,
         *,
-        energies: ArrayLike | None = None,
+        grad_sq_norms: ArrayLike | None = None,
         version: int | None = None,
         successes: ArrayLike | None = None,
-    ) -> Settled:
+    ) -> CommittedBatch:
         """Learn from N finished rollouts: the prompt of each, its reward (NaN for no verdict), its number of generated
         tokens and, if known, its squared gradient norm. All rollouts of a prompt must come in one call.
         `successes` says which are right, if `Settings.success_threshold` does not.
@@ -164,8 +166,8 @@ class BatchAllocator:
         Raise ValueError for arrays of other lengths and for values out of range. Nothing has changed then.
         """
         reward, length = np.asarray(rewards, np.float64), np.asarray(tokens)
-        energy = None if energies is None else np.asarray(energies, np.float64)
-        self._check(prompts, reward, length, energy)
+        grad_sq_norm = None if grad_sq_norms is None else np.asarray(grad_sq_norms, np.float64)
+        self._check(prompts, reward, length, grad_sq_norm)
         succeeded = self.settings.succeeded(reward, successes)
         advantages, weights = np.zeros(len(reward)), np.zeros(len(reward))
         with self._lock:
@@ -190,11 +192,11 @@ class BatchAllocator:
                     completed=len(rows),
                     version=sampled,
                 )
-                if energy is not None and len(scored):
-                    known = zip(won.tolist(), length[scored].tolist(), energy[scored].tolist(), strict=True)
-                    self._estimates.observe_energies(position, list(known))
+                if grad_sq_norm is not None and len(scored):
+                    known = zip(won.tolist(), length[scored].tolist(), grad_sq_norm[scored].tolist(), strict=True)
+                    self._estimates.observe_grad_sq_norms(position, list(known))
             self.version = max(self.version, sampled + (version is None))
-        return Settled(advantages, weights)
+        return CommittedBatch(advantages, weights)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain data with bytes in it, for the checkpoint of the loop: pickle, msgpack or
@@ -241,7 +243,7 @@ class BatchAllocator:
     def _selection_weights(self, positions: list[int]) -> Floats:
         return np.array([self._weights.get(position, 1.0) for position in positions])
 
-    def _plan(self, positions: list[int], budget: Rollouts | None = None) -> list[PlannedVisit]:
+    def _plan(self, positions: list[int], budget: Rollouts | None = None) -> list[PlannedGroup]:
         selection = None
         if self._weights:
             weights = self._selection_weights(positions)
@@ -257,9 +259,9 @@ class BatchAllocator:
         chosen = FIXED[self.settings.coefficient](rewards, won)
         return chosen if self.settings.keep is None else down_sample(chosen, rewards, self.settings.keep, won)
 
-    def _check(self, prompts: Sequence[PromptId], rewards: Floats, tokens: Ints, energies: Floats | None) -> None:
+    def _check(self, prompts: Sequence[PromptId], rewards: Floats, tokens: Ints, grad_sq_norms: Floats | None) -> None:
         shape = (len(prompts),)
-        for name, values in (("rewards", rewards), ("tokens", tokens), ("energies", energies)):
+        for name, values in (("rewards", rewards), ("tokens", tokens), ("energies", grad_sq_norms)):
             if values is not None and values.shape != shape:
                 raise ValueError(f"{name} have the shape {values.shape}, expected {shape}: one for each rollout")
         low, high = self.settings.reward_range or (-np.inf, np.inf)
@@ -267,5 +269,7 @@ class BatchAllocator:
             raise ValueError(f"a reward must be a finite number from {low:g} to {high:g}, or NaN for no verdict")
         if len(tokens) and (tokens.dtype.kind not in "iu" or np.any(tokens < 0)):
             raise ValueError("a number of tokens must be an integer of at least 0")
-        if energies is not None and not np.all(np.isnan(rewards) | (np.isfinite(energies) & (energies >= 0))):
+        if grad_sq_norms is not None and not np.all(
+            np.isnan(rewards) | (np.isfinite(grad_sq_norms) & (grad_sq_norms >= 0))
+        ):
             raise ValueError("the energy of a scored rollout must be a finite number of at least 0")

@@ -43,10 +43,10 @@ class Price(Budget, frozen=True, kw_only=True, tag="price"):
 AnyBudget = Rollouts | Tokens | Variance | Price
 
 
-def divided(budget: AnyBudget, times: float, most: float) -> AnyBudget:
-    """Return the budget for a step with fewer prompts, of which each gets `times` as much, but at most `most`
+def divided(budget: AnyBudget, times: float, max_rollouts: float) -> AnyBudget:
+    """Return the budget for a step with fewer prompts, of which each gets `times` as much, but at most `max_rollouts`
     rollouts."""
-    more = {"rollouts": min(times * budget.rollouts, most)}
+    more = {"rollouts": min(times * budget.rollouts, max_rollouts)}
     if isinstance(budget, Tokens):
         more["tokens"] = times * budget.tokens
     return msgspec.structs.replace(budget, **more)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.open_group import GroupState
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.scheduler import GroupScheduler
 from gvm_stream.allocator.statistics.confidence import interval
 from gvm_stream.allocator.types import PromptId
-from gvm_stream.allocator.visit import State
-from gvm_stream.allocator.visits import Visits
 
 
-class OpenVisit(msgspec.Struct, frozen=True, kw_only=True):
-    """A visit to the prompt that is not settled."""
+class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """A group of the prompt that is not committed."""
 
     step: int
     rollouts: int
@@ -25,7 +25,7 @@ class OpenVisit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a prompt from earlier visits, and what follows from it."""
+    """What is known of a prompt from earlier groups, and what follows from it."""
 
     prompt: PromptId
     visits: int
@@ -49,10 +49,10 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """Decrease of variance per token below which no rollout was granted; NaN if there was no price."""
     status: str
     """`active`, `retired` or `quarantined`."""
-    open_visits: tuple[OpenVisit, ...]
+    open_visits: tuple[GroupProgress, ...]
 
 
-def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: Visits) -> Explanation:
+def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: GroupScheduler) -> Explanation:
     """Return the explanation for a prompt. Raise KeyError for an unknown prompt."""
     position = prompts.position[prompt]
     view = planner.view(np.array([position]), visits.version)
@@ -73,14 +73,14 @@ def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: Visits
         price=planner.price,
         status=status,
         open_visits=tuple(
-            OpenVisit(
-                step=visit.step,
-                rollouts=visit.target,
-                ended=visit.ended,
-                shadow=visit.shadow,
-                closed=visit.over,
+            GroupProgress(
+                step=group.step,
+                rollouts=group.target,
+                ended=group.ended,
+                shadow=group.shadow,
+                closed=group.over,
             )
-            for visit in visits.visits.values()
-            if visit.prompt == position and visit.state is not State.SETTLED
+            for group in visits.visits.values()
+            if group.prompt == position and group.state is not GroupState.COMMITTED
         ),
     )

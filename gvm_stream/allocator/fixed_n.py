@@ -19,14 +19,14 @@ import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 
+from gvm_stream.allocator.apportionment import Plan, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
-from gvm_stream.allocator.planning import Plan, round_to_sum
-from gvm_stream.allocator.policies import Policy, View
+from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.settings import Settings
-from gvm_stream.allocator.types import Fate, PromptId, Scored, Unscorable, WorkItem
+from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
 
 
 class Finished(NamedTuple):
@@ -96,13 +96,15 @@ class FixedGroups:
         allocator = self.allocator
         if len(self._sampling) > allocator.settings.max_lag:
             raise ValueError(f"{len(self._sampling)} steps are unfinished, max_lag = {allocator.settings.max_lag}")
-        version = allocator.settled_steps
+        version = allocator.committed_steps
         items = allocator.ask(self.groups_per_step * self.n, version)
         if not items:
             return []
-        least, found = allocator.settings.prompts_per_step, len({item.prompt for item in items})
-        if found < least:
-            raise ValueError(f"only {found} of {least} prompts can be visited: the others are retired or quarantined")
+        min_prompts, found = allocator.settings.prompts_per_step, len({item.prompt for item in items})
+        if found < min_prompts:
+            raise ValueError(
+                f"only {found} of {min_prompts} prompts can be visited: the others are retired or quarantined"
+            )
         self._sampling.append((version, items))
         return [item.prompt for item in items[:: self.n]]
 
@@ -140,7 +142,7 @@ class FixedGroups:
             items, rewards.astype(np.float64).ravel().tolist(), tokens.ravel().tolist(), known, won, strict=True
         ):
             allocator.tell(
-                item.work,
+                item.rollout_id,
                 item.attempt,
                 Unscorable(reason="no reward", tokens=length, seconds=0.0)
                 if np.isnan(reward)
@@ -155,10 +157,10 @@ class FixedGroups:
         groups_of = Counter(item.group for item in items[:: self.n])
         weight_of = {group.group: mean_groups * group.weight / groups_of[group.group] for group in closed}
         scale = mean_groups * self.n
-        advantage_of = {m.work: scale * group.weight * m.coefficient for group in closed for m in group.members}
-        allocator.settle(step, allocator.settled_steps + 1, {Fate.TRAINED: advantage_of})
+        advantage_of = {m.rollout_id: scale * group.weight * m.coefficient for group in closed for m in group.members}
+        allocator.commit(step, allocator.committed_steps + 1, {Disposition.TRAINED: advantage_of})
         return Finished(
-            np.array([advantage_of.get(item.work, 0.0) for item in items]).reshape(shape),
+            np.array([advantage_of.get(item.rollout_id, 0.0) for item in items]).reshape(shape),
             np.array([weight_of.get(item.group, 0.0) for item in items[:: self.n]]),
         )
 
@@ -180,13 +182,15 @@ class Multiples(Policy, frozen=True, kw_only=True):
     of: Policy
     n: int
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         rollouts, price, _ = self.of.plan(view, budget)
         total = round(budget.rollouts * len(view.prompts))
-        groups = round_to_sum(rollouts.astype(np.float64), total // self.n, view.least // self.n, view.most // self.n)
+        groups = round_to_sum(
+            rollouts.astype(np.float64), total // self.n, view.min_rollouts // self.n, view.max_rollouts // self.n
+        )
         return Plan(groups * self.n, price)
 
-    def select(self, view: View, count: int) -> Ints | None:
+    def select(self, view: PromptStats, count: int) -> Ints | None:
         return self.of.select(view, count)
 
     def unwrapped(self) -> Policy:

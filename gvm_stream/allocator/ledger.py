@@ -17,13 +17,13 @@ import msgspec
 
 from gvm_stream.allocator.types import Expired, Outcome, PromptId, Struct, WorkItem
 
-MOST_EXPIRED = 100_000
+MAX_EXPIRED = 100_000
 """Number of expired attempts that are remembered in case of late reports. Reports of older ones count as plain
 duplicates."""
 
 
-NAMES: dict[type[Outcome], str] = {kind: kind.__name__.lower() for kind in get_args(Outcome)}
-"""Names of the terminal states."""
+NAMES: dict[type[Outcome], str] = {kind: kind.__struct_config__.tag for kind in get_args(Outcome)}
+"""Names of the terminal states in a saved state."""
 
 
 class Reception(StrEnum):
@@ -36,7 +36,7 @@ class Reception(StrEnum):
     """This work was never issued."""
 
 
-class Settlement(Struct, frozen=True, gc=False):
+class Receipt(Struct, frozen=True, gc=False):
     """What the ledger found out about a reported outcome."""
 
     reception: Reception
@@ -71,9 +71,9 @@ class Ledger:
     ) -> list[WorkItem]:
         """Issue rollouts of one visit. `reasons` has the reason of each index."""
         items = []
-        for work, index in zip(count(self._next, self._stride), indices):
-            item = self._running[work] = WorkItem(
-                work=work,
+        for rollout_id, index in zip(count(self._next, self._stride), indices):
+            item = self._running[rollout_id] = WorkItem(
+                work=rollout_id,
                 attempt=0,
                 group=group,
                 prompt=prompt,
@@ -89,43 +89,45 @@ class Ledger:
 
     def reissue(self, item: WorkItem) -> WorkItem:
         """Start a new attempt at work whose last attempt has ended, and return its work item."""
-        if item.work in self._running:
-            raise ValueError(f"work {item.work} is still running as attempt {self._running[item.work].attempt}")
+        if item.rollout_id in self._running:
+            raise ValueError(
+                f"work {item.rollout_id} is still running as attempt {self._running[item.rollout_id].attempt}"
+            )
         again = msgspec.structs.replace(item, attempt=item.attempt + 1, reason=f"attempt {item.attempt + 2}")
-        self._running[again.work] = again
+        self._running[again.rollout_id] = again
         self.issued += 1
         return again
 
-    def settle(self, work: int, attempt: int, outcome: Outcome) -> Settlement:
+    def finish(self, rollout_id: int, attempt: int, outcome: Outcome) -> Receipt:
         """Record the end of an attempt."""
-        item = self._running.get(work)
+        item = self._running.get(rollout_id)
         if item is not None and item.attempt == attempt:
-            del self._running[work]
+            del self._running[rollout_id]
             self.ended[NAMES[type(outcome)]] += 1
             if type(outcome) is Expired:
-                self._expired[work, attempt] = outcome.tokens
-                if len(self._expired) > MOST_EXPIRED:
+                self._expired[rollout_id, attempt] = outcome.tokens
+                if len(self._expired) > MAX_EXPIRED:
                     del self._expired[next(iter(self._expired))]
             self.tokens += outcome.tokens
-            return Settlement(Reception.ACCEPTED, item, outcome.tokens)
-        if not 0 < work * self._stride < self._next * self._stride:
+            return Receipt(Reception.ACCEPTED, item, outcome.tokens)
+        if not 0 < rollout_id * self._stride < self._next * self._stride:
             self.unknown += 1
-            return Settlement(Reception.UNKNOWN, None, 0)
+            return Receipt(Reception.UNKNOWN, None, 0)
         self.duplicates += 1
         # The owner of an expired attempt may have continued. Only the tokens generated since then are missing in the
         # account.
-        known = self._expired.pop((work, attempt), None)
+        known = self._expired.pop((rollout_id, attempt), None)
         late = 0 if known is None else max(0, outcome.tokens - known)
         self.tokens += late
-        return Settlement(Reception.DUPLICATE, None, late)
+        return Receipt(Reception.DUPLICATE, None, late)
 
-    def item(self, work: int) -> WorkItem | None:
+    def item(self, rollout_id: int) -> WorkItem | None:
         """Return the work item of the running attempt, or None if none is running."""
-        return self._running.get(work)
+        return self._running.get(rollout_id)
 
-    def attempt_of(self, work: int) -> int | None:
+    def attempt_of(self, rollout_id: int) -> int | None:
         """Return the number of the running attempt, or None if none is running."""
-        item = self._running.get(work)
+        item = self._running.get(rollout_id)
         return None if item is None else item.attempt
 
     def running(self) -> list[WorkItem]:
@@ -155,5 +157,5 @@ class Ledger:
         self._next, self.issued = state["next"], state["issued"]
         self.duplicates, self.unknown, self.tokens = state["duplicates"], state["unknown"], state["tokens"]
         self.ended = Counter(state["ended"])
-        self._running = {item.work: item for item in msgspec.convert(state["running"], list[WorkItem])}
-        self._expired = {(work, attempt): tokens for work, attempt, tokens in state["expired"]}
+        self._running = {item.rollout_id: item for item in msgspec.convert(state["running"], list[WorkItem])}
+        self._expired = {(rollout_id, attempt): tokens for rollout_id, attempt, tokens in state["expired"]}

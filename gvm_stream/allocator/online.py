@@ -6,10 +6,10 @@ and *policy versions*, both given by the caller:
     items = allocator.ask(slots, version)          # work for a sampler that has policy `version`
     told = allocator.tell(item.work, item.attempt, outcome)
     groups = allocator.batch(step)                 # None until every visit of that batch has ended
-    allocator.settle(step, version, fates)         # the learner has finished the batch; its policy is `version`
+    allocator.commit(step, version, dispositions)         # the learner has finished the batch; its policy is `version`
 
-Batch b may be sampled once b - max_lag batches are settled, and only by the policy versions from that moment on. So no
-token is more than max_lag batches old when it is trained on, and nothing has to be dropped for its age. A batch is a
+Batch b may be sampled once b - max_lag batches are committed, and only by the policy versions from that moment on. So
+no token is more than max_lag batches old when it is trained on, and nothing has to be dropped for its age. A batch is a
 fixed set of prompts: a slow (long, hard) visit is waited for, never replaced by a fast one.
 """
 
@@ -30,10 +30,11 @@ from gvm_stream.allocator.explain import Explanation, explain
 from gvm_stream.allocator.learned.estimates import population_of
 from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.ledger import Ledger, Reception
-from gvm_stream.allocator.outcome_check import energy_problem, outcome_problem
+from gvm_stream.allocator.outcome_check import grad_sq_norm_problem, outcome_problem
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.selection.census import Census, count_states
 from gvm_stream.allocator.selection.steps import SAMPLE as SAMPLE
 from gvm_stream.allocator.selection.steps import plan_step
@@ -42,19 +43,18 @@ from gvm_stream.allocator.statistics.calibration import Calibration
 from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.types import (
     ClosedGroup,
+    Disposition,
     Expired,
-    Fate,
     Outcome,
     PromptId,
     Scored,
     WorkItem,
 )
-from gvm_stream.allocator.visits import UNMADE, Visits
 
 STATE_FORMAT = 4
 
 
-class Told(msgspec.Struct, frozen=True):
+class TellResult(msgspec.Struct, frozen=True):
     """What became of an outcome."""
 
     reception: Reception
@@ -66,7 +66,7 @@ class Told(msgspec.Struct, frozen=True):
 
     @property
     def cancel(self) -> tuple[tuple[int, int], ...]:
-        """(work, attempt) of the running rollouts that are not needed any more."""
+        """(rollout id, attempt) of the running rollouts that are not needed any more."""
         return tuple(entry for group in self.closed for entry in group.cancel)
 
 
@@ -82,12 +82,12 @@ class OnlineAllocator:
         self.planner = Planner(settings, self.estimates, seed, policy)
         self.ledger = Ledger()
         self.account = TokenAccount()
-        self.settled_steps = 0
-        self._visits = Visits(
+        self.committed_steps = 0
+        self._scheduler = GroupScheduler(
             self.planner, self.prompts, self.ledger, self.account, lambda exclude: self._next_prompts(1, exclude)
         )
         self._versions = deque([0], maxlen=settings.max_lag + 1)
-        """Policy versions after each of the newest settled batches."""
+        """Policy versions after each of the newest committed batches."""
         self._retry: list[tuple[int, int, WorkItem]] = []
         """Heap of (step, work, last attempt) of the rollouts to attempt again. The oldest step is the most urgent."""
         self._ended = False
@@ -147,7 +147,7 @@ class OnlineAllocator:
 
     def start(self, version: int) -> None:
         """Set the policy version that sampling starts from."""
-        self._versions[-1] = self._visits.version = version
+        self._versions[-1] = self._scheduler.version = version
 
     def quarantine(self, prompt: PromptId) -> None:
         """Stop visiting this prompt; rollouts that are running continue. Raise KeyError for an unknown prompt."""
@@ -168,19 +168,19 @@ class OnlineAllocator:
         while len(items) < slots and not self._ended:
             if self._retry and self._retry[0][-1].min_version <= version:
                 *_, item = heappop(self._retry)
-                if self._visits.is_open(item.group):
+                if self._scheduler.is_open(item.group):
                     items.append(self.ledger.reissue(item))
-            elif visit := self._visits.next_to_launch():
-                min_version = self._visits.steps[visit.step].min_version
+            elif group := self._scheduler.next_to_launch():
+                min_version = self._scheduler.steps[group.step].min_version
                 if min_version > version:
                     break
                 # The rollouts of a prompt are issued together, so that samplers can share the work on the prompt.
-                prompt = self.prompts.ids[visit.prompt]
-                kind = "shadow-uniform" if visit.shadow else self.settings.policy
-                indices = range(len(visit.works), min(len(visit.works) + slots - len(items), visit.target))
-                reasons = _reasons(kind, visit.target)
-                issued = self.ledger.issue_all(visit.number, prompt, indices, visit.step, min_version, reasons)
-                visit.launch(*[item.work for item in issued])
+                prompt = self.prompts.ids[group.prompt]
+                kind = "shadow-uniform" if group.shadow else self.settings.policy
+                indices = range(len(group.rollout_ids), min(len(group.rollout_ids) + slots - len(items), group.target))
+                reasons = _reasons(kind, group.target)
+                issued = self.ledger.issue_all(group.number, prompt, indices, group.step, min_version, reasons)
+                group.launch(*[item.rollout_id for item in issued])
                 items += issued
             elif not self._plan_next():
                 break
@@ -192,64 +192,64 @@ class OnlineAllocator:
             return False
         if self._retry and self._retry[0][-1].min_version <= version:
             return True
-        if visit := self._visits.next_to_launch():
-            return self._visits.steps[visit.step].min_version <= version
+        if group := self._scheduler.next_to_launch():
+            return self._scheduler.steps[group.step].min_version <= version
         return self._next_step() is not None
 
     def assist(self, group: int) -> None:
         """Note that the rollouts of an open visit are given a part of the answer, so that its successes and failures do
         not count in the estimate of the prompt. Raise KeyError for a group that is not known (any more)."""
-        self._visits.visits[group].assisted = True
+        self._scheduler.visits[group].assisted = True
 
-    def tell(self, work: int, attempt: int, outcome: Outcome) -> Told:
+    def tell(self, work: int, attempt: int, outcome: Outcome) -> TellResult:
         """Take the outcome of an attempt. Outcomes may come in any order, twice, or late; those that do not count are
         recorded in the ledger and otherwise ignored.
 
         Raise ValueError for a reward that is not finite or outside the declared range, a negative number of tokens or
-        seconds, an energy that is not a finite number of at least 0, versions out of order, or numbers of other types
-        than Python's (numpy's would only be refused when the state is saved). Nothing has changed then.
+        seconds, a squared norm that is not a finite number of at least 0, versions out of order, or numbers of other
+        types than Python's (numpy's would only be refused when the state is saved). Nothing has changed then.
         """
         if problem := outcome_problem(outcome, self.settings.reward_range):
             raise ValueError(f"work {work}: {problem}")
         return self.take(work, attempt, outcome)
 
-    def take(self, work: int, attempt: int, outcome: Outcome) -> Told:
+    def take(self, work: int, attempt: int, outcome: Outcome) -> TellResult:
         """Do the same as `tell`, for an outcome that `outcome_check.outcome_problem` has found good already."""
-        settlement = self.ledger.settle(work, attempt, outcome)
-        reception, item = settlement.reception, settlement.item
+        receipt = self.ledger.finish(work, attempt, outcome)
+        reception, item = receipt.reception, receipt.item
         if item is None:
-            self.account.extend(Fate.FAILED, settlement.tokens)
-            return Told(reception)
+            self.account.extend(Disposition.FAILED, receipt.tokens)
+            return TellResult(reception)
         if isinstance(outcome, Scored):
             if (threshold := self.settings.success_threshold) is not None and outcome.success is None:
                 outcome = msgspec.structs.replace(outcome, success=bool(outcome.reward >= threshold))
         elif isinstance(outcome, UNMADE) and self._may_retry(item):
-            self._visits.attempt_failed(item, outcome)
-            heappush(self._retry, (item.step, item.work, item))
-            return Told(reception)
-        kept, closed = self._visits.record(item, outcome)
-        return Told(reception, kept, closed)
+            self._scheduler.attempt_failed(item, outcome)
+            heappush(self._retry, (item.step, item.rollout_id, item))
+            return TellResult(reception)
+        kept, closed = self._scheduler.record(item, outcome)
+        return TellResult(reception, kept, closed)
 
     def _may_retry(self, item: WorkItem) -> bool:
-        return item.attempt + 1 < self.settings.max_attempts and self._visits.is_open(item.group)
+        return item.attempt + 1 < self.settings.max_attempts and self._scheduler.is_open(item.group)
 
-    def observe_energy(self, work: int, energy: float) -> bool:
+    def observe_grad_sq_norm(self, rollout_id: int, grad_sq_norm: float) -> bool:
         """Take the squared gradient norm of a scored rollout, measured later than its verdict but before its batch is
-        settled. Return False if the work is not known (any more), or if its energy was known already.
+        committed. Return False if the work is not known (any more), or if its squared norm was known already.
 
-        Raise ValueError for an energy that is not a finite number of at least 0.
+        Raise ValueError for a squared norm that is not a finite number of at least 0.
         """
-        if problem := energy_problem(energy):
-            raise ValueError(f"work {work}: {problem}")
-        return self._visits.observe_energy(work, energy)
+        if problem := grad_sq_norm_problem(grad_sq_norm):
+            raise ValueError(f"work {rollout_id}: {problem}")
+        return self._scheduler.observe_grad_sq_norm(rollout_id, grad_sq_norm)
 
-    def drop(self, group: int, reason: str) -> Told:
+    def drop(self, group: int, reason: str) -> TellResult:
         """End a visit without training on it, for example because it is too late. The estimates still learn from its
         finished rollouts.
 
         Raise KeyError for a group that is not open.
         """
-        return Told(Reception.ACCEPTED, False, self._visits.drop(group, reason))
+        return TellResult(Reception.ACCEPTED, False, self._scheduler.drop(group, reason))
 
     def close(self) -> list[WorkItem]:
         """Stop issuing work. Return the items that are still running, which the caller should cancel."""
@@ -261,36 +261,41 @@ class OnlineAllocator:
     def batch(self, step: int) -> tuple[ClosedGroup, ...] | None:
         """Return the closed groups of a batch in the order of the plan, or None while the batch is not complete. Groups
         without a single scored rollout are left out."""
-        return self._visits.batch(step)
+        return self._scheduler.batch(step)
 
     def prompts_in(self, step: int) -> int:
-        """Return how many prompts share a batch that is planned and not settled. Raise KeyError for any other batch."""
-        return len(self._visits.steps[step].visits)
+        """Return how many prompts share a batch that is planned and not committed. Raise KeyError for any other
+        batch."""
+        return len(self._scheduler.steps[step].visits)
 
-    def settle(self, step: int, version: int, fates: Mapping[Fate, Iterable[int]]) -> None:
-        """Record that the learner has finished batch `step` and that its policy is `version`. `fates` names every
-        rollout of the batch once.
+    def commit(self, step: int, version: int, dispositions: Mapping[Disposition, Iterable[int]]) -> None:
+        """Record that the learner has finished batch `step` and that its policy is `version`. `dispositions` names
+        every rollout of the batch once.
 
-        Raise ValueError if the batch is not the next one or not complete, the version goes backwards, a fate is
-        `PENDING`, or the fates do not match the batch. Nothing has changed then.
+        Raise ValueError if the batch is not the next one or not complete, the version goes backwards, a disposition is
+        `PENDING`, or the dispositions do not match the batch. Nothing has changed then.
         """
         groups = self.batch(step)
-        if step != self.settled_steps or groups is None:
-            raise ValueError(f"batch {step} cannot be settled: the next complete one would be {self.settled_steps}")
+        if step != self.committed_steps or groups is None:
+            raise ValueError(f"batch {step} cannot be committed: the next complete one would be {self.committed_steps}")
         if version < self._versions[-1]:
             raise ValueError(f"policy version {version} is older than {self._versions[-1]}")
-        if Fate.PENDING in fates:
-            raise ValueError("pending is not the fate of a settled rollout")
-        tokens = {member.work: member.tokens for group in groups for member in group.members}
-        named = [(fate, work) for fate, works in fates.items() for work in works]
-        works = {work for _, work in named}
-        if len(named) != len(tokens) or works != tokens.keys():
+        if Disposition.PENDING in dispositions:
+            raise ValueError("pending is not the disposition of a committed rollout")
+        tokens = {member.rollout_id: member.tokens for group in groups for member in group.members}
+        named = [
+            (disposition, rollout_id) for disposition, rollout_ids in dispositions.items() for rollout_id in rollout_ids
+        ]
+        rollout_ids = {rollout_id for _, rollout_id in named}
+        if len(named) != len(tokens) or rollout_ids != tokens.keys():
             raise ValueError(
                 f"the fates of batch {step} name {len(named)} rollouts, the batch has {len(tokens)}; "
-                f"{len(tokens.keys() ^ works)} are not in both"
+                f"{len(tokens.keys() ^ rollout_ids)} are not in both"
             )
-        self._visits.settle(step, version, [(fate, work, tokens[work]) for fate, work in named])
-        self.settled_steps += 1
+        self._scheduler.commit(
+            step, version, [(disposition, rollout_id, tokens[rollout_id]) for disposition, rollout_id in named]
+        )
+        self.committed_steps += 1
         self._versions.append(version)
 
     # --- for people ---
@@ -304,7 +309,7 @@ class OnlineAllocator:
     def explain(self, prompt: PromptId) -> Explanation:
         """Return what is known of a prompt and why it gets its number of rollouts. Raise KeyError for an unknown
         prompt."""
-        return explain(prompt, self.planner, self.prompts, self._visits)
+        return explain(prompt, self.planner, self.prompts, self._scheduler)
 
     def census(self) -> Census:
         """Return how many prompts are active, solved and hopeless, and what selecting them has saved."""
@@ -319,7 +324,7 @@ class OnlineAllocator:
 
     @property
     def calibration(self) -> Calibration:
-        return self._visits.calibration
+        return self._scheduler.calibration
 
     @property
     def roster(self) -> Prompts:
@@ -345,12 +350,12 @@ class OnlineAllocator:
     @property
     def gain(self) -> Gain:
         """What the policy has saved over uniform allocation so far, measured by the shadow-uniform visits."""
-        return (self._visits.signal if self.planner.gain_measure == "signal" else self._visits.gain).estimate()
+        return (self._scheduler.signal if self.planner.gain_measure == "signal" else self._scheduler.gain).estimate()
 
     @property
     def by_acceptance(self) -> ByAcceptance:
         """Rollouts, tokens and successes of visits, by the acceptance rate that was expected before them."""
-        return self._visits.by_acceptance
+        return self._scheduler.by_acceptance
 
     @property
     def price(self) -> float:
@@ -359,15 +364,15 @@ class OnlineAllocator:
 
     @property
     def variance(self) -> float:
-        """Variance of the mean gradient of the newest settled batch, in the unit of the energies. It is computed from
-        the energies and coefficients of the rollouts. NaN before the first settled batch, and after `load_state_dict`
-        until the next one."""
-        return self._visits.variance
+        """Variance of the mean gradient of the newest committed batch, in the unit of the squared norms. It is computed
+        from the squared norms and coefficients of the rollouts. NaN before the first committed batch, and after
+        `load_state_dict` until the next one."""
+        return self._scheduler.variance
 
     @property
     def variance_target(self) -> float | None:
         """What `variance` was planned to be; None unless the policy is `elimination`."""
-        return self._visits.variance_target
+        return self._scheduler.variance_target
 
     # --- state ---
 
@@ -381,8 +386,8 @@ class OnlineAllocator:
             "planner": self.planner.state_dict(),
             "ledger": self.ledger.state_dict(),
             "account": self.account.state_dict(),
-            "visits": self._visits.state_dict(),
-            "settled_steps": self.settled_steps,
+            "visits": self._scheduler.state_dict(),
+            "settled_steps": self.committed_steps,
             "versions": list(self._versions),
             "retry": msgspec.to_builtins(self._retry),
             "ended": self._ended,
@@ -398,29 +403,29 @@ class OnlineAllocator:
         self.planner.load_state_dict(state["planner"])
         self.ledger.load_state_dict(state["ledger"])
         self.account.load_state_dict(state["account"])
-        self._visits.load_state_dict(state["visits"])
-        self.settled_steps = state["settled_steps"]
+        self._scheduler.load_state_dict(state["visits"])
+        self.committed_steps = state["settled_steps"]
         self._versions = deque(state["versions"], maxlen=self.settings.max_lag + 1)
         self._retry = msgspec.convert(state["retry"], list[tuple[int, int, WorkItem]])
         self._ended = state["ended"]
 
     def redo_unsettled(self) -> None:
-        """Make all rollouts of the unsettled batches again. Call this after `load_state_dict` if running and scored
+        """Make all rollouts of the uncommitted batches again. Call this after `load_state_dict` if running and scored
         rollouts were lost. The batches keep their prompts and plans."""
         for item in self.ledger.running():
-            self.ledger.settle(item.work, item.attempt, Expired(reason="lost with the process that ran it"))
-            self.account.add(Fate.FAILED, 0)
+            self.ledger.finish(item.rollout_id, item.attempt, Expired(reason="lost with the process that ran it"))
+            self.account.add(Disposition.FAILED, 0)
         self.account.close()
         self._retry.clear()
-        self._visits.redo()
+        self._scheduler.redo()
         self._ended = False
 
     # --- inside ---
 
     def _next_step(self) -> int | None:
         """Return the number of the batch to plan next, or None if no further batch may be planned."""
-        settings, step = self.settings, self.settled_steps + len(self._visits.steps)
-        if step > self.settled_steps + settings.max_lag or (settings.steps is not None and step >= settings.steps):
+        settings, step = self.settings, self.committed_steps + len(self._scheduler.steps)
+        if step > self.committed_steps + settings.max_lag or (settings.steps is not None and step >= settings.steps):
             return None
         return step
 
@@ -429,17 +434,17 @@ class OnlineAllocator:
         settings, step = self.settings, self._next_step()
         if step is None:
             return False
-        planned = plan_step(self.planner, self.prompts, step, self._versions[-1], self._visits.is_busy)
+        planned = plan_step(self.planner, self.prompts, step, self._versions[-1], self._scheduler.is_busy)
         if not planned:
             return False
         # The oldest policy that may sample is that after step - max_lag batches, or the first one.
-        behind = min(self.settled_steps - (step - settings.max_lag), len(self._versions) - 1)
-        self._visits.open_step(step, self._versions[-1 - behind], planned)
+        behind = min(self.committed_steps - (step - settings.max_lag), len(self._versions) - 1)
+        self._scheduler.open_step(step, self._versions[-1 - behind], planned)
         return True
 
     def _next_prompts(self, count: int, exclude: frozenset[int] = frozenset()) -> list[int]:
         return self.prompts.next(
-            count, self._versions[-1], self.settings.readmit_versions, self._visits.is_busy, exclude
+            count, self._versions[-1], self.settings.readmit_versions, self._scheduler.is_busy, exclude
         )
 
 

@@ -31,9 +31,9 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
         return f"reward {outcome.reward:g}, expected {rewards[0]:g} to {rewards[1]:g}"
     if type(outcome.success) not in TRUTH:
         return f"success {_typed(outcome.success)}, expected a bool"
-    energy = outcome.energy
-    if energy is not None and not (type(energy) in NUMBERS and 0 <= energy < math.inf):
-        return energy_problem(energy)
+    grad_sq_norm = outcome.grad_sq_norm
+    if grad_sq_norm is not None and not (type(grad_sq_norm) in NUMBERS and 0 <= grad_sq_norm < math.inf):
+        return grad_sq_norm_problem(grad_sq_norm)
     if outcome.entropy is not None and (problem := _quantity_problem("entropy", outcome.entropy)):
         return problem
     if outcome.extra_cost and not 0 <= outcome.extra_cost < math.inf:
@@ -43,9 +43,9 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
     return ""
 
 
-def energy_problem(energy: float) -> str:
-    """Return why `energy` cannot be a squared gradient norm, or an empty string if it can."""
-    return _quantity_problem("energy", energy)
+def grad_sq_norm_problem(grad_sq_norm: float) -> str:
+    """Return why `grad_sq_norm` cannot be a squared gradient norm, or an empty string if it can."""
+    return _quantity_problem("energy", grad_sq_norm)
 
 
 def _quantity_problem(name: str, value: float) -> str:

@@ -1,4 +1,4 @@
-"""The planner turns what is known of the prompts of a step into the visits to make."""
+"""The planner turns what is known of the prompts of a step into the groups of make."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from gvm_stream.allocator.apportionment import SLACK
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.learned.estimates import population_of
 from gvm_stream.allocator.learned.features import Encoded
 from gvm_stream.allocator.objectives import weights
-from gvm_stream.allocator.planning import SLACK
-from gvm_stream.allocator.policies import Outcomes, Plan, Policy, View
+from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.policies.elimination import Elimination
-from gvm_stream.allocator.policies.planned import Uniform
+from gvm_stream.allocator.policies.upfront import Uniform
 from gvm_stream.allocator.selection.selector import Selection, Selector
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.estimates import Estimates
@@ -28,8 +28,8 @@ PRICE_RATE = 0.3
 PRICE_FACTOR_RANGE = (1e-3, 1e3)
 
 
-class PlannedVisit(NamedTuple):
-    """A visit to make. With a `rule`, `rollouts` is the size of its first round."""
+class PlannedGroup(NamedTuple):
+    """A group of make. With a `rule`, `rollouts` is the size of its first round."""
 
     prompt: int
     rollouts: int
@@ -44,7 +44,7 @@ class PlannedVisit(NamedTuple):
 
 
 class Planner:
-    """Applies the policy to the prompts of a step. All that it uses comes from earlier visits, or from (seed, step)."""
+    """Applies the policy to the prompts of a step. All that it uses comes from earlier groups, or from (seed, step)."""
 
     def __init__(self, settings: Settings, estimates: Estimates, seed: int, policy: Policy | None = None) -> None:
         """Use `policy`, if it is given, instead of that of the settings."""
@@ -74,7 +74,7 @@ class Planner:
 
     @property
     def gain_measure(self) -> Literal["signal", "variance"] | None:
-        """What the gain over uniform allocation compares; None if shadow visits are made just like the others."""
+        """What the gain over uniform allocation compares; None if shadow groups are made just like the others."""
         if self.selector is not None:
             return "signal" if self.measures_signal and self.selector.has_skipped else "variance"
         settings, budget = self.settings, self.settings.budget
@@ -116,14 +116,14 @@ class Planner:
         version: int,
         budget: AnyBudget | None = None,
         selection: Selection | None = None,
-    ) -> list[PlannedVisit]:
-        """Return the visits to the prompts of a step, in the same order. `budget`, if it is given, replaces that of the
+    ) -> list[PlannedGroup]:
+        """Return the groups of the prompts of a step, in the same order. `budget`, if it is given, replaces that of the
         settings for each prompt. `selection` says how the prompts were drawn."""
         rng = self._rng(step, 0)
         view = self.view(np.array(prompts), version, rng, step)
         mean = self._shadow_rollouts
         share = self._shadow_share
-        if budget is not None:  # keeps their share of all rollouts if the other visits have fewer
+        if budget is not None:  # keeps their share of all rollouts if the other groups have fewer
             share *= min(1.0, budget.rollouts / mean)
         if self.measures_signal:
             share /= 1 - share  # of those that were not drawn uniformly
@@ -136,9 +136,9 @@ class Planner:
         rules: list[StoppingRule | None] = [None] * len(prompts)
         rest = np.flatnonzero(~shadow)
         if len(rest):
-            if isinstance(budget, Rollouts):  # the rollouts of shadow-uniform visits are part of the total
+            if isinstance(budget, Rollouts):  # the rollouts of shadow-uniform groups are part of the total
                 left = (budget.rollouts * len(prompts) - int(rollouts[shadow].sum())) / len(rest)
-                budget = Rollouts(rollouts=min(max(left, view.least), view.most))
+                budget = Rollouts(rollouts=min(max(left, view.min_rollouts), view.max_rollouts))
             plan = self._apply(view.take(rest), self._known(budget or self.settings.budget))
             if plan.rollouts.min() < 0:
                 raise ValueError(f"policy {self.settings.policy!r} plans {plan.rollouts.min()} rollouts for a prompt")
@@ -147,16 +147,16 @@ class Planner:
             if plan.rules is not None:
                 for i, rule in zip(rest.tolist(), plan.rules, strict=True):
                     rules[i] = rule
-        if selection is not None and self.estimates.knows_costs:  # before, the unit of the energies is not known
+        if selection is not None and self.estimates.knows_costs:  # before, the unit of the squared norms is not known
             self.variance_target = self._target(view, rollouts)
         columns = (rollouts.tolist(), view.weight.tolist(), _priors(view), shadow.tolist(), rules)
         spread = self.policy.between_prompts(view).tolist()
-        return [PlannedVisit(*row) for row in zip(prompts, *columns, spread, chances.tolist(), strict=True)]
+        return [PlannedGroup(*row) for row in zip(prompts, *columns, spread, chances.tolist(), strict=True)]
 
-    def stand_in(self, prompt: int, rollouts: int, version: int) -> PlannedVisit:
-        """Return a visit to another prompt that takes the place of one that is left out."""
+    def stand_in(self, prompt: int, rollouts: int, version: int) -> PlannedGroup:
+        """Return a group of another prompt that takes the place of one that is left out."""
         view = self.view(np.array([prompt]), version)
-        return PlannedVisit(prompt, rollouts, float(view.weight[0]), _priors(view)[0], shadow=False, rule=None)
+        return PlannedGroup(prompt, rollouts, float(view.weight[0]), _priors(view)[0], shadow=False, rule=None)
 
     def second_stage(self, prompts: list[int], pilot: tuple[Outcomes, ...], step: int, version: int) -> list[int]:
         """Return the numbers of further rollouts once the pilot of the whole step has ended."""
@@ -166,7 +166,7 @@ class Planner:
         return [int(n) for n in rollouts]
 
     def spent(self, visits: int, rollouts: int, tokens: int) -> None:
-        """Sequential design: adjust the price to the budget, given what the visits of a step under rules took. Nothing
+        """Sequential design: adjust the price to the budget, given what the groups of a step under rules took. Nothing
         is adjusted if the policy chooses the number of prompts, which then follows the budget."""
         if self.spreads:
             return
@@ -182,12 +182,12 @@ class Planner:
         factor = self.price_factor * math.exp(PRICE_RATE * max(-1.0, min(ratio - 1, 2.0)))
         self.price_factor = max(low, min(factor, high))
 
-    def view(self, prompts: Ints, version: int, rng: np.random.Generator | None = None, step: int = 0) -> View:
+    def view(self, prompts: Ints, version: int, rng: np.random.Generator | None = None, step: int = 0) -> PromptStats:
         s, e = self.settings, self.estimates
         posterior = e.posterior(prompts, version)
         cost = e.costs(prompts)
-        success, failure = e.energies(prompts, cost)
-        return View(
+        success, failure = e.grad_sq_norms(prompts, cost)
+        return PromptStats(
             prompts=prompts,
             posterior=posterior,
             energy_success=success,
@@ -212,7 +212,7 @@ class Planner:
     def grades(self, prompts: Ints) -> Grades | None:
         return self.estimates.rewards.grades(prompts) if self.settings.coefficient == "rloo" else None
 
-    def _target(self, view: View, rollouts: Ints) -> float:
+    def _target(self, view: PromptStats, rollouts: Ints) -> float:
         """Return the variance that the budget asks for, or else the one that it is expected to buy."""
         budget, variance = self._known(self.settings.budget), view.variance() / len(rollouts) ** 2
         if isinstance(budget, Variance):
@@ -227,12 +227,12 @@ class Planner:
             return Rollouts(rollouts=budget.rollouts)
         return budget
 
-    def _apply(self, view: View, budget: AnyBudget, *, planned: bool = False) -> Plan:
+    def _apply(self, view: PromptStats, budget: AnyBudget, *, planned: bool = False) -> Plan:
         plan = self.policy.plan if planned or self.design == "planned" else self.policy.plan_rounds
         if isinstance(budget, Tokens):
             # Responses may grow until the least rollouts cost more than the budget, which is then raised to that cost.
             # The factor allows for rounding.
-            floor = view.least * float(view.cost.mean()) * (1 + SLACK)
+            floor = view.min_rollouts * float(view.cost.mean()) * (1 + SLACK)
             budget = Tokens(rollouts=budget.rollouts, tokens=max(budget.tokens, floor))
         return plan(view, budget)
 
@@ -249,6 +249,6 @@ class Planner:
             self.selector.load_state_dict(state["selector"])
 
 
-def _priors(view: View) -> list[tuple[float, float]]:
+def _priors(view: PromptStats) -> list[tuple[float, float]]:
     a, b = view.posterior.matched()
     return list(zip(a.tolist(), b.tolist(), strict=True))

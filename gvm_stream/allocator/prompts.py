@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.prompt_sampler import WeightedPromptSampler
 from gvm_stream.allocator.selection.strata import Strata
-from gvm_stream.allocator.turns import Turns
 from gvm_stream.allocator.types import PromptId
 
 
 class Prompts:
     """Prompts by position 0..P-1. An epoch visits each usable prompt once, in an order drawn from (seed, epoch). If
-    prompts have different frequencies, `Turns` gives the order instead."""
+    prompts have different frequencies, `WeightedPromptSampler` gives the order instead."""
 
     def __init__(self, seed: int, grow: Callable[[int], None], reset: Callable[[int], None]) -> None:
         """`grow(count)` makes room for `count` more positions elsewhere; `reset(position)` clears one for reuse."""
@@ -32,7 +32,7 @@ class Prompts:
         self._epoch = 0
         self._order: Ints = np.zeros(0, np.int64)
         self._cursor = 0
-        self._turns: Turns | None = None
+        self._sampler: WeightedPromptSampler | None = None
         """Exists once prompts were added with a frequency other than 1."""
         self.strata = Strata()
         self._source: Iterator[PromptId] | None = None
@@ -47,11 +47,11 @@ class Prompts:
             raise ValueError(f"frequency = {frequency:g} must be a finite number above 0")
         fresh = list(prompts)
         self._check_new(fresh)
-        if self._turns is None and frequency != 1:
-            self._turns = Turns(self._seed)
-            self._turns.add(len(self.ids), 1.0)
-        if self._turns is not None:
-            self._turns.add(len(fresh), frequency)
+        if self._sampler is None and frequency != 1:
+            self._sampler = WeightedPromptSampler(self._seed)
+            self._sampler.add(len(self.ids), 1.0)
+        if self._sampler is not None:
+            self._sampler.add(len(fresh), frequency)
         self.position.update(zip(fresh, range(len(self.ids), len(self.ids) + len(fresh)), strict=True))
         self.ids += fresh
         self.strata.add(len(fresh), frequency, stratum)
@@ -72,12 +72,12 @@ class Prompts:
         chosen = self._from_source(count, busy)
         self._readmit(version, readmit_after)
         taken = {*exclude, *chosen}
-        if self._turns is not None:
+        if self._sampler is not None:
             usable = self.usable()
             free = usable[~np.isin(usable, list(taken))] if taken else usable
-            return chosen + self._turns.take(free, count - len(chosen))
-        most = min(count, len(chosen) + self.num_usable - sum(map(self._is_usable, taken)))
-        while len(chosen) < most:
+            return chosen + self._sampler.take(free, count - len(chosen))
+        max_prompts = min(count, len(chosen) + self.num_usable - sum(map(self._is_usable, taken)))
+        while len(chosen) < max_prompts:
             if self._cursor == len(self._order):
                 self._begin_epoch(taken)
             position = int(self._order[self._cursor])
@@ -94,14 +94,18 @@ class Prompts:
         self._readmit(version, readmit_after)
         return self.usable()
 
-    def coming(self, most: int) -> Ints:
-        """Return the positions of up to `most` prompts that come next in this epoch. If the epoch is about to end, or
-        new prompts come from a source, return those of any usable prompts."""
-        if self._turns is not None:
-            return self._turns.coming(self.usable(), most)
-        order = self._order[self._cursor : self._cursor + most]
-        if len(order) < most // 8 or self._source is not None:
-            order = self._order[:most] if len(self._order) == len(self.ids) else np.arange(min(len(self.ids), most))
+    def coming(self, max_prompts: int) -> Ints:
+        """Return the positions of up to `max_prompts` prompts that come next in this epoch. If the epoch is about to
+        end, or new prompts come from a source, return those of any usable prompts."""
+        if self._sampler is not None:
+            return self._sampler.coming(self.usable(), max_prompts)
+        order = self._order[self._cursor : self._cursor + max_prompts]
+        if len(order) < max_prompts // 8 or self._source is not None:
+            order = (
+                self._order[:max_prompts]
+                if len(self._order) == len(self.ids)
+                else np.arange(min(len(self.ids), max_prompts))
+            )
         return order[[self._is_usable(position) for position in order.tolist()]]
 
     def usable(self) -> Ints:
@@ -205,7 +209,7 @@ class Prompts:
             "cursor": self._cursor,
             "drawn": self._drawn,
             "window_order": list(self._window_order),
-            "turns": None if self._turns is None else self._turns.state_dict(),
+            "turns": None if self._sampler is None else self._sampler.state_dict(),
             "strata": list(self.strata.runs),
         }
 
@@ -224,10 +228,10 @@ class Prompts:
         self._order = np.frombuffer(state["order"], "<i8").astype(np.int64)
         self._window_order = dict.fromkeys(state["window_order"])
         if turns := state.get("turns"):  # older states have none
-            self._turns = Turns(self._seed)
-            self._turns.load_state_dict(turns)
+            self._sampler = WeightedPromptSampler(self._seed)
+            self._sampler.load_state_dict(turns)
         if "strata" in state:
             self.strata = Strata(state["strata"])
         elif not added:
-            frequencies = self._turns.frequencies.tolist() if self._turns else [1.0] * len(ids)
+            frequencies = self._sampler.frequencies.tolist() if self._sampler else [1.0] * len(ids)
             self.strata = Strata((1, frequency, "") for frequency in frequencies)

@@ -14,7 +14,7 @@ from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
 from gvm_stream.allocator.learned.estimates import LearnedEstimates
 from gvm_stream.allocator.objectives import Objective, Own
-from gvm_stream.allocator.policies import Coefficient, Design, Policy, View, make_policy
+from gvm_stream.allocator.policies import Coefficient, Design, Policy, PromptStats, make_policy
 from gvm_stream.allocator.policies.elimination import Elimination
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
@@ -98,10 +98,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         design = self.design or policy.designs[0]
         if design not in policy.designs:
             raise ValueError(f"policy {self.policy!r} has no design {design!r}, only {', '.join(policy.designs)}")
-        least = 2 if self.coefficient == "rloo" else 1
-        if not least <= self.min_rollouts <= self.budget.rollouts <= self.max_rollouts:
+        min_rollouts = 2 if self.coefficient == "rloo" else 1
+        if not min_rollouts <= self.min_rollouts <= self.budget.rollouts <= self.max_rollouts:
             raise ValueError(
-                f"min_rollouts = {self.min_rollouts} (at least {least} with {self.coefficient}), budget.rollouts = "
+                f"min_rollouts = {self.min_rollouts} (at least {min_rollouts} with {self.coefficient}), "
+                f"budget.rollouts = "
                 f"{self.budget.rollouts:g} and max_rollouts = {self.max_rollouts} must be in this order"
             )
         for name, value, low in (
@@ -153,7 +154,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         once."""
         one, zero = np.ones(1), np.zeros(1, np.int64)
         a, b = self.prior
-        view = View(
+        view = PromptStats(
             prompts=zero,
             posterior=Posterior.of(a * one, b * one),
             energy_success=one,

@@ -6,7 +6,8 @@ They are plain msgspec structs, so that the service can put them on the wire and
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Literal
+from operator import attrgetter
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
@@ -20,11 +21,24 @@ class Struct(msgspec.Struct, frozen=True, gc=False):
     """Base class of structs that never form reference cycles, so that the garbage collector need not track them."""
 
 
-class WorkItem(Struct, frozen=True, kw_only=True, gc=False):
+class HasRolloutId:
+    """For structs with the field `work`, which keeps this name in messages, saved states and constructors."""
+
+    __slots__ = ()
+    if TYPE_CHECKING:
+
+        @property
+        def rollout_id(self) -> int: ...
+
+    else:
+        rollout_id = property(attrgetter("work"), doc="Identity of the rollout, the same for all attempts at it.")
+
+
+class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False):
     """One rollout to make: attempt number `attempt` at rollout `index` of `group`."""
 
     work: int
-    """Identity of the rollout, the same for all attempts at it."""
+    """Identity of the rollout, also as `rollout_id`."""
     attempt: int
     """0 for the first attempt."""
     group: int
@@ -64,6 +78,10 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
     """Whether the response is right. None leaves it to `Settings.success_threshold`."""
 
     @property
+    def grad_sq_norm(self) -> float | None:
+        return self.energy
+
+    @property
     def accepted(self) -> bool:
         return self.reward >= SUCCESS_REWARD if self.success is None else self.success  # `is_success`, without a call
 
@@ -100,8 +118,8 @@ class Expired(Struct, tag="expired", frozen=True, kw_only=True, gc=False):
 Outcome = Scored | Unscorable | Cancelled | Failed | Expired
 
 
-class Fate(StrEnum):
-    """What became of the tokens of a rollout. Every generated token has exactly one fate."""
+class Disposition(StrEnum):
+    """What became of the tokens of a rollout. Every generated token has exactly one disposition."""
 
     PENDING = "pending"
     TRAINED = "trained"
@@ -127,7 +145,7 @@ Exit = Literal["all_ended", "rule", "no_signal", "missing_verdicts", "empty_stag
 """
 
 
-class Member(Struct, frozen=True, kw_only=True, gc=False):
+class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False):
     """A scored rollout of a closed group."""
 
     work: int
@@ -172,6 +190,7 @@ class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):
     reason: str
     """Why the visit ended, as a text for people."""
     cancel: tuple[tuple[int, int], ...] = ()
-    """(work, attempt) of the rollouts that are still running but not needed any more. The caller should cancel them."""
+    """(rollout id, attempt) of the rollouts that are still running but not needed any more. The caller should cancel
+    them."""
     unused: tuple[int, ...] = ()
-    """Work ids of the scored rollouts that are not among the members. They are not needed any more."""
+    """Rollout ids of the scored rollouts that are not among the members. They are not needed any more."""

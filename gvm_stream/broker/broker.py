@@ -20,7 +20,7 @@ from gvm_stream.broker import status
 from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.joining import check_hello, first_batch
 from gvm_stream.broker.peers import Peer, PeerTable, absent_producer
-from gvm_stream.broker.samples import Samples
+from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.spool import Saved
 from gvm_stream.broker.status import WaitClock
 from gvm_stream.config import Config
@@ -46,7 +46,7 @@ class Broker:
     def __init__(
         self,
         config: Config,
-        agreed: dict[str, str],
+        shared_config: dict[str, str],
         prompts: PromptSet,
         metrics: Metrics,
         *,
@@ -57,11 +57,11 @@ class Broker:
     ) -> None:
         """Continue from `saved` if it holds anything. With None, no journal is kept. `before` is the configuration that
         the run had until now; None means the same. Raise StreamError if `saved` does not fit this run."""
-        self.config, self._agreed, self._metrics, self.run = config, agreed, metrics, run
-        self.work = Dispatcher(config, prompts, metrics, durable=saved is not None)
+        self.config, self._shared_config, self._metrics, self.run = config, shared_config, metrics, run
+        self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
         if saved is not None:
-            self.work.restore(saved, prompts, before or config)
-        self.samples = Samples(config.run.seed)
+            self.dispatcher.restore(saved, prompts, before or config)
+        self.samples = RolloutReservoir(config.run.seed)
         self.peers = PeerTable()
         self.outbox: deque[tuple[bytes, m.ToPeer]] = deque()
         self.replays: deque[tuple[bytes, int]] = deque()
@@ -80,7 +80,7 @@ class Broker:
         """Number of processes that died, by role, since this allocator process was started."""
         self.spool_bytes = self.spool_waiting = 0
         """Size of the spool in bytes and number of turns that wait to be written; `broker.writer` sets both."""
-        self._seconds_before = self.work.state.seconds
+        self._seconds_before = self.dispatcher.state.seconds
         self._started_at = self._ticked_at = self.progress_at = now
         self.connected_s = self.verifying_s = 0.0
         """Sum of the time that producers were connected, and of the part in which they only waited for verdicts, since
@@ -92,7 +92,7 @@ class Broker:
         self.unaccounted_tokens = 0
         self.waiting = WaitClock()
         self._await_owners(now)
-        if self.work.state.ended:  # a peer that has not been told of the end says hello within this time
+        if self.dispatcher.state.ended:  # a peer that has not been told of the end says hello within this time
             self._farewell_s = config.stream.silence_s
             self._end(now)
 
@@ -108,8 +108,8 @@ class Broker:
         if peer is None or peer.joined_at is None:
             self._send(identity, m.Unknown())
             return
-        peer.heard_at = now
-        if isinstance(message, m.Rollouts) and peer.role == "producer":
+        peer.last_seen_at = now
+        if isinstance(message, m.RolloutReport) and peer.role == "producer":
             self._rollouts(peer, message)
             return
         self._take_reports(now)
@@ -145,22 +145,22 @@ class Broker:
             self._leave(peer, why, now)
         for peer in self.peers.of("producer"):
             stalled = peer.stalled(now, stream.progress_s)
-            self.work.expire(peer, stalled, f"no new token for {stream.progress_s:g} s", self.seconds(now))
+            self.dispatcher.expire(peer, stalled, f"no new token for {stream.progress_s:g} s", self.seconds(now))
             if stalled:
-                self._send(peer.identity, m.Cancel(works=tuple(s.work for s in stalled), reason="no progress"))
+                self._send(peer.identity, m.Cancel(works=tuple(s.rollout_id for s in stalled), reason="no progress"))
             astray = peer.astray(now, stream.silence_s)
-            self.work.expire(peer, astray, f"{peer.label} has never got it", self.seconds(now))
-            peer.owed.difference_update((lease.work, lease.attempt) for lease in astray)
+            self.dispatcher.expire(peer, astray, f"{peer.label} has never got it", self.seconds(now))
+            peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in astray)
         if not self.stopping and now - self.progress_at > stream.progress_s:
             waits = "; ".join(f"{wait.who}: {wait.what}" for wait in self.waits(now)) or "nothing that it knows of"
             self.fail(f"no progress for {stream.progress_s:g} s; waits: {waits}", now)
-        if problem := self.work.state.record.hopeless():
+        if problem := self.dispatcher.state.record.hopeless():
             self.fail(problem, now)
         elapsed, self._ticked_at = now - self._ticked_at, now
         producers = self.peers.of("producer")
         self.connected_s += elapsed * len(producers)
         self.verifying_s += elapsed * sum(peer.waiting_for == "verdicts" for peer in producers)
-        self.work.tally.show(self._metrics)
+        self.dispatcher.tally.show(self._metrics)
         status.export(self, self._metrics, now, elapsed)
 
     def unreachable(self, identity: bytes, now: float) -> None:
@@ -173,37 +173,39 @@ class Broker:
     # --- joining and leaving ---
 
     def _await_owners(self, now: float) -> None:
-        """After a restart, expect a hello from every producer that has work in hand. A producer that stays silent is
+        """After a restart, expect a hello from every producer that has work in flight. A producer that stays silent is
         taken for dead."""
-        works: dict[str, dict[int, int]] = {}
-        for work, owner in self.work.state.owners.items():
-            works.setdefault(owner, {})[work] = self.work.state.attempt_of(work)
-        for owner, in_hand in works.items():
-            self.peers.add(absent_producer(owner, in_hand, now))
+        rollout_ids: dict[str, dict[int, int]] = {}
+        for rollout_id, owner in self.dispatcher.state.owners.items():
+            rollout_ids.setdefault(owner, {})[rollout_id] = self.dispatcher.state.attempt_of(rollout_id)
+        for owner, in_flight in rollout_ids.items():
+            self.peers.add(absent_producer(owner, in_flight, now))
 
     def _hello(self, identity: bytes, hello: m.Hello, now: float) -> None:
-        peer = Peer(identity, hello.role, hello.name, hello.epoch, heard_at=now, joined_at=now)
+        peer = Peer(identity, hello.role, hello.name, hello.epoch, last_seen_at=now, joined_at=now)
         try:
-            check_hello(identity, hello, self._agreed)
-            next_step = first_batch(hello, self.work.state) if hello.role == "learner" else 0
+            check_hello(identity, hello, self._shared_config)
+            next_step = first_batch(hello, self.dispatcher.state) if hello.role == "learner" else 0
             replaced = self.peers.add(peer)
         except StreamError as error:
             log.warning("%s %s refused: %s", hello.role, hello.name, error)
             self._send(identity, m.Refused(reason=str(error)))
             return
-        settled = self.work.state.allocator.settled_steps
-        self._send(identity, m.Welcome(run=self.run, next_step=next_step, settled=settled, weights=self.weights))
+        committed = self.dispatcher.state.allocator.committed_steps
+        self._send(identity, m.Welcome(run=self.run, next_step=next_step, settled=committed, weights=self.weights))
         if hello.role == "producer":
-            peer.heard = self.work.state.heard.get(peer.key, 0)
+            peer.last_seq = self.dispatcher.state.last_seq.get(peer.key, 0)
             self._take_over(peer, replaced, hello, now)
         elif hello.role == "learner":
             self.wanted, self.checkpoints = None, hello.checkpoints
-            # The learner is at most one batch ahead of what is settled.
-            lost = max(hello.checkpoints, default=0) - 1 - settled if hello.step is None else 0
+            # The learner is at most one batch ahead of what is committed.
+            lost = max(hello.checkpoints, default=0) - 1 - committed if hello.step is None else 0
             if lost > 0 and not self.lost_batches:
-                self.work.lose(lost)
-            if next_step < settled:
-                log.info("learner %s goes on after batch %d and trains again up to %d", hello.name, next_step, settled)
+                self.dispatcher.lose(lost)
+            if next_step < committed:
+                log.info(
+                    "learner %s goes on after batch %d and trains again up to %d", hello.name, next_step, committed
+                )
         if hello.role != "observer":
             self.lost[hello.role] += replaced is not None and replaced.identity != identity
             log.info("%s %s has joined%s", hello.role, hello.name, " again" if replaced else "")
@@ -212,22 +214,22 @@ class Broker:
             self._send(identity, self.stopping)
 
     def _take_over(self, peer: Peer, replaced: Peer | None, hello: m.Hello, now: float) -> None:
-        """After a producer's hello, compare the work that it has in hand with its leases, and settle the
+        """After a producer's hello, compare the work that it has in flight with its leases, and commit the
         differences."""
         if replaced is not None and replaced.identity == peer.identity:
             peer.leases = replaced.leases
         elif replaced is not None:
-            self.work.release(replaced, "started again", self.seconds(now))
+            self.dispatcher.release(replaced, "started again", self.seconds(now))
         lost, foreign = peer.reconcile(hello.in_hand, now)
-        self.work.expire(peer, lost, f"{peer.label} has never got it", self.seconds(now))
-        peer.owed.difference_update((lease.work, lease.attempt) for lease in lost)
+        self.dispatcher.expire(peer, lost, f"{peer.label} has never got it", self.seconds(now))
+        peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in lost)
         if foreign:
             self._send(peer.identity, m.Cancel(works=tuple(foreign), reason="it is no longer yours"))
 
     def _goodbye(self, peer: Peer, goodbye: m.Goodbye, now: float) -> None:
         if peer.role != "observer":
             log.info("%s has left: %s", peer.label, goodbye.reason)
-        reported = self.work.state.reported[peer.key]
+        reported = self.dispatcher.state.reported[peer.key]
         if peer.role == "producer" and goodbye.generated_tokens != reported:
             unaccounted = goodbye.generated_tokens - reported
             log.error("%s generated %d tokens more than it reported", peer.label, unaccounted)
@@ -241,7 +243,7 @@ class Broker:
 
     def _leave(self, peer: Peer, why: str, now: float) -> None:
         self.peers.remove(peer.identity)
-        self.work.release(peer, why, self.seconds(now))
+        self.dispatcher.release(peer, why, self.seconds(now))
         if peer.role == "learner":
             self.wanted = None
 
@@ -262,11 +264,11 @@ class Broker:
                 peer.version = message.version
                 self.progress_at = now
 
-    def _rollouts(self, peer: Peer, message: m.Rollouts) -> None:
+    def _rollouts(self, peer: Peer, message: m.RolloutReport) -> None:
         """Take messages of rollouts in the order of their numbers, each once. After a gap, the producer is told the
         number of the last message taken, and sends the later ones again."""
-        if message.seq == peer.heard + 1:
-            peer.heard = message.seq
+        if message.seq == peer.last_seq + 1:
+            peer.last_seq = message.seq
             peer.reports += message.rollouts
         self._reporting[peer.identity] = peer
 
@@ -277,13 +279,13 @@ class Broker:
             return
         interrupted = self.stopping is not None and not self.stopping.final
         for peer in self._reporting.values():
-            if peer.heard > self.work.state.heard.get(peer.key, 0):  # also for a message without rollouts
+            if peer.last_seq > self.dispatcher.state.last_seq.get(peer.key, 0):  # also for a message without rollouts
                 reports, peer.reports = peer.reports, []
-                self.samples.see(reports, self.work.state)
-                for problem in self.work.receive(peer, reports, self.seconds(now), stopping=interrupted):
+                self.samples.see(reports, self.dispatcher.state)
+                for problem in self.dispatcher.receive(peer, reports, self.seconds(now), stopping=interrupted):
                     self.refuse(problem)
                 self.progress_at = now
-            self._send(peer.identity, m.Received(seq=peer.heard))
+            self._send(peer.identity, m.Received(seq=peer.last_seq))
         self._reporting.clear()
 
     def _from_learner(self, peer: Peer, message: FromLearner, now: float) -> None:
@@ -301,79 +303,83 @@ class Broker:
     def _published(self, message: m.Published) -> None:
         if self.weights is not None and message.weights.version <= self.weights.version:
             return  # repeated after a hello
-        self.work.published(message.weights.version, message.step)
+        self.dispatcher.published(message.weights.version, message.step)
         self.weights = message.weights
         set_version(message.weights.version)
         for producer in self.peers.of("producer"):
             self._send(producer.identity, m.NewWeights(weights=message.weights))
 
     def _checkpointed(self, peer: Peer, message: m.Checkpointed) -> None:
-        settled = self.work.state.allocator.settled_steps
-        if not message.steps or not all(0 <= step <= settled for step in message.steps):
-            self.refuse(f"{peer.label} has checkpoints after batches {list(message.steps)}, {settled} are settled")
+        committed = self.dispatcher.state.allocator.committed_steps
+        if not message.steps or not all(0 <= step <= committed for step in message.steps):
+            self.refuse(f"{peer.label} has checkpoints after batches {list(message.steps)}, {committed} are settled")
             return
         self.checkpoints = message.steps
-        self.work.cover(message.steps)
+        self.dispatcher.cover(message.steps)
 
     def _batch_wanted(self, peer: Peer, step: int) -> None:
-        state = self.work.state
-        if step < state.covered:
-            self.refuse(f"{peer.label} asks for batch {step}, all before {state.covered} are in its checkpoints")
-        elif step < state.allocator.settled_steps:
+        state = self.dispatcher.state
+        if step < state.oldest_checkpoint_step:
+            self.refuse(
+                f"{peer.label} asks for batch {step}, all before {state.oldest_checkpoint_step} are in its checkpoints"
+            )
+        elif step < state.allocator.committed_steps:
             self.replays.append((peer.identity, step))
         else:
             self.wanted = step
 
     def _step_done(self, peer: Peer, done: m.StepDone, now: float) -> None:
-        settled = self.work.state.allocator.settled_steps
-        if done.step > settled:
-            self.fail(f"the learner is done with batch {done.step}, the allocator stands after {settled}", now)
+        committed = self.dispatcher.state.allocator.committed_steps
+        if done.step > committed:
+            self.fail(f"the learner is done with batch {done.step}, the allocator stands after {committed}", now)
             return
-        if done.step == settled:
+        if done.step == committed:
             try:
-                self.work.settle(done, self.seconds(now))
+                self.dispatcher.commit(done, self.seconds(now))
             except ValueError as error:
                 self.fail(f"the learner's account of batch {done.step} does not fit: {error}", now)
                 return
         else:
             self._metrics.count("gvm_batches_repeated")
-        self._send(peer.identity, m.Settled(step=done.step))
+        self._send(peer.identity, m.StepAck(step=done.step))
 
     # --- handing out work and batches, and ending the run ---
 
     def advance(self, now: float) -> None:
         """Do whatever the state allows: hand out work and batches, or end the run."""
-        work, allocator = self.work, self.work.state.allocator
+        dispatcher, allocator = self.dispatcher, self.dispatcher.state.allocator
         self._take_reports(now)
         if self.stopping or self.weights is None:
             return
         learners = self.peers.of("learner")
-        trained = self.config.run.steps == allocator.settled_steps
+        trained = self.config.run.steps == allocator.committed_steps
         if allocator.exhausted and not trained:
             self.fail("no rollout of any prompt can be made: all prompts are quarantined (see the log)", now)
             return
-        if trained and work.state.evaluation.current is None and self.config.run.steps in self.checkpoints:
-            self.work.end()
+        if trained and dispatcher.state.evaluation.current is None and self.config.run.steps in self.checkpoints:
+            self.dispatcher.end()
             self._end(now)
             return
         self._cancel_what_is_over()
-        for peer, order in work.dispatch(self.peers.of("producer"), now):
+        for peer, order in dispatcher.dispatch(self.peers.of("producer"), now):
             self._send(peer.identity, order)
         # The result of the previous batch may still be on its way, or lost. The learner repeats it while it waits.
-        batch = work.batch(self.wanted) if learners and self.wanted == allocator.settled_steps else None
+        batch = dispatcher.batch(self.wanted) if learners and self.wanted == allocator.committed_steps else None
         if batch is not None:
             self.wanted = None
             self._send(learners[0].identity, batch)
 
     def _cancel_what_is_over(self) -> None:
         """Tell producers to cancel the rollouts whose visit has ended."""
-        over, self.work.cancel = self.work.cancel, set()
+        over, self.dispatcher.cancel = self.dispatcher.cancel, set()
         if not over:
             return
         for peer in self.peers.of("producer"):
-            works = tuple(work for work, lease in peer.leases.items() if (work, lease.attempt) in over)
-            if works:
-                self._send(peer.identity, m.Cancel(works=works, reason="its visit has ended"))
+            rollout_ids = tuple(
+                rollout_id for rollout_id, lease in peer.leases.items() if (rollout_id, lease.attempt) in over
+            )
+            if rollout_ids:
+                self._send(peer.identity, m.Cancel(works=rollout_ids, reason="its visit has ended"))
 
     def stop(self, reason: str, now: float) -> None:
         """End the run early but in order, with a checkpoint, the report and goodbyes."""
@@ -388,13 +394,13 @@ class Broker:
             self._begin_stop(reason, now)
 
     def _end(self, now: float) -> None:
-        if problem := self.work.state.record.hopeless(least=1):
+        if problem := self.dispatcher.state.record.hopeless(min_judged=1):
             self.fail(problem, now)
             return
         self._begin_stop("all batches are done", now, final=True)
 
     def _begin_stop(self, reason: str, now: float, *, final: bool = False) -> None:
-        stop = m.Stop(reason=reason, final=final, evaluated=self.work.state.record.best())
+        stop = m.Stop(reason=reason, final=final, evaluated=self.dispatcher.state.record.best())
         self.stopping, self._stopped_at = stop, now
         for role in ("producer", "learner"):
             for peer in self.peers.of(role):
@@ -415,8 +421,8 @@ class Broker:
 
     @property
     def lost_batches(self) -> int:
-        """Number of settled batches that the spool has lost in the course of the run."""
-        return self.work.state.lost_batches
+        """Number of committed batches that the spool has lost in the course of the run."""
+        return self.dispatcher.state.lost_batches
 
     @property
     def version(self) -> int:

@@ -15,28 +15,28 @@ import msgspec
 import numpy as np
 import xxhash
 
-from gvm_stream.allocator.outcome_check import energy_problem
+from gvm_stream.allocator.outcome_check import grad_sq_norm_problem
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
+    Disposition,
     Expired,
     Failed,
-    Fate,
     Outcome,
     Scored,
     WorkItem,
 )
 from gvm_stream.broker.journal import (
     Asked,
-    Covered,
-    Ended,
+    AttemptResult,
+    CheckpointsAdvanced,
     Entry,
     Lost,
-    Published,
     Reported,
     Restarted,
-    Result,
+    RunEnded,
     Trained,
+    WeightsPublished,
     encode_entry,
 )
 from gvm_stream.broker.peers import Lease, Peer
@@ -77,14 +77,14 @@ class Dispatcher:
         self._metrics = metrics
         self._max_tokens = config.sampling.max_tokens
         self._learner_measures = config.learner.energies != "off"
-        """True if the learner measures gradient energies. The producers' estimates are then not used, because they are
+        """True if the learner measures gradient norms. The producers' estimates are then not used, because they are
         in another unit."""
         self._config = config
         self.state = initial_state(config, prompts)
         heldout_sets = {set_of(prompt.id) for prompt in prompts.heldout} - {""}
         metrics.name_labels("gvm_heldout_set_accuracy", sorted(heldout_sets))
         self.cancel: set[tuple[int, int]] = set()
-        """Running rollouts to cancel because their visit has ended, as (work, attempt)."""
+        """Running rollouts to cancel because their visit has ended, as (rollout id, attempt)."""
         self._batch: m.Batch | None = None
         """The last complete batch."""
         self.tally = Tally()
@@ -108,7 +108,7 @@ class Dispatcher:
             recover(state, saved.snapshot, saved.journal)
             self.state.continue_from(state)
             self._entries = self._entries_per_snapshot  # the journal before this point needs the other configuration
-        if self.state.allocator.settled_steps < self._config.run.steps:
+        if self.state.allocator.committed_steps < self._config.run.steps:
             self.state.ended = False
         entry = Restarted()
         self.state.apply(entry)
@@ -117,7 +117,8 @@ class Dispatcher:
             self.lose(saved.lost_batches)
 
     def lose(self, batches: int) -> None:
-        """Note that the spool has lost settled batches. This is in the next snapshot, which therefore follows soon."""
+        """Note that the spool has lost committed batches. This is in the next snapshot, which therefore follows
+        soon."""
         log.error("the allocator's spool has lost the last %d batches, which are sampled and trained on again", batches)
         self.state.lost_batches += batches
         self._entries = self._entries_per_snapshot
@@ -164,12 +165,12 @@ class Dispatcher:
         problems: list[str] = []
         results = []
         for rollout, (payload, problem) in zip(rollouts, open_rollouts(rollouts), strict=True):
-            work, digest = rollout.work, 0
+            rollout_id, digest = rollout.rollout_id, 0
             outcome: Outcome = rollout.outcome
             if outcome.tokens > self._max_tokens:
                 problem = f"{outcome.tokens} tokens, sampling.max_tokens is {self._max_tokens}"
             if problem:
-                problems.append(f"work {work} of {peer.label}: {problem}")
+                problems.append(f"work {rollout_id} of {peer.label}: {problem}")
                 outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, self._max_tokens)))
             elif payload is not None:
                 digest = xxhash.xxh3_64_intdigest(payload.tokens)
@@ -177,19 +178,21 @@ class Dispatcher:
                 outcome = msgspec.structs.replace(
                     outcome,
                     entropy=_entropy(payload, outcome.tokens),
-                    energy=None if self._learner_measures else outcome.energy,
+                    energy=None if self._learner_measures else outcome.grad_sq_norm,
                 )
             elif type(outcome) is Cancelled and stopping:
                 outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens)
             rejected = rollout.rejected[: m.MAX_ANSWER_CHARACTERS]
-            results.append(Result(work, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed))
-            peer.returned(work, rollout.attempt)
+            results.append(
+                AttemptResult(rollout_id, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed)
+            )
+            peer.returned(rollout_id, rollout.attempt)
         extra_tokens = sum([rollout.extra_tokens for rollout in rollouts])
-        entry = Reported(peer.key, peer.heard, tuple(results), seconds, extra_tokens)
+        entry = Reported(peer.key, peer.last_seq, tuple(results), seconds, extra_tokens)
         effects = self.state.apply_reported(entry)
         self._note(entry)
         for step, position in effects.kept:
-            self._changes.rollouts.setdefault(step, {})[rollouts[position].work] = rollouts[position].payload
+            self._changes.rollouts.setdefault(step, {})[rollouts[position].rollout_id] = rollouts[position].payload
         self._take_effect(effects)
         return problems
 
@@ -197,13 +200,13 @@ class Dispatcher:
         """End these leases, because the producer is dead or stuck. Their work can be issued again."""
         if not leases:
             return
-        items = ((lease.work, lease.attempt, min(lease.tokens, self._max_tokens)) for lease in leases)
+        items = ((lease.rollout_id, lease.attempt, min(lease.tokens, self._max_tokens)) for lease in leases)
         entry = Lost(why, tuple(items), seconds)
         effects = self.state.apply_lost(entry)
         self._note(entry)
         self._take_effect(effects)
         for lease in leases:
-            log.debug("work %d expired: %s", lease.work, why)
+            log.debug("work %d expired: %s", lease.rollout_id, why)
             peer.lose(lease)
 
     def release(self, peer: Peer, why: str, seconds: float) -> None:
@@ -214,7 +217,7 @@ class Dispatcher:
 
     def published(self, version: int, step: int) -> None:
         """Note that the learner has published `version`, which was trained on `step` batches."""
-        entry = Published(version, step)
+        entry = WeightsPublished(version, step)
         self.state.apply_published(entry)
         self._note(entry)
 
@@ -230,40 +233,40 @@ class Dispatcher:
             )
         return self._batch
 
-    def settle(self, done: m.StepDone, seconds: float) -> None:
-        """Settle a batch that the learner has finished. Raise ValueError if the fates in `done` do not fit the
+    def commit(self, done: m.StepDone, seconds: float) -> None:
+        """Commit a batch that the learner has finished. Raise ValueError if the dispositions in `done` do not fit the
         batch."""
-        energies = {}
-        for work, energy in done.energies.items():
-            if problem := energy_problem(energy):
-                log.warning("the learner's energy of work %d is not used: %s", work, problem)
+        grad_sq_norms = {}
+        for rollout_id, grad_sq_norm in done.energies.items():
+            if problem := grad_sq_norm_problem(grad_sq_norm):
+                log.warning("the learner's energy of work %d is not used: %s", rollout_id, problem)
                 self._metrics.count("gvm_messages_refused")
             else:
-                energies[work] = energy
-        done = msgspec.structs.replace(done, energies=energies)
+                grad_sq_norms[rollout_id] = grad_sq_norm
+        done = msgspec.structs.replace(done, energies=grad_sq_norms)
         batch, groups = self.batch(done.step), self.state.allocator.batch(done.step)
         entry = Trained(done, seconds)
         self.state.apply_trained(entry)
         self._note(entry)
         assert batch is not None
         assert groups is not None, "a batch that is settled was complete"
-        self._changes.settled.append((done.step, _encode(batch)))
-        self._count_stale(groups, set(done.fates.get(Fate.STALE, ())))
+        self._changes.committed.append((done.step, _encode(batch)))
+        self._count_stale(groups, set(done.fates.get(Disposition.STALE, ())))
 
     def cover(self, steps: Sequence[int]) -> None:
         """Let the spool delete the batches that no checkpoint needs. `steps` has, for each complete checkpoint, the
         number of batches trained on before it."""
         oldest = min(steps)
-        if oldest > self.state.covered:
-            entry = Covered(oldest)
+        if oldest > self.state.oldest_checkpoint_step:
+            entry = CheckpointsAdvanced(oldest)
             self.state.apply(entry)
             self._note(entry)
-            self._changes.covered = oldest
+            self._changes.oldest_checkpoint_step = oldest
 
     def end(self) -> None:
         """Note that nothing is left to do. An allocator that is killed during the goodbyes and started again then does
         not wait for processes that have already ended."""
-        entry = Ended()
+        entry = RunEnded()
         self.state.apply(entry)
         self._note(entry)
 
@@ -298,18 +301,18 @@ class Dispatcher:
         for group in groups if stale else ():
             acceptance = group.successes / (group.successes + group.failures)
             for member in group.members:
-                if member.work in stale:
+                if member.rollout_id in stale:
                     self._metrics.observe("gvm_stale_acceptance", acceptance)
                     self._metrics.observe("gvm_stale_response_tokens", member.tokens)
 
     def _order(self, item: WorkItem) -> m.WorkOrder:
         prompt = self._prompts[item.prompt]
         return m.WorkOrder(
-            work=item.work,
+            work=item.rollout_id,
             attempt=item.attempt,
             prompt=item.prompt,
             prompt_tokens=self._prepared(prompt, item.step, item.group)
-            if kind_of(item.work) is SampleKind.TRAINING
+            if kind_of(item.rollout_id) is SampleKind.TRAINING
             else prompt.tokens,
             answer=prompt.answer,
             verifier=prompt.verifier,
@@ -331,7 +334,7 @@ class Dispatcher:
             shadow=group.shadow,
             rollouts=tuple(
                 m.TrainRollout(
-                    work=member.work,
+                    work=member.rollout_id,
                     reward=member.reward,
                     success=member.success,
                     tokens=b"",
@@ -353,7 +356,7 @@ class Dispatcher:
         return tuple(
             (item.step, item.group, method.choose(item, *_ids(self._prompts[item.prompt]), self.state.allocator))
             for item in items
-            if kind_of(item.work) is SampleKind.TRAINING and not item.index and not item.attempt
+            if kind_of(item.rollout_id) is SampleKind.TRAINING and not item.index and not item.attempt
         )
 
     def _prepared(self, prompt: Prompt, step: int, group: int) -> bytes:

@@ -14,7 +14,7 @@ import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.ledger import Ledger, Reception
-from gvm_stream.allocator.types import Cancelled, Expired, Failed, Fate, Outcome, PromptId, Scored, WorkItem
+from gvm_stream.allocator.types import Cancelled, Disposition, Expired, Failed, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.data.prompts import set_of
 from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.verify.reward.history import PartMeans
@@ -39,8 +39,8 @@ def pass_at_k_errors(counts: Iterable[tuple[int, int]]) -> dict[str, float]:
 def _chances(counts: Iterable[tuple[int, int]]) -> dict[str, list[float]]:
     """Return for each k the estimated chance of every prompt that has at least k samples."""
     counts = list(counts)
-    most, k, found = max((n for n, _ in counts), default=0), 1, {}
-    while k <= most:
+    max_k, k, found = max((n for n, _ in counts), default=0), 1, {}
+    while k <= max_k:
         found[str(k)] = [(math.comb(n, k) - math.comb(n - c, k)) / math.comb(n, k) for n, c in counts if n >= k]
         k *= 2
     return found
@@ -60,7 +60,7 @@ class EvalRound(msgspec.Struct):
     rewards: list[float] = []
     prompts: list[PromptId] = []
     """The prompt of each reward in `rewards`. Rounds saved by an older version of the program may have fewer."""
-    cut: int = 0
+    truncated: int = msgspec.field(default=0, name="cut")
     """Number of scored responses that were cut off at the length cap."""
     successes: list[bool] = []
     """Of the last rewards. Any before them are a success from 0.5 on."""
@@ -120,7 +120,8 @@ class EvalRound(msgspec.Struct):
 
 
 class Evaluation:
-    """Runs evaluation rounds one after another. Their work ids are negative, so they differ from those of training."""
+    """Runs evaluation rounds one after another. Their rollout ids are negative, so they differ from those of
+    training."""
 
     def __init__(
         self, prompts: list[PromptId], account: TokenAccount, max_attempts: int, max_tokens: int = 1 << 62
@@ -168,29 +169,29 @@ class Evaluation:
             )
         return items
 
-    def tell(self, work: int, attempt: int, outcome: Outcome) -> tuple[Reception, EvalRound | None]:
+    def tell(self, rollout_id: int, attempt: int, outcome: Outcome) -> tuple[Reception, EvalRound | None]:
         """Take the outcome of an attempt. Return how it was received, and the round if this outcome completes it."""
-        settlement = self.ledger.settle(work, attempt, outcome)
-        reception, item, tokens = settlement.reception, settlement.item, settlement.tokens
+        receipt = self.ledger.finish(rollout_id, attempt, outcome)
+        reception, item, tokens = receipt.reception, receipt.item, receipt.tokens
         if item is None:
-            self._account.extend(Fate.FAILED, tokens)
+            self._account.extend(Disposition.FAILED, tokens)
             return reception, None
         current = self.current
         assert current is not None, "work of a round is issued and settled while the round is current"
         match outcome:
             case Scored(reward=reward):
                 current.add(item.prompt, reward, success=outcome.accepted)
-                current.cut += outcome.tokens >= self._max_tokens
-                self._account.add(Fate.EVALUATION, tokens)
+                current.truncated += outcome.tokens >= self._max_tokens
+                self._account.add(Disposition.EVALUATION, tokens)
             case Cancelled():
-                self._account.add(Fate.CANCELLED, tokens)
+                self._account.add(Disposition.CANCELLED, tokens)
             case Failed() | Expired():
-                self._account.add(Fate.FAILED, tokens)
+                self._account.add(Disposition.FAILED, tokens)
                 if attempt + 1 < self._max_attempts:
                     self._retry.append(item)
                     return reception, None
             case _:
-                self._account.add(Fate.UNSCORABLE, tokens)
+                self._account.add(Disposition.UNSCORABLE, tokens)
         current.left -= 1
         return reception, None if current.left else self._rounds.popleft()
 

@@ -9,12 +9,12 @@ from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
 
 
-def check_hello(identity: bytes, hello: Hello, agreed: dict[str, str]) -> None:
-    """Raise StreamError with the reason if a process may not join. `agreed` has the allocator's values of what must be
-    the same in all processes (`config.file.agreed_values`).
+def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) -> None:
+    """Raise StreamError with the reason if a process may not join. `shared_config` has the allocator's values of what
+    must be the same in all processes (`config.file.agreed_values`).
 
     An allocator need not have the model on its machine. What it does not know of the model's content is taken from the
-    first process that joins, and added to `agreed`.
+    first process that joins, and added to `shared_config`.
     """
     if hello.protocol != PROTOCOL:
         raise StreamError(
@@ -25,7 +25,7 @@ def check_hello(identity: bytes, hello: Hello, agreed: dict[str, str]) -> None:
     if hello.role == "observer":
         return
     content = {key: text for key, text in hello.agreed.items() if key.startswith(MODEL)}
-    for key, ours in agreed.items():
+    for key, ours in shared_config.items():
         if key.startswith(MODEL):
             if content.get(key, ours) != ours:
                 raise StreamError(
@@ -38,12 +38,12 @@ def check_hello(identity: bytes, hello: Hello, agreed: dict[str, str]) -> None:
                 raise StreamError(
                     f"its configuration has {key} = {theirs}, the allocator's has {ours}: they must be the same"
                 )
-    if unknown := sorted(hello.agreed.keys() - agreed.keys() - content.keys()):
+    if unknown := sorted(hello.agreed.keys() - shared_config.keys() - content.keys()):
         raise StreamError(
             f"its methods depend on {unknown[0]} = {hello.agreed[unknown[0]]}, and the allocator's do not: all "
             "processes need the same value, and a class of your own must be on all machines"
         )
-    agreed.update(content | agreed)
+    shared_config.update(content | shared_config)
 
 
 def first_batch(hello: Hello, state: RunState) -> int:
@@ -53,18 +53,20 @@ def first_batch(hello: Hello, state: RunState) -> int:
     Raise StreamError if neither the model in memory nor a checkpoint fits the batches that the allocator can still
     give.
     """
-    settled, covered = state.allocator.settled_steps, state.covered
+    committed, oldest_checkpoint_step = state.allocator.committed_steps, state.oldest_checkpoint_step
     if hello.step is not None:  # it has a model in memory, and its last step may be unreported
-        if covered <= hello.step <= settled + 1:
+        if oldest_checkpoint_step <= hello.step <= committed + 1:
             return hello.step
         raise StreamError(
-            f"it has been through {hello.step} batches, the allocator stands after {settled}: they are not of the same "
+            f"it has been through {hello.step} batches, the allocator stands after {committed}: they are not "
+            f"of the same "
             "history; start the learner again with --resume"
         )
-    fitting = [step for step in (0, *hello.checkpoints) if covered <= step <= settled]
+    fitting = [step for step in (0, *hello.checkpoints) if oldest_checkpoint_step <= step <= committed]
     if fitting:
         return max(fitting)
     raise StreamError(
-        f"the learner has checkpoints after batches {sorted(hello.checkpoints)}, the allocator stands after {settled} "
-        f"and can give batches from {covered} on again: none of the checkpoints goes with that"
+        f"the learner has checkpoints after batches {sorted(hello.checkpoints)}, the allocator stands after "
+        f"{committed} "
+        f"and can give batches from {oldest_checkpoint_step} on again: none of the checkpoints goes with that"
     )

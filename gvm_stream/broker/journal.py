@@ -27,10 +27,10 @@ class Asked(_Entry, tag="ask", frozen=True, array_like=True, gc=False):
     """For the groups that began with these items: (batch, group, the number from `PromptMethod.choose`)."""
 
 
-class Result(_Entry, frozen=True, array_like=True, gc=False):
+class AttemptResult(_Entry, frozen=True, array_like=True, gc=False):
     """Outcome of an attempt at a work item."""
 
-    work: int
+    rollout_id: int
     attempt: int
     outcome: Outcome
     digest: int = 0
@@ -46,7 +46,7 @@ class Reported(_Entry, tag="report", frozen=True, array_like=True, gc=False):
 
     owner: str
     seq: int
-    results: tuple[Result, ...]
+    results: tuple[AttemptResult, ...]
     seconds: float
     """Time since the run began."""
     extra_tokens: int = 0
@@ -58,11 +58,11 @@ class Lost(_Entry, tag="lost", frozen=True, array_like=True, gc=False):
 
     reason: str
     items: tuple[tuple[int, int, int], ...]
-    """The expired attempts, as (work, attempt, number of tokens in the producer's last report)."""
+    """The expired attempts, as (rollout id, attempt, number of tokens in the producer's last report)."""
     seconds: float
 
 
-class Published(_Entry, tag="publish", frozen=True, array_like=True, gc=False):
+class WeightsPublished(_Entry, tag="publish", frozen=True, array_like=True, gc=False):
     """The learner has published weights."""
 
     version: int
@@ -77,13 +77,13 @@ class Trained(_Entry, tag="train", frozen=True, array_like=True, gc=False):
     seconds: float
 
 
-class Covered(_Entry, tag="cover", frozen=True, array_like=True, gc=False):
+class CheckpointsAdvanced(_Entry, tag="cover", frozen=True, array_like=True, gc=False):
     """Every checkpoint includes the batches before `step`, so no learner will ask for them again."""
 
     step: int
 
 
-class Ended(_Entry, tag="end", frozen=True, array_like=True, gc=False):
+class RunEnded(_Entry, tag="end", frozen=True, array_like=True, gc=False):
     """All batches are trained on, and the last weights are evaluated and in a checkpoint. Only the goodbyes are
     left."""
 
@@ -92,7 +92,7 @@ class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
     """The allocator was started again at this point."""
 
 
-Entry = Asked | Reported | Lost | Published | Trained | Covered | Ended | Restarted
+Entry = Asked | Reported | Lost | WeightsPublished | Trained | CheckpointsAdvanced | RunEnded | Restarted
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)

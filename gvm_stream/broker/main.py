@@ -15,13 +15,13 @@ import trio
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.resuming import SPOOL as SPOOL
 from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config
-from gvm_stream.broker.samples import SampleFiles
+from gvm_stream.broker.rollout_log import RolloutLog
 from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import MemorySpool, Spool
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import Config
-from gvm_stream.config.file import agreed_values, written
+from gvm_stream.config.file import shared_config_of, written
 from gvm_stream.config.rules import check_user_classes
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set
@@ -74,7 +74,7 @@ async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
             try:
                 broker = Broker(
                     config,
-                    agreed_values(config),
+                    shared_config_of(config),
                     prompts,
                     metrics,
                     run=folder.name,
@@ -84,7 +84,7 @@ async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
                 )
                 # Written only after the broker has accepted it, so that a configuration that does not fit the run does
                 # not replace the one that does, and after the snapshot that no longer needs the one before.
-                if (changes := broker.work.take_changes()) is not None:
+                if (changes := broker.dispatcher.take_changes()) is not None:
                     await trio.to_thread.run_sync(spool.write, spool.prepare([changes]))
                 write_atomically(folder / "config.json", written(config))
                 health.waiting_for = ""
@@ -128,14 +128,14 @@ async def serve_until_done(broker: Broker, socket: ZmqSocket, spool: Spool, *, s
 
 
 async def track_batches(broker: Broker, metrics: Metrics, track: Log) -> None:
-    """Once per heartbeat, when the metrics are updated, report newly settled batches to the trackers."""
-    told = 0
+    """Once per heartbeat, when the metrics are updated, report newly committed batches to the trackers."""
+    result = 0
     while True:
         await trio.sleep(broker.config.stream.heartbeat_s)
-        settled = broker.work.state.allocator.settled_steps
-        if settled > told:
-            track(settled, metrics.scalars())
-            told = settled
+        committed = broker.dispatcher.state.allocator.committed_steps
+        if committed > result:
+            track(committed, metrics.scalars())
+            result = committed
 
 
 async def keep_samples(broker: Broker, folder: Path) -> None:
@@ -144,13 +144,13 @@ async def keep_samples(broker: Broker, folder: Path) -> None:
     if not broker.config.run.rollouts_mib:
         return
     try:
-        files = SampleFiles(folder, broker.config.run.rollouts_mib << 20)
+        files = RolloutLog(folder, broker.config.run.rollouts_mib << 20)
         try:
             while True:
                 await trio.sleep(broker.config.stream.heartbeat_s)
-                await trio.to_thread.run_sync(files.write, broker.samples.take(broker.work.state))
+                await trio.to_thread.run_sync(files.write, broker.samples.take(broker.dispatcher.state))
         except trio.Cancelled:
-            files.write(broker.samples.take(broker.work.state))
+            files.write(broker.samples.take(broker.dispatcher.state))
             raise
     except (OSError, StreamError) as error:
         log.warning("no more rollouts are kept for people to read: %s", error)

@@ -37,7 +37,7 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seal: bytes
     """Checksum of the payloads."""
     lengths: dict[int, int]
-    """Maps work ids to the size of their payload in bytes."""
+    """Maps rollout ids to the size of their payload in bytes."""
 
     @property
     def nbytes(self) -> int:
@@ -75,7 +75,7 @@ class PayloadFiles:
                 path.unlink()
 
     def pack(self, batches: Mapping[int, Mapping[int, PayloadBytes]]) -> list[Extent]:
-        """Collect payloads, given by batch and work id, for the next `write`, and return their places. They replace
+        """Collect payloads, given by batch and rollout id, for the next `write`, and return their places. They replace
         those of the previous call."""
         if self._end >= FILE_BYTES:
             free = self._files - {extent.file for extents in self._extents.values() for extent in extents}
@@ -84,8 +84,8 @@ class PayloadFiles:
         buffer, filled, extents = self._buffer, 0, []
         for step, payloads in batches.items():
             start, lengths = filled, {}
-            for work, payload in payloads.items():
-                length = lengths[work] = len(payload)
+            for rollout_id, payload in payloads.items():
+                length = lengths[rollout_id] = len(payload)
                 buffer[filled : filled + length] = payload
                 filled += length
             seal = xxhash.xxh3_64_digest(buffer[start:filled])
@@ -117,8 +117,8 @@ class PayloadFiles:
 
     def cover(self, step: int) -> None:
         """Note that the payloads of batches before `step` are not needed."""
-        for covered in [number for number in self._extents if number < step]:
-            self.nbytes -= sum(extent.nbytes for extent in self._extents.pop(covered))
+        for oldest_checkpoint_step in [number for number in self._extents if number < step]:
+            self.nbytes -= sum(extent.nbytes for extent in self._extents.pop(oldest_checkpoint_step))
 
     def of(self, step: int) -> list[Extent]:
         """Return the places of the payloads of a batch."""

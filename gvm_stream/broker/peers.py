@@ -1,8 +1,8 @@
 """The peers of a run: producers with their credits and leases, the learner, and observers. Callers pass the time as
 `now`.
 
-A lease covers a work item that a producer has in hand. Progress renews it, that is, a heartbeat that shows new tokens.
-Age alone does not end a lease, because a long response is not a sign of a dead producer.
+A lease covers a work item that a producer has in flight. Progress renews it, that is, a heartbeat that shows new
+tokens. Age alone does not end a lease, because a long response is not a sign of a dead producer.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ UNREACHABLE_HEARTBEATS = 3
 
 
 class Lease(msgspec.Struct):
-    """A work item that a producer has in hand."""
+    """A work item that a producer has in flight."""
 
-    work: int
+    rollout_id: int
     attempt: int
     tokens: int
     """Number of tokens in the producer's last report."""
@@ -42,7 +42,7 @@ class Peer:
     role: Role
     name: str
     epoch: int
-    heard_at: float
+    last_seen_at: float
     joined_at: float | None = None
     """When it last said hello; None if it has not done so since the allocator was started again or the connection was
     lost."""
@@ -52,41 +52,41 @@ class Peer:
     waiting_for: str = ""
     unreachable_at: float | None = None
     """Since when messages to it cannot be sent; None if they can."""
-    heard: int = 0
+    last_seq: int = 0
     """Number of its newest message of rollouts."""
     reports: list[Rollout] = field(default_factory=list)
     """Reported rollouts that have not been processed yet."""
     leases: dict[int, Lease] = field(default_factory=dict)
-    """Its leases by work id."""
+    """Its leases by rollout id."""
     owed: set[tuple[int, int]] = field(default_factory=set)
-    """Work of expired leases that it has not returned yet, as (work, attempt). It gets no new work before it has
+    """Work of expired leases that it has not returned yet, as (rollout id, attempt). It gets no new work before it has
     returned all of it. A stuck producer would only get stuck again, and a producer distinguishes two attempts at the
     same work only by their order."""
 
     def take(self, item: WorkItem, now: float) -> None:
         """Add a lease for work that it is given."""
-        self.leases[item.work] = Lease(item.work, item.attempt, 0, now, now)
+        self.leases[item.rollout_id] = Lease(item.rollout_id, item.attempt, 0, now, now)
 
-    def returned(self, work: int, attempt: int) -> None:
+    def returned(self, rollout_id: int, attempt: int) -> None:
         """Remove the lease of work that it has returned."""
-        lease = self.leases.get(work)
+        lease = self.leases.get(rollout_id)
         if lease is not None and lease.attempt == attempt:
-            del self.leases[work]
+            del self.leases[rollout_id]
         if self.owed:
-            self.owed.discard((work, attempt))
+            self.owed.discard((rollout_id, attempt))
 
     def lose(self, lease: Lease) -> None:
         """Remove an expired lease and note that its work has not been returned."""
-        del self.leases[lease.work]
-        self.owed.add((lease.work, lease.attempt))
+        del self.leases[lease.rollout_id]
+        self.owed.add((lease.rollout_id, lease.attempt))
 
     def hear(self, running: dict[int, int], now: float) -> bool:
         """Renew the leases of rollouts with new tokens, and return whether there are any. `running` maps the id of all
-        work in hand to its number of tokens."""
-        self.owed = {(work, attempt) for work, attempt in self.owed if work in running}
+        work in flight to its number of tokens."""
+        self.owed = {(rollout_id, attempt) for rollout_id, attempt in self.owed if rollout_id in running}
         progress = False
-        for work, tokens in running.items():
-            lease = self.leases.get(work)
+        for rollout_id, tokens in running.items():
+            lease = self.leases.get(rollout_id)
             if lease is None:
                 continue
             lease.listed_at = now
@@ -103,16 +103,16 @@ class Peer:
         """Return the leases of work that it does not have, because the order was lost with a connection."""
         return [lease for lease in self.leases.values() if now - lease.listed_at > silence_s]
 
-    def reconcile(self, in_hand: dict[int, int], now: float) -> tuple[list[Lease], list[int]]:
-        """After a hello, compare `in_hand` with the leases. Return the leases of work that it does not have, and the
-        work in hand for which it has no lease."""
+    def reconcile(self, in_flight: dict[int, int], now: float) -> tuple[list[Lease], list[int]]:
+        """After a hello, compare `in_flight` with the leases. Return the leases of work that it does not have, and the
+        work in flight for which it has no lease."""
         lost = []
         for lease in self.leases.values():
             lease.listed_at = lease.progress_at = now
-            if in_hand.get(lease.work) != lease.attempt:
+            if in_flight.get(lease.rollout_id) != lease.attempt:
                 lost.append(lease)
-        mine = {work: lease.attempt for work, lease in self.leases.items()}
-        foreign = {work: attempt for work, attempt in in_hand.items() if mine.get(work) != attempt}
+        mine = {rollout_id: lease.attempt for rollout_id, lease in self.leases.items()}
+        foreign = {rollout_id: attempt for rollout_id, attempt in in_flight.items() if mine.get(rollout_id) != attempt}
         self.owed = set(foreign.items())
         return lost, list(foreign)
 
@@ -136,13 +136,13 @@ class Peer:
         return f"{self.role} {self.name}"
 
 
-def absent_producer(key: str, works: dict[int, int], now: float) -> Peer:
-    """Return a producer that had `works` (work id -> attempt) before the allocator was started again. It must say hello
-    within `stream.silence_s`."""
+def absent_producer(key: str, rollout_ids: dict[int, int], now: float) -> Peer:
+    """Return a producer that had `rollout_ids` (rollout id -> attempt) before the allocator was started again. It must
+    say hello within `stream.silence_s`."""
     _, _, rest = key.partition("/")
     name, _, epoch = rest.rpartition("/")
-    leases = {work: Lease(work, attempt, 0, now, now) for work, attempt in works.items()}
-    return Peer(key.encode(), "producer", name, int(epoch, 16), heard_at=now, leases=leases)
+    leases = {rollout_id: Lease(rollout_id, attempt, 0, now, now) for rollout_id, attempt in rollout_ids.items()}
+    return Peer(key.encode(), "producer", name, int(epoch, 16), last_seen_at=now, leases=leases)
 
 
 class PeerTable:
@@ -181,10 +181,10 @@ class PeerTable:
         found = []
         for peer in self._peers.values():
             limit = stream.progress_s if peer.role == "learner" else stream.silence_s
-            cut = UNREACHABLE_HEARTBEATS * stream.heartbeat_s
-            if peer.unreachable_at is not None and now - peer.unreachable_at > cut:
-                found.append((peer, f"disconnected for {cut:g} s"))
-            elif now - peer.heard_at > limit:
+            timeout_s = UNREACHABLE_HEARTBEATS * stream.heartbeat_s
+            if peer.unreachable_at is not None and now - peer.unreachable_at > timeout_s:
+                found.append((peer, f"disconnected for {timeout_s:g} s"))
+            elif now - peer.last_seen_at > limit:
                 found.append((peer, f"silent for {limit:g} s"))
         return found
 
@@ -199,7 +199,7 @@ class PeerTable:
                 in_flight=len(peer.leases),
                 credits=peer.credits,
                 oldest_s=round(max((now - lease.progress_at for lease in peer.leases.values()), default=0.0), 1),
-                silent_s=round(now - peer.heard_at, 1),
+                silent_s=round(now - peer.last_seen_at, 1),
                 joined_s=0.0 if peer.joined_at is None else round(now - peer.joined_at, 1),
                 connected=peer.joined_at is not None,
             )

@@ -13,16 +13,16 @@ import zmq
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.selection.census import Census
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.diagnosis import SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
 
-MOST_REASONS = 20
+MAX_REASONS = 20
 OTHER_REASONS = "other reasons"
-LEAST_JUDGED = 64
+MIN_JUDGED = 64
 """Number of responses after which a verifier that has scored hardly any of them is taken for broken."""
 HOPELESS_SHARE = 0.9
 
@@ -102,7 +102,7 @@ class Record(msgspec.Struct):
     judged: int = 0
     """Number of responses that the verifier has been asked about."""
     without_verdict: dict[str, int] = {}
-    """Maps each reason for a missing verdict to the number of responses. The first `MOST_REASONS` reasons are kept."""
+    """Maps each reason for a missing verdict to the number of responses. The first `MAX_REASONS` reasons are kept."""
     before_restart: tuple[int, int] = (0, 0)
     """Number of responses judged, and of those without a verdict, when the allocator was last started again."""
     rewards: RewardHistory = msgspec.field(default_factory=RewardHistory)
@@ -117,17 +117,17 @@ class Record(msgspec.Struct):
         self.judged += 1
         if reason is None:
             return False
-        new = reason not in self.without_verdict and len(self.without_verdict) < MOST_REASONS
+        new = reason not in self.without_verdict and len(self.without_verdict) < MAX_REASONS
         reason = reason if new or reason in self.without_verdict else OTHER_REASONS
         self.without_verdict[reason] = self.without_verdict.get(reason, 0) + 1
         return new
 
-    def hopeless(self, least: int = LEAST_JUDGED) -> str:
+    def hopeless(self, min_judged: int = MIN_JUDGED) -> str:
         """Return why hardly any response has got a verdict since the allocator was started, as a sentence. Return an
-        empty text if that is not so, or if fewer than `least` responses were judged."""
+        empty text if that is not so, or if fewer than `min_judged` responses were judged."""
         judged, missing = self.judged - self.before_restart[0], sum(self.without_verdict.values())
         missing -= self.before_restart[1]
-        if judged < least or missing < HOPELESS_SHARE * judged:
+        if judged < min_judged or missing < HOPELESS_SHARE * judged:
             return ""
         reason = max(self.without_verdict, key=self.without_verdict.__getitem__)
         return f"{missing} of the first {judged} responses got no verdict, most of them because of: {reason}"
@@ -161,7 +161,7 @@ class Record(msgspec.Struct):
         """Do the same with the responses of the evaluation before training."""
         if result.step == 0:
             self.diagnosis = _both(
-                of_rewards, evaluation_diagnosis(result.rewards, result.accuracy, result.cut, max_tokens)
+                of_rewards, evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, max_tokens)
             )
         return self._news()
 
@@ -181,7 +181,7 @@ class Record(msgspec.Struct):
             len(result.rewards),
             round(seconds, 3),
             account.generated,
-            account.tokens[Fate.EVALUATION],
+            account.tokens[Disposition.EVALUATION],
             result.pass_at_k,
             result.planned,
             result.pass_at_k_errors,

@@ -71,11 +71,11 @@ def fixed_changes(before: Config, now: Config) -> dict[str, str]:
 
 def nothing_left(config: Config, folder: Path) -> str:
     """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty text."""
-    settled, steps = (batches_in(folder / SPOOL) or (0, 0))[0], config.run.steps
+    committed, steps = (batches_in(folder / SPOOL) or (0, 0))[0], config.run.steps
     before = read_config(folder / "config.json")
-    if settled < steps or (before is not None and before.run.steps == steps and not _finished(folder, steps)):
+    if committed < steps or (before is not None and before.run.steps == steps and not _finished(folder, steps)):
         return ""
-    return f"already done: the run in {folder} has trained on {settled} batches, and run.steps = {steps}"
+    return f"already done: the run in {folder} has trained on {committed} batches, and run.steps = {steps}"
 
 
 def check_resume(config: Config, folder: Path) -> list[str]:
@@ -96,11 +96,16 @@ def check_resume(config: Config, folder: Path) -> list[str]:
                 f"{again}"
             )
         return []
-    settled, covered = kept
+    committed, oldest_checkpoint_step = kept
     steps = [step for step, _ in checkpoints]
-    if steps and not any(covered <= step <= settled for step in steps) and (covered or steps[0] > settled + 1):
+    if (
+        steps
+        and not any(oldest_checkpoint_step <= step <= committed for step in steps)
+        and (oldest_checkpoint_step or steps[0] > committed + 1)
+    ):
         raise StreamError(
-            f"{folder} cannot be continued: {spool} has lost all but {settled} batches, and the oldest checkpoint was "
+            f"{folder} cannot be continued: {spool} has lost all but {committed} batches, and the oldest "
+            f"checkpoint was "
             f"saved after {steps[0]}; {again}"
         )
     before = read_config(folder / "config.json")
@@ -110,9 +115,9 @@ def check_resume(config: Config, folder: Path) -> list[str]:
         again = _new_run(config, folder, [] if any(key.startswith("model.") for key in fixed) else checkpoints)
         keys = " ".join(f"--{key}=..." for key in fixed)
         raise ConfigError(f"a run cannot be resumed with {' and '.join(fixed.values())}; {again} {keys}")
-    if config.run.steps != before.run.steps and config.run.steps <= settled:
+    if config.run.steps != before.run.steps and config.run.steps <= committed:
         raise ConfigError(
-            f"run.steps = {config.run.steps}: the run in {folder} has trained on {settled} batches already"
+            f"run.steps = {config.run.steps}: the run in {folder} has trained on {committed} batches already"
         )
     return list(changes(before, config).values())
 

@@ -19,8 +19,8 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import JUDGED
 from gvm_stream.allocator.types import (
     ClosedGroup,
+    Disposition,
     Expired,
-    Fate,
     PromptId,
     Scored,
     Unscorable,
@@ -30,15 +30,15 @@ from gvm_stream.broker.entropy import ADVICE, MEANING
 from gvm_stream.broker.evaluation import Evaluation
 from gvm_stream.broker.journal import (
     Asked,
-    Covered,
-    Ended,
+    AttemptResult,
+    CheckpointsAdvanced,
     Entry,
     Lost,
-    Published,
     Reported,
     Restarted,
-    Result,
+    RunEnded,
     Trained,
+    WeightsPublished,
     decode_entry,
 )
 from gvm_stream.broker.record import EvalRow, Record
@@ -65,9 +65,9 @@ class Effects:
         self.kept: list[tuple[int, int]] = []
         """Results whose payload is needed until their batch is covered, as (batch, position in the report)."""
         self.unused: list[tuple[int, int]] = []
-        """Rollouts whose payload was kept and is not needed, as (batch, work)."""
+        """Rollouts whose payload was kept and is not needed, as (batch, rollout id)."""
         self.cancel: list[tuple[int, int]] = []
-        """Running rollouts to cancel because their visit has ended, as (work, attempt)."""
+        """Running rollouts to cancel because their visit has ended, as (rollout id, attempt)."""
         self.closed: list[ClosedGroup] = []
         """Groups whose visit has ended."""
         self.evaluated: list[EvalRow] = []
@@ -108,12 +108,12 @@ class RunState:
         self.record = Record()
         self.rejected = RejectedAnswers()
         self.owners: dict[int, str] = {}
-        """Maps the id of each work item in hand to the identity of its producer."""
-        self.heard: dict[str, int] = {}
+        """Maps the id of each work item in flight to the identity of its producer."""
+        self.last_seq: dict[str, int] = {}
         """Maps the identity of each producer to the number of its newest message of rollouts."""
         self.reported: Counter[str] = Counter()
         """Maps the identity of each producer to the number of tokens in all outcomes that it has sent."""
-        self.covered = 0
+        self.oldest_checkpoint_step = 0
         """Every checkpoint includes the batches before this one."""
         self.seconds = 0.0
         """Time from the start of the run to the newest journal entry that has a time."""
@@ -122,7 +122,7 @@ class RunState:
         self.ended = False
         """True once there is nothing left to do."""
         self.lost_batches = 0
-        """Number of settled batches that the spool has lost in the course of the run."""
+        """Number of committed batches that the spool has lost in the course of the run."""
         self._steps: dict[int, int] = {}
         """Maps policy versions to the number of batches that they were trained on."""
 
@@ -143,13 +143,13 @@ class RunState:
                 self.apply_reported(entry)
             case Lost():
                 self.apply_lost(entry)
-            case Published():
+            case WeightsPublished():
                 self.apply_published(entry)
             case Trained():
                 self.apply_trained(entry, again=True)
-            case Covered():
-                self.covered = entry.step
-            case Ended():
+            case CheckpointsAdvanced():
+                self.oldest_checkpoint_step = entry.step
+            case RunEnded():
                 self.ended = True
             case Restarted():
                 self.record.restarted()
@@ -162,7 +162,7 @@ class RunState:
         items = self.evaluation.ask(slots, version)
         items += self.allocator.ask(slots - len(items), version)
         for item in items:
-            self.owners[item.work] = owner
+            self.owners[item.rollout_id] = owner
         return items
 
     def apply_choices(self, choices: Sequence[tuple[int, int, int]]) -> None:
@@ -171,10 +171,10 @@ class RunState:
                 method.group_began(step, group, choice, self.allocator)
 
     def apply_reported(self, entry: Reported) -> Effects:
-        self.heard[entry.owner], self.seconds = entry.seq, entry.seconds
+        self.last_seq[entry.owner], self.seconds = entry.seq, entry.seconds
         effects = Effects()
         self.reported[entry.owner] += sum([result.outcome.tokens for result in entry.results]) + entry.extra_tokens
-        self.allocator.account.extend(Fate.EXTRA, entry.extra_tokens)
+        self.allocator.account.extend(Disposition.EXTRA, entry.extra_tokens)
         for position, result in enumerate(entry.results):
             step = self._tell(result, effects)
             if step is not None:
@@ -183,27 +183,30 @@ class RunState:
 
     def apply_lost(self, entry: Lost) -> Effects:
         effects, self.seconds = Effects(), entry.seconds
-        for work, attempt, tokens in entry.items:
-            self._tell(Result(work, attempt, Expired(reason=entry.reason, tokens=tokens)), effects)
+        for rollout_id, attempt, tokens in entry.items:
+            self._tell(AttemptResult(rollout_id, attempt, Expired(reason=entry.reason, tokens=tokens)), effects)
         return effects
 
-    def apply_published(self, entry: Published) -> None:
+    def apply_published(self, entry: WeightsPublished) -> None:
         self._steps[entry.version] = entry.step
-        if entry.step == self.allocator.settled_steps:
+        if entry.step == self.allocator.committed_steps:
             self.allocator.start(entry.version)
         if not self.started:
             self.started = True
             self._evaluate_if_due(entry.step, entry.version)
 
     def apply_trained(self, entry: Trained, *, again: bool = False) -> None:
-        """Settle a batch. Raise ValueError if the fates do not fit the batch; then only energies have changed. `again`
-        is True when the entry is replayed from the journal, so that its warning is not logged twice."""
+        """Commit a batch. Raise ValueError if the dispositions do not fit the batch; then only squared norms have
+        changed. `again` is True when the entry is replayed from the journal, so that its warning is not logged
+        twice."""
         done, allocator = entry.done, self.allocator
-        for work, energy in done.energies.items():
-            allocator.observe_energy(work, energy)
-        allocator.settle(done.step, done.version, {Fate(name): works for name, works in done.fates.items()})
-        self._steps[done.version] = allocator.settled_steps
-        oldest = allocator.settled_steps - self._config.allocation.max_lag
+        for rollout_id, grad_sq_norm in done.energies.items():
+            allocator.observe_grad_sq_norm(rollout_id, grad_sq_norm)
+        allocator.commit(
+            done.step, done.version, {Disposition(name): rollout_ids for name, rollout_ids in done.fates.items()}
+        )
+        self._steps[done.version] = allocator.committed_steps
+        oldest = allocator.committed_steps - self._config.allocation.max_lag
         self._steps = {version: step for version, step in self._steps.items() if step >= oldest}
         self.seconds = entry.seconds
         collapse = self.record.step_done(
@@ -219,7 +222,7 @@ class RunState:
         problem = self.record.diagnose(self._config.sampling.max_tokens, self.record.rewards.problem(self._config))
         if problem and not again:
             log.warning("likely wrong: %s", problem)
-        self._evaluate_if_due(allocator.settled_steps, done.version)
+        self._evaluate_if_due(allocator.committed_steps, done.version)
 
     # --- queries ---
 
@@ -233,13 +236,15 @@ class RunState:
         """Newest known policy version; -1 if there is none."""
         return max(self._steps, default=-1)
 
-    def item(self, work: int) -> WorkItem | None:
+    def item(self, rollout_id: int) -> WorkItem | None:
         """Return the running attempt at a rollout, or None if there is none."""
-        return (self.evaluation if kind_of(work) is SampleKind.EVALUATION else self.allocator).ledger.item(work)
+        return (self.evaluation if kind_of(rollout_id) is SampleKind.EVALUATION else self.allocator).ledger.item(
+            rollout_id
+        )
 
-    def attempt_of(self, work: int) -> int:
-        """Return the running attempt of a work item in hand."""
-        item = self.item(work)
+    def attempt_of(self, rollout_id: int) -> int:
+        """Return the running attempt of a work item in flight."""
+        item = self.item(rollout_id)
         assert item is not None, "work in somebody's hands is running"
         return item.attempt
 
@@ -249,17 +254,17 @@ class RunState:
 
     @property
     def conserved(self) -> bool:
-        """True if attempts issued = running + ended, and tokens reported = the sum of their fates."""
+        """True if attempts issued = running + ended, and tokens reported = the sum of their dispositions."""
         ledgers = self.allocator.ledger, self.evaluation.ledger
         account = self.allocator.account
-        tokens = sum(ledger.tokens for ledger in ledgers) + account.tokens[Fate.EXTRA] == account.generated
+        tokens = sum(ledger.tokens for ledger in ledgers) + account.tokens[Disposition.EXTRA] == account.generated
         return tokens and all(ledger.conserved() for ledger in ledgers)
 
     @property
     def rollouts_trained(self) -> int:
         """Number of training rollouts that the learner has finished with."""
         rollouts = self.allocator.account.rollouts
-        return rollouts[Fate.TRAINED] + rollouts[Fate.ZERO_SIGNAL] + rollouts[Fate.STALE]
+        return rollouts[Disposition.TRAINED] + rollouts[Disposition.ZERO_SIGNAL] + rollouts[Disposition.STALE]
 
     # --- saving ---
 
@@ -271,9 +276,9 @@ class RunState:
             "flaky": self.flaky.state_dict(),
             "record": msgspec.to_builtins(self.record),
             "owners": self.owners,
-            "heard": self.heard,
+            "heard": self.last_seq,
             "reported": self.reported,
-            "covered": self.covered,
+            "covered": self.oldest_checkpoint_step,
             "seconds": self.seconds,
             "started": self.started,
             "ended": self.ended,
@@ -295,8 +300,8 @@ class RunState:
         self.flaky.load_state_dict(state["flaky"])
         self.record = msgspec.convert(state["record"], Record)
         self.owners = dict(state["owners"])
-        self.heard, self.reported = dict(state["heard"]), Counter(state["reported"])
-        self.covered, self.seconds = state["covered"], state["seconds"]
+        self.last_seq, self.reported = dict(state["heard"]), Counter(state["reported"])
+        self.oldest_checkpoint_step, self.seconds = state["covered"], state["seconds"]
         self.started, self.ended = state["started"], state["ended"]
         self._steps = dict(state["steps"])
         self.lost_batches = state.get("lost_batches", 0)
@@ -311,42 +316,46 @@ class RunState:
         if self.allocator.planner.two_stage != before.allocator.planner.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_unsettled()
-            self.owners = {work: owner for work, owner in self.owners.items() if kind_of(work) is SampleKind.EVALUATION}
+            self.owners = {
+                rollout_id: owner
+                for rollout_id, owner in self.owners.items()
+                if kind_of(rollout_id) is SampleKind.EVALUATION
+            }
 
     # --- internal ---
 
-    def _tell(self, result: Result, effects: Effects) -> int | None:
+    def _tell(self, result: AttemptResult, effects: Effects) -> int | None:
         """Record an outcome. Return the batch that needs the payload of this rollout, or None if none does."""
-        work, attempt, outcome = result.work, result.attempt, result.outcome
-        held_out, method = kind_of(work) is SampleKind.EVALUATION, self.methods.prompts
-        item, kept = (self.evaluation if held_out else self.allocator).ledger.item(work), False
+        rollout_id, attempt, outcome = result.rollout_id, result.attempt, result.outcome
+        held_out, method = kind_of(rollout_id) is SampleKind.EVALUATION, self.methods.prompts
+        item, kept = (self.evaluation if held_out else self.allocator).ledger.item(rollout_id), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
             self._watch_reward(item, outcome, result)
         if held_out:
-            reception, finished = self.evaluation.tell(work, attempt, outcome)
+            reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
             if finished is not None:
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
                     finished, self._config.sampling.max_tokens, self.record.rewards.problem(self._config)
                 )
         else:
-            told = self.allocator.take(work, attempt, outcome)
-            reception, kept = told.reception, told.kept
+            tell_result = self.allocator.take(rollout_id, attempt, outcome)
+            reception, kept = tell_result.reception, tell_result.kept
             if kept and item is not None and isinstance(outcome, Scored):
                 if method:
                     method.rollout_scored(item, outcome)
                 if result.rejected:
                     self.rejected.observe(item.prompt, result.rejected)
             if method:
-                for group in told.closed:
+                for group in tell_result.closed:
                     method.group_closed(group)
-            if told.closed:
-                effects.cancel += told.cancel
-                effects.closed += told.closed
-                effects.unused += [(group.step, unused) for group in told.closed for unused in group.unused]
+            if tell_result.closed:
+                effects.cancel += tell_result.cancel
+                effects.closed += tell_result.closed
+                effects.unused += [(group.step, unused) for group in tell_result.closed for unused in group.unused]
         if reception is not Reception.ACCEPTED or item is None:
             return None
-        self.owners.pop(work, None)
+        self.owners.pop(rollout_id, None)
         if isinstance(outcome, JUDGED):
             reason = outcome.reason if isinstance(outcome, Unscorable) else None
             if self.record.judge(reason):
@@ -354,7 +363,7 @@ class RunState:
             self._watch_verdict(item, result)
         return item.step if kept else None
 
-    def _watch_reward(self, item: WorkItem, outcome: Scored, result: Result) -> None:
+    def _watch_reward(self, item: WorkItem, outcome: Scored, result: AttemptResult) -> None:
         # Journals that state no success were planned by acceptance rates alone, and must be repeated so.
         self.allocator.estimates.rewards.paused = outcome.success is None
         rewards = self.record.rewards
@@ -363,18 +372,18 @@ class RunState:
             rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
         if not result.parts:
             return
-        if kind_of(item.work) is SampleKind.EVALUATION and self.evaluation.current:
+        if kind_of(item.rollout_id) is SampleKind.EVALUATION and self.evaluation.current:
             self.evaluation.current.parts.add(result.parts)
-        elif item.step >= self.allocator.settled_steps:
+        elif item.step >= self.allocator.committed_steps:
             rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
 
-    def _watch_verdict(self, item: WorkItem, result: Result) -> None:
+    def _watch_verdict(self, item: WorkItem, result: AttemptResult) -> None:
         """Look for prompts whose verdicts cannot be trusted, and quarantine them if the configuration says so."""
         reward = result.outcome.reward if isinstance(result.outcome, Scored) else None
         self.flaky.observe(item.prompt, result.digest, reward)
         if (
             self._config.verifier.quarantine_flaky
-            and kind_of(item.work) is SampleKind.TRAINING
+            and kind_of(item.rollout_id) is SampleKind.TRAINING
             and self.flaky.is_flaky(item.prompt)
         ):
             log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)
@@ -404,5 +413,5 @@ def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -
         except ValueError as error:
             raise StreamError(f"entry {number} of the journal does not fit the state: {error}") from error
     log.info(
-        "continuing after batch %d, %d entries of the journal repeated", state.allocator.settled_steps, len(journal)
+        "continuing after batch %d, %d entries of the journal repeated", state.allocator.committed_steps, len(journal)
     )

@@ -25,12 +25,12 @@ class Changes(msgspec.Struct, kw_only=True):
     journal: list[bytes] = []
     """Entries to append to the journal."""
     rollouts: dict[int, dict[int, PayloadBytes]] = {}
-    """New payloads: maps batches to work ids to payloads."""
+    """New payloads: maps batches to rollout ids to payloads."""
     forget: list[tuple[int, int]] = []
-    """Payloads that are not needed and may be deleted before their batch, as (batch, work)."""
-    settled: list[tuple[int, bytes]] = []
-    """Newly settled batches, as (step, encoded batch without payloads)."""
-    covered: int = 0
+    """Payloads that are not needed and may be deleted before their batch, as (batch, rollout id)."""
+    committed: list[tuple[int, bytes]] = []
+    """Newly committed batches, as (step, encoded batch without payloads)."""
+    oldest_checkpoint_step: int = 0
     """Batches before this step are deleted, with their payloads."""
     snapshot: bytes | None = None
     """Snapshot of the state after this turn. It replaces the older snapshot and the whole journal, including the
@@ -42,13 +42,13 @@ class Changes(msgspec.Struct, kw_only=True):
         return sum([len(payload) for batch in self.rollouts.values() for payload in batch.values()])
 
 
-class Commit(msgspec.Struct, frozen=True, kw_only=True):
+class SpoolWrite(msgspec.Struct, frozen=True, kw_only=True):
     """Changes of one or more turns that are written together. Their payloads are held by `PayloadFiles` until then."""
 
     journal: list[bytes]
     snapshot: bytes | None
-    settled: list[tuple[int, bytes]]
-    covered: int
+    committed: list[tuple[int, bytes]]
+    oldest_checkpoint_step: int
     extents: list[Extent]
 
 
@@ -59,7 +59,7 @@ class Saved(msgspec.Struct, frozen=True, kw_only=True):
     journal: list[bytes]
     """Entries since the snapshot, oldest first."""
     lost_batches: int = 0
-    """Number of settled batches that were in the spool and are not any more."""
+    """Number of committed batches that were in the spool and are not any more."""
 
 
 class Spool(Protocol):
@@ -68,22 +68,22 @@ class Spool(Protocol):
 
     def load(self) -> Saved: ...
 
-    def prepare(self, turns: Sequence[Changes]) -> Commit:
+    def prepare(self, turns: Sequence[Changes]) -> SpoolWrite:
         """Combine the changes of these turns into a commit. The previous commit must have been written or have
         failed."""
 
-    def write(self, commit: Commit) -> None:
+    def write(self, commit: SpoolWrite) -> None:
         """Write the commit that was prepared last. If an error is raised, nothing of it is stored."""
 
-    def at_hand(self, step: int, works: Sequence[int]) -> dict[int, PayloadBytes] | None:
-        """Return the payloads of a batch if those of all `works` are in memory, or None. This call may remove them from
-        memory."""
+    def at_hand(self, step: int, rollout_ids: Sequence[int]) -> dict[int, PayloadBytes] | None:
+        """Return the payloads of a batch if those of all `rollout_ids` are in memory, or None. This call may remove
+        them from memory."""
 
     def rollouts(self, step: int) -> dict[int, PayloadBytes]:
-        """Return the payloads of a batch by work id."""
+        """Return the payloads of a batch by rollout id."""
 
     def batch(self, step: int) -> bytes | None:
-        """Return a settled batch, encoded and without payloads; None if it was deleted or never settled."""
+        """Return a committed batch, encoded and without payloads; None if it was deleted or never committed."""
 
     def size(self) -> int:
         """Return the size of the spool in bytes."""
@@ -92,7 +92,7 @@ class Spool(Protocol):
 
 
 class Payloads:
-    """Payloads in memory, by batch and work id."""
+    """Payloads in memory, by batch and rollout id."""
 
     def __init__(self) -> None:
         self.batches: dict[int, dict[int, PayloadBytes]] = {}
@@ -103,10 +103,10 @@ class Payloads:
         for step, payloads in turn.rollouts.items():
             self.batches.setdefault(step, {}).update(payloads)
             self.nbytes += sum(map(len, payloads.values()))
-        for step, work in turn.forget:
-            self.nbytes -= len(self.batches.get(step, {}).pop(work, b""))
-        for covered in [step for step in self.batches if step < turn.covered]:
-            self.drop(covered)
+        for step, rollout_id in turn.forget:
+            self.nbytes -= len(self.batches.get(step, {}).pop(rollout_id, b""))
+        for oldest_checkpoint_step in [step for step in self.batches if step < turn.oldest_checkpoint_step]:
+            self.drop(oldest_checkpoint_step)
 
     def drop(self, step: int) -> None:
         """Remove the payloads of a batch."""
@@ -124,18 +124,18 @@ class MemorySpool:
     def load(self) -> Saved:
         return Saved(snapshot=None, journal=[])
 
-    def prepare(self, turns: Sequence[Changes]) -> Commit:
+    def prepare(self, turns: Sequence[Changes]) -> SpoolWrite:
         for turn in turns:
             self._payloads.take(turn)
-            self._batches.update(turn.settled)
-            for covered in [step for step in self._batches if step < turn.covered]:
-                del self._batches[covered]
-        return Commit(journal=[], snapshot=None, settled=[], covered=0, extents=[])
+            self._batches.update(turn.committed)
+            for oldest_checkpoint_step in [step for step in self._batches if step < turn.oldest_checkpoint_step]:
+                del self._batches[oldest_checkpoint_step]
+        return SpoolWrite(journal=[], snapshot=None, committed=[], oldest_checkpoint_step=0, extents=[])
 
-    def write(self, commit: Commit) -> None:
+    def write(self, commit: SpoolWrite) -> None:
         pass
 
-    def at_hand(self, step: int, works: Sequence[int]) -> dict[int, PayloadBytes]:
+    def at_hand(self, step: int, rollout_ids: Sequence[int]) -> dict[int, PayloadBytes]:
         return self.rollouts(step)
 
     def rollouts(self, step: int) -> dict[int, PayloadBytes]:

@@ -14,7 +14,7 @@ import msgspec
 import xxhash
 
 from gvm_stream.broker.payload_files import Extent, PayloadBytes, PayloadFiles
-from gvm_stream.broker.spool import Changes, Commit, Payloads, Saved
+from gvm_stream.broker.spool import Changes, Payloads, Saved, SpoolWrite
 from gvm_stream.errors import StreamError
 
 _FORMAT = 3
@@ -56,7 +56,7 @@ class SqliteSpool:
     Only one process at a time can open it.
 
     If the end of the write-ahead log is missing, SQLite ignores it. Another file (`-settled`) therefore has the number
-    of settled batches as text, from which `load` knows how many were lost.
+    of committed batches as text, from which `load` knows how many were lost.
 
     Every method raises `StreamError` if a file cannot be read or written. Nothing has changed in that case, and the
     call can be repeated.
@@ -71,10 +71,10 @@ class SqliteSpool:
         self._path = path
         self._note = path.with_name(f"{path.name}-settled")
         self._recent = Payloads()
-        self._covered = 0
+        self._oldest_checkpoint_step = 0
         """Batches before this one are not needed."""
-        self._settled = 0
-        """Number of settled batches, including those that are not needed."""
+        self._committed = 0
+        """Number of committed batches, including those that are not needed."""
         with _failing(self._path, "opened"):
             self._db = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
             self._db.text_factory = bytes  # a damaged BLOB may be returned as text
@@ -88,10 +88,10 @@ class SqliteSpool:
         with _failing(self._path, "read"):
             snapshot, journal = _history(self._db, self._path)
         noted = self._note.read_text() if self._note.exists() else ""
-        lost = int(noted) - self._settled if noted.isdecimal() else 0
+        lost = int(noted) - self._committed if noted.isdecimal() else 0
         return Saved(snapshot=snapshot, journal=journal, lost_batches=max(0, lost))
 
-    def prepare(self, turns: Sequence[Changes]) -> Commit:
+    def prepare(self, turns: Sequence[Changes]) -> SpoolWrite:
         journal: list[bytes] = []
         snapshot: bytes | None = None
         new = Payloads()
@@ -103,31 +103,38 @@ class SqliteSpool:
             self._recent.take(turn)
         while self._recent.nbytes > _RECENT_BYTES:
             self._recent.drop(max(self._recent.batches))  # the oldest batches are needed first
-        return Commit(
+        return SpoolWrite(
             journal=journal,
             snapshot=snapshot,
-            settled=[batch for turn in turns for batch in turn.settled],
-            covered=max([self._covered, *(turn.covered for turn in turns)]),
+            committed=[batch for turn in turns for batch in turn.committed],
+            oldest_checkpoint_step=max(
+                [self._oldest_checkpoint_step, *(turn.oldest_checkpoint_step for turn in turns)]
+            ),
             extents=self._files.pack(new.batches),
         )
 
-    def write(self, commit: Commit) -> None:
+    def write(self, commit: SpoolWrite) -> None:
         # With each statement, a thread releases the interpreter's lock several times and must wait to get it back while
         # the event loop is busy. Most commits therefore consist of a single INSERT, which is a transaction by itself.
         with _failing(self._path, "written"), self._db as db:
             if commit.extents:
                 self._files.write()
-            if commit.settled or commit.snapshot is not None or commit.covered > self._covered:
+            if (
+                commit.committed
+                or commit.snapshot is not None
+                or commit.oldest_checkpoint_step > self._oldest_checkpoint_step
+            ):
                 db.execute("BEGIN IMMEDIATE")
                 db.executemany(
-                    "REPLACE INTO batch VALUES (?, ?)", [(step, _sealed(batch)) for step, batch in commit.settled]
+                    "REPLACE INTO batch VALUES (?, ?)", [(step, _sealed(batch)) for step, batch in commit.committed]
                 )
-                db.execute("REPLACE INTO covered VALUES (0, ?)", [commit.covered])
-                db.execute("DELETE FROM batch WHERE step < ?", [commit.covered])
+                db.execute("REPLACE INTO covered VALUES (0, ?)", [commit.oldest_checkpoint_step])
+                db.execute("DELETE FROM batch WHERE step < ?", [commit.oldest_checkpoint_step])
                 if commit.snapshot is not None:
                     db.execute("REPLACE INTO snapshot VALUES (0, ?, ?)", [self._next, _sealed(commit.snapshot)])
                 db.execute(
-                    "DELETE FROM journal WHERE id < (SELECT next FROM snapshot) AND newest < ?", [commit.covered]
+                    "DELETE FROM journal WHERE id < (SELECT next FROM snapshot) AND newest < ?",
+                    [commit.oldest_checkpoint_step],
                 )
             if commit.journal or commit.extents:
                 newest = max([extent.step for extent in commit.extents], default=-1)
@@ -135,27 +142,27 @@ class SqliteSpool:
                 db.execute("INSERT INTO journal VALUES (?, ?, ?, ?)", [self._next, newest, entries, extents])
         self._next += 1
         self._files.keep(commit.extents)
-        if commit.settled or commit.snapshot is not None:
-            self._settled = max([self._settled, *(step + 1 for step, _ in commit.settled)])
+        if commit.committed or commit.snapshot is not None:
+            self._committed = max([self._committed, *(step + 1 for step, _ in commit.committed)])
             with suppress(OSError):  # the commit is complete, and without this file only a later loss stays unnoticed
-                self._note.write_text(str(self._settled))
-        if commit.covered > self._covered:
-            self._covered = commit.covered
-            self._files.cover(commit.covered)
+                self._note.write_text(str(self._committed))
+        if commit.oldest_checkpoint_step > self._oldest_checkpoint_step:
+            self._oldest_checkpoint_step = commit.oldest_checkpoint_step
+            self._files.cover(commit.oldest_checkpoint_step)
             self._database_bytes = self._path.stat().st_size
 
-    def at_hand(self, step: int, works: Sequence[int]) -> dict[int, PayloadBytes] | None:
+    def at_hand(self, step: int, rollout_ids: Sequence[int]) -> dict[int, PayloadBytes] | None:
         payloads = self._recent.batches.get(step, {})
         self._recent.drop(step)
-        return payloads if payloads.keys() >= set(works) else None
+        return payloads if payloads.keys() >= set(rollout_ids) else None
 
     def rollouts(self, step: int) -> dict[int, PayloadBytes]:
         found: dict[int, PayloadBytes] = {}
         with _failing(self._path, "read"):
             for extent in self._files.of(step):
                 content, end = memoryview(_checked(self._files.read(extent), extent.seal, self._path)), 0
-                for work, length in extent.lengths.items():
-                    found[work] = content[end : end + length]
+                for rollout_id, length in extent.lengths.items():
+                    found[rollout_id] = content[end : end + length]
                     end += length
         return found
 
@@ -201,10 +208,12 @@ class SqliteSpool:
         self._open_payloads()
 
     def _open_payloads(self) -> None:
-        self._covered, self._settled = _number(self._db, _COVERED), _number(self._db, _SETTLED)
-        rows = self._db.execute("SELECT extents FROM journal WHERE newest >= ?", [self._covered]).fetchall()
+        self._oldest_checkpoint_step, self._committed = _number(self._db, _COVERED), _number(self._db, _SETTLED)
+        rows = self._db.execute(
+            "SELECT extents FROM journal WHERE newest >= ?", [self._oldest_checkpoint_step]
+        ).fetchall()
         written = (extent for (row,) in rows for extent in _extents.decode(_unsealed(row, self._path)))
-        extents = [extent for extent in written if extent.step >= self._covered]
+        extents = [extent for extent in written if extent.step >= self._oldest_checkpoint_step]
         self._files: PayloadFiles = PayloadFiles(self._path.with_name(f"{self._path.name}-payloads"), extents)
         ends: dict[int, int] = {}
         for extent in extents:
@@ -256,7 +265,7 @@ def _checked(content: bytes, seal: bytes, path: Path) -> bytes:
 
 
 def batches_in(path: Path) -> tuple[int, int] | None:
-    """Return the number of batches that are settled in the spool at `path`, and how many of them were deleted because
+    """Return the number of batches that are committed in the spool at `path`, and how many of them were deleted because
     every checkpoint includes them. Return None if there is no spool, if nothing was ever written to it, or if it cannot
     be understood.
 

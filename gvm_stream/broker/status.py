@@ -12,7 +12,7 @@ from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.selection.census import Census, counted
 from gvm_stream.allocator.statistics.gain import Gain
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.record import build_report, environment
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
@@ -48,7 +48,7 @@ class WaitClock:
 
 def waits(broker: Broker) -> list[Waiting]:
     """Return what the run and its processes wait for."""
-    work, producers, learners = broker.work.state, broker.peers.of("producer"), broker.peers.of("learner")
+    state, producers, learners = broker.dispatcher.state, broker.peers.of("producer"), broker.peers.of("learner")
     found: list[Waiting] = []
 
     def run(reason: Reason, what: str, of: str = "") -> None:
@@ -61,7 +61,7 @@ def waits(broker: Broker) -> list[Waiting]:
         for peer in (*producers, *learners):
             run("goodbye", f"{peer.label} to say goodbye", peer.label)
         return found
-    settled, published = work.allocator.settled_steps, broker.weights is not None
+    committed, published = state.allocator.committed_steps, broker.weights is not None
     if not learners:
         run("learner", "a learner to join")
     elif not published:
@@ -76,13 +76,13 @@ def waits(broker: Broker) -> list[Waiting]:
             run("loading", f"{peer.label} to load policy version {broker.version}", peer.label)
         if peer.owed:
             run("owed", f"{peer.label} to return {len(peer.owed)} rollouts that are not its own any more", peer.label)
-    current = work.evaluation.current
+    current = state.evaluation.current
     if current is not None and published:
         run("evaluation", f"evaluation after batch {current.step}: {current.left} of {current.planned} rollouts")
     if broker.wanted is not None and published:
-        run("rollouts", f"rollouts of batch {broker.wanted}: {work.num_running} are running", str(broker.wanted))
-    elif learners and published and settled < broker.config.run.steps:
-        run("training", f"the learner to train on batch {settled}", str(settled))
+        run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))
+    elif learners and published and committed < broker.config.run.steps:
+        run("training", f"the learner to train on batch {committed}", str(committed))
     elif learners and published and current is None:
         run("checkpoint", "the learner to save its last checkpoint")
     for peer in (*learners, *producers):
@@ -97,26 +97,26 @@ def phase(broker: Broker) -> str:
         return "stopping"
     if broker.weights is None or not broker.peers.of("learner"):
         return "waiting for the learner"
-    return "training" if broker.work.state.evaluation.current is None else "evaluating"
+    return "training" if broker.dispatcher.state.evaluation.current is None else "evaluating"
 
 
 def status(broker: Broker, now: float) -> Status:
     """Return the status of the run."""
-    state = broker.work.state
+    state = broker.dispatcher.state
     allocator, record = state.allocator, state.record
     ledgers = allocator.ledger, state.evaluation.ledger
     gain = comparable_gain(allocator)
     return Status(
         run=broker.run,
         phase=phase(broker),
-        step=allocator.settled_steps,
+        step=allocator.committed_steps,
         steps=broker.config.run.steps,
         version=broker.version,
         seconds=round(broker.seconds(now), 1),
         rollouts=state.rollouts_trained,
         tokens=allocator.account.table(),
         running=state.num_running,
-        scored=allocator.account.rollouts[Fate.PENDING],
+        scored=allocator.account.rollouts[Disposition.PENDING],
         max_lag=broker.config.allocation.max_lag,
         conserved=state.conserved,
         refused=broker.refused + sum(ledger.unknown for ledger in ledgers),
@@ -151,7 +151,7 @@ def comparable_gain(allocator: OnlineAllocator) -> Gain:
 def report(broker: Broker, now: float) -> dict[str, Any]:
     """Return the content of report.json. Call this once the run is done. If the run is finished, rollouts that are
     still pending count as cancelled; an interrupted run may still use them."""
-    state, stop = broker.work.state, broker.stopping
+    state, stop = broker.dispatcher.state, broker.stopping
     allocator = state.allocator
     account, ledger = allocator.account, allocator.ledger
     finished = stop is not None and stop.final
@@ -164,7 +164,7 @@ def report(broker: Broker, now: float) -> dict[str, Any]:
         steps=broker.config.run.steps,
         seconds=broker.seconds(now),
         tokens=account.table(),
-        rollouts={fate.value: n for fate, n in account.rollouts.items() if n},
+        rollouts={disposition.value: n for disposition, n in account.rollouts.items() if n},
         engine_tokens_unaccounted=broker.unaccounted_tokens,
         attempts={
             "issued": ledger.issued,
@@ -213,11 +213,11 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.progress(now - broker.progress_at)
     for reason in {wait.reason for wait in waits(broker) if wait.reason}:
         metrics.count("gvm_run_wait_seconds", elapsed, label=reason)
-    state = broker.work.state
+    state = broker.dispatcher.state
     allocator = state.allocator
-    for fate, tokens in allocator.account.table().items():
-        if fate != "generated":
-            metrics.set("gvm_tokens", tokens, label=fate)
+    for disposition, tokens in allocator.account.table().items():
+        if disposition != "generated":
+            metrics.set("gvm_tokens", tokens, label=disposition)
     for name, number in allocator.account.rollouts.items():
         metrics.set("gvm_rollouts_by_fate", number, label=name.value)
     ledgers = allocator.ledger, state.evaluation.ledger
@@ -228,7 +228,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_rollouts_running", state.num_running)
     metrics.set("gvm_ledger_conserved", float(state.conserved))
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
-    metrics.set("gvm_batches_settled", allocator.settled_steps)
+    metrics.set("gvm_batches_settled", allocator.committed_steps)
     metrics.set("gvm_batches_planned", broker.config.run.steps)
     metrics.set("gvm_policy_version", broker.version)
     metrics.set("gvm_spool_bytes", broker.spool_bytes)

@@ -21,10 +21,10 @@ from gvm_stream.broker.spool import Changes, MemorySpool, Spool
 from gvm_stream.errors import StreamError
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import encode
-from gvm_stream.wire.payload import frames_of, works_of
+from gvm_stream.wire.payload import frames_of, rollout_ids_of
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
-MOST_WAITING_BYTES = 256 << 20
+MAX_WAITING_BYTES = 256 << 20
 """Greatest amount of payloads that may wait to be written. Beyond it no messages are read, so the producers' sends have
 to wait."""
 COMMIT_BYTES = 32 << 20
@@ -42,7 +42,7 @@ Arguments = TypeVarTuple("Arguments")
 
 
 @dataclass(frozen=True)
-class Turn:
+class WriteTurn:
     """What the broker has done between two calls of `Writer.put`."""
 
     changes: Changes | None
@@ -64,7 +64,7 @@ class Writer:
 
     def __init__(self, broker: Broker, socket: ZmqSocket, spool: Spool) -> None:
         self._broker, self._socket, self._spool = broker, socket, spool
-        self._waiting: deque[Turn] = deque()
+        self._waiting: deque[WriteTurn] = deque()
         self._bytes = 0
         """Total size of the payloads in the waiting turns."""
         self._unsent = 0
@@ -72,7 +72,7 @@ class Writer:
         self._news, self._room, self._idle = trio.Event(), trio.Event(), trio.Event()
         self._idle.set()
         # This channel lets the next commit be written while the messages of the previous one are sent.
-        self._write_out, self._written = trio.open_memory_channel[list[Turn]](1)
+        self._write_out, self._written = trio.open_memory_channel[list[WriteTurn]](1)
         self._disk = trio.Lock()
         self._broken = False
         """True if the spool has failed. Nothing more is written then, and of the messages only `Stop` is sent."""
@@ -82,8 +82,8 @@ class Writer:
         broker = self._broker
         watched = [out for out in broker.outbox if out[0].startswith(OBSERVER)]
         outbox = tuple(out for out in broker.outbox if not out[0].startswith(OBSERVER))
-        changes = broker.work.take_changes(snapshot=snapshot)
-        turn = Turn(changes, changes.nbytes if changes else 0, outbox, tuple(broker.replays))
+        changes = broker.dispatcher.take_changes(snapshot=snapshot)
+        turn = WriteTurn(changes, changes.nbytes if changes else 0, outbox, tuple(broker.replays))
         broker.outbox.clear()
         broker.replays.clear()
         self._send(watched)
@@ -98,8 +98,8 @@ class Writer:
         self._news.set()
 
     async def room(self) -> None:
-        """Wait while more than `MOST_WAITING_BYTES` of payloads are waiting to be written."""
-        while self._bytes > MOST_WAITING_BYTES:
+        """Wait while more than `MAX_WAITING_BYTES` of payloads are waiting to be written."""
+        while self._bytes > MAX_WAITING_BYTES:
             await self._room.wait()
 
     async def run(self) -> None:
@@ -130,7 +130,7 @@ class Writer:
                 self._broker.spool_bytes = self._spool.size()
                 await self._write_out.send(turns)
 
-    def _next_turns(self) -> list[Turn]:
+    def _next_turns(self) -> list[WriteTurn]:
         """Remove and return the waiting turns that are written in the next commit."""
         turns, nbytes = [], 0
         while self._waiting and nbytes < COMMIT_BYTES:
@@ -165,7 +165,7 @@ class Writer:
             if not self._unsent:
                 self._idle.set()
 
-    async def _deliver(self, turn: Turn) -> None:
+    async def _deliver(self, turn: WriteTurn) -> None:
         if self._broken:
             self._send(out for out in turn.outbox if isinstance(out[1], m.Stop))
             return
@@ -179,12 +179,12 @@ class Writer:
                 await self._send_batch(identity, message)
 
     async def _send_batch(self, identity: bytes, batch: m.Batch) -> None:
-        works = works_of(batch)
-        payloads = self._spool.at_hand(batch.step, works)
+        rollout_ids = rollout_ids_of(batch)
+        payloads = self._spool.at_hand(batch.step, rollout_ids)
         if payloads is None:
             payloads = await self._on_disk(self._spool.rollouts, batch.step)
         frames = [encode(batch)]
-        for frame in frames_of(payloads[work] for work in works):
+        for frame in frames_of(payloads[rollout_id] for rollout_id in rollout_ids):
             frames.append(frame)
             if len(frames) % FRAMES_AT_ONCE == 0:
                 await trio.lowlevel.checkpoint()

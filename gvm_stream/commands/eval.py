@@ -24,8 +24,8 @@ from gvm_stream.errors import plain
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
 from gvm_stream.process import run_process
-from gvm_stream.producers.engine import Completion, Engine, Request
 from gvm_stream.producers.engine_thread import Completed, EngineDied, Event, run_engine
+from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.episodes import run_environments
 from gvm_stream.producers.main import prepare_engine

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.models.files import ADAPTER, base_of, is_adapter, read_settings
-from gvm_stream.producers.engine import Engine
+from gvm_stream.producers.engines.base import Engine
 
 WEIGHTS = "model.safetensors"
 

@@ -32,7 +32,7 @@ class Gpu(NamedTuple):
     """In bytes."""
 
 
-class Place(NamedTuple):
+class Placement(NamedTuple):
     """What a process gets."""
 
     gpus: tuple[Gpu, ...]
@@ -78,7 +78,7 @@ def visible_gpus() -> list[Gpu]:
     return list(dict.fromkeys(found[name] for name in wanted if name in found))
 
 
-def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Place]:
+def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Placement]:
     """Return the place of the learner and of every producer that `gvm-stream run` starts, by name. Processes that use
     no GPU have no place.
 
@@ -87,13 +87,13 @@ def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Place]:
     """
     if not gpus:
         return {}
-    places: dict[str, Place] = {}
+    placements: dict[str, Placement] = {}
     busy: Counter[Gpu] = Counter()
     learner: Gpu | None = None
     if config.learner.device.startswith("cuda"):
         number = _named("learner.device", config.learner.device, gpus, 1)
         learner = gpus[number or 0]
-        places["learner"] = Place((learner,), "" if number is None else "learner.device")
+        placements["learner"] = Placement((learner,), "" if number is None else "learner.device")
         busy[learner] += 1
     producer, needed = config.producer, engine_devices(config)
     if producer.engine == "vllm" or (not producer.uses_vllm and producer.device != "cpu"):
@@ -104,14 +104,14 @@ def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Place]:
         for producer_number in range(config.run.producers):
             free = sorted(others if len(others) >= needed else gpus, key=lambda gpu: busy[gpu])
             own = tuple(free if first is None else gpus[first:])[:needed]
-            places[f"producer-{producer_number}"] = Place(own, "" if first is None else "producer.device")
+            placements[f"producer-{producer_number}"] = Placement(own, "" if first is None else "producer.device")
             busy.update(own)
     if producer.engine != "vllm" or max(busy.values(), default=0) < 2:
-        return places
+        return placements
     shape = shape_of(config.model.source)
     return {
-        name: place if name == "learner" else _shared(config, shape, place, busy, learner)
-        for name, place in places.items()
+        name: placement if name == "learner" else _shared(config, shape, placement, busy, learner)
+        for name, placement in placements.items()
     }
 
 
@@ -127,38 +127,40 @@ def _named(key: str, device: str, gpus: Sequence[Gpu], needed: int) -> int | Non
     return int(number)
 
 
-def _shared(config: Config, shape: Shape, place: Place, busy: Mapping[Gpu, int], learner: Gpu | None) -> Place:
+def _shared(
+    config: Config, shape: Shape, placement: Placement, busy: Mapping[Gpu, int], learner: Gpu | None
+) -> Placement:
     """Return the place of a producer with the size of its cache, if it shares a GPU."""
     options = config.producer.engine_options
-    if all(busy[gpu] == 1 for gpu in place.gpus) or "kv_cache_memory_bytes" in options:
-        return place
-    devices = len(place.gpus)
+    if all(busy[gpu] == 1 for gpu in placement.gpus) or "kv_cache_memory_bytes" in options:
+        return placement
+    devices = len(placement.gpus)
     fixed = engine_bytes(config, shape) / devices
     rooms = []
-    for gpu in place.gpus:
+    for gpu in placement.gpus:
         training = learner_memory(config, shape).total if gpu == learner else 0.0
         engines = busy[gpu] - (gpu == learner)
         own = (USABLE * gpu.memory - training) / engines
         rooms.append(min(own, options.get("gpu_memory_utilization", 1.0) * gpu.memory) - fixed)
     longest = config.data.max_prompt_tokens + config.sampling.max_tokens
     cache = int(min(*rooms, cache_bytes(config, shape, config.producer.slots * longest) / devices))
-    least = cache_bytes(config, shape, longest) / devices
-    if cache < least:
-        gpu = place.gpus[rooms.index(min(rooms))]
+    min_bytes = cache_bytes(config, shape, longest) / devices
+    if cache < min_bytes:
+        gpu = placement.gpus[rooms.index(min(rooms))]
         raise ConfigError(
             f"GPU {gpu.number} ({gpu.memory / 2**30:.0f} GiB) is too small for the processes that share it: "
             f"{max(cache, 0) / 2**30:.1f} GiB are left for a producer's key-value cache, and one response may need "
-            f"{least / 2**30:.1f} GiB. Take more GPUs, or lower learner.micro_batch_tokens"
+            f"{min_bytes / 2**30:.1f} GiB. Take more GPUs, or lower learner.micro_batch_tokens"
         )
-    share = max((cache + fixed) / gpu.memory for gpu in place.gpus)
-    return place._replace(cache=cache, share=math.ceil(1000 * share) / 1000)
+    share = max((cache + fixed) / gpu.memory for gpu in placement.gpus)
+    return placement._replace(cache=cache, share=math.ceil(1000 * share) / 1000)
 
 
-def described(places: Mapping[str, Place]) -> list[str]:
+def described(placements: Mapping[str, Placement]) -> list[str]:
     """Return a line for every GPU that says which processes it has."""
     users: dict[Gpu, list[str]] = {}
-    for name, place in places.items():
-        cache = f" with a cache of {place.cache / 2**30:.1f} GiB" if place.cache else ""
-        for gpu in place.gpus:
+    for name, placement in placements.items():
+        cache = f" with a cache of {placement.cache / 2**30:.1f} GiB" if placement.cache else ""
+        for gpu in placement.gpus:
             users.setdefault(gpu, []).append(name + cache)
     return [f"GPU {gpu.number} ({gpu.name}): {', '.join(names)}" for gpu, names in users.items()]

@@ -35,7 +35,7 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
 
             own_verifier(config.verifier)
         if ":" in config.producer.engine and not learner_only:
-            from gvm_stream.producers.engine import own_engine
+            from gvm_stream.producers.engines.base import own_engine
 
             own_engine(config.producer.engine)
         for method in load_methods(config, "all").learner:

@@ -15,13 +15,13 @@ from rich.table import Table
 
 from gvm_stream.broker.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.commands import terminal
-from gvm_stream.commands.watch.top_view import View, figures, title
+from gvm_stream.commands.watch.top_view import TopView, figures, title
 from gvm_stream.config import Config
 from gvm_stream.wire.messages import Status
 
 PLAIN_INTERVAL_S = 5.0
 """Seconds between two lines if there is no terminal."""
-MOST_ROWS = 8
+MAX_ROWS = 8
 """Largest number of processes shown, and of waits. `gvm-stream top` shows all of them."""
 
 
@@ -31,7 +31,7 @@ class Progress:
         self._console = terminal.PlainConsole(soft_wrap=True)
         self._live = None if plain or not self._console.is_terminal else Live(console=self._console, transient=True)
         self._shown_at = -PLAIN_INTERVAL_S
-        self._view = View(config.stream.address)
+        self._view = TopView(config.stream.address)
         self._told: set[str] = set()
         """What has been said to be wrong with the run."""
         self._console.print(
@@ -69,7 +69,9 @@ class Progress:
         tokens, lag, waited = report["tokens"], report["mean_lag"], report["learner_wait_share"] or 0
         values = zip((report["heldout_before"], report["heldout_after"]), report["heldout_samples"], strict=True)
         before, after = (_mean_of(*value) for value in values)
-        fates = ", ".join(f"{fate} {n:,}" for fate, n in tokens.items() if n and fate != "generated")
+        dispositions = ", ".join(
+            f"{disposition} {n:,}" for disposition, n in tokens.items() if n and disposition != "generated"
+        )
         table = Table.grid(padding=(0, 2))
         table.add_row("held-out accuracy", f"{before} before, {after} after")
         table.add_row(*_pass_at_k(report["heldout_pass_at_k"]))
@@ -85,7 +87,7 @@ class Progress:
         table.add_row("responses", _lengths(report["history"]["steps"]))
         table.add_row("training", f"{report['steps']} batches, {report['policy_versions']} policy updates")
         table.add_row("rollouts", f"{report['rollouts']:,}")
-        table.add_row("tokens", f"{tokens['generated']:,} generated: {fates}")
+        table.add_row("tokens", f"{tokens['generated']:,} generated: {dispositions}")
         table.add_row(
             "time", f"{terminal.duration(report['seconds'])}, {report['tokens_per_second'] or 0:,.0f} tokens/s"
         )
@@ -112,11 +114,11 @@ def _by_set(evaluations: list[dict[str, Any]]) -> Iterator[tuple[str, str]]:
 
 def _pass_at_k(before_after: list[dict[str, float] | None]) -> tuple[str, str]:
     """Return the name and the text of pass@k before and after training, for the largest k that was measured."""
-    most = max((int(k) for found in before_after for k in found or ()), default=1)
+    max_k = max((int(k) for found in before_after for k in found or ()), default=1)
     before, after = (
-        terminal.share(found[str(most)]) if found and str(most) in found else "not measured" for found in before_after
+        terminal.share(found[str(max_k)]) if found and str(max_k) in found else "not measured" for found in before_after
     )
-    return f"held-out pass@{most}", f"{before} before, {after} after"
+    return f"held-out pass@{max_k}", f"{before} before, {after} after"
 
 
 def _lengths(steps: list[dict[str, Any]]) -> str:
@@ -136,8 +138,8 @@ def _entropy(steps: list[dict[str, Any]]) -> str:
     return f"{fall}: it has collapsed. {MEANING} {ADVICE}" if trend.collapsed else fall
 
 
-def picture(view: View, status: Status, width: int) -> Group:
+def picture(view: TopView, status: Status, width: int) -> Group:
     """Return the current state of the run, in rows of `width` columns."""
-    peers = sorted(status.peers, key=terminal.in_trouble)[:MOST_ROWS]
-    shown = terminal.processes(peers), "", terminal.waits(status, MOST_ROWS, wrap=False)
+    peers = sorted(status.peers, key=terminal.in_trouble)[:MAX_ROWS]
+    shown = terminal.processes(peers), "", terminal.waits(status, MAX_ROWS, wrap=False)
     return Group(*title(status, width), "", figures(view, status), "", *shown)

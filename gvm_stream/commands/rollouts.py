@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from gvm_stream.errors import ConfigError, DataError, plain
 
 if TYPE_CHECKING:
-    from gvm_stream.broker.samples import Round, Sample
+    from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound
     from gvm_stream.config import Config
 
 SHOWN = 10
 
 
-class Rollout(NamedTuple):
+class ShownRollout(NamedTuple):
     """A rollout as people read it."""
 
     step: int
@@ -67,7 +67,7 @@ def _rollouts(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"--number {options.number}: expected a number above 0")
     import msgspec
 
-    from gvm_stream.broker.samples import read_samples
+    from gvm_stream.broker.rollout_log import read_samples
     from gvm_stream.config.file import load_config
 
     if not (options.run / "config.json").exists():
@@ -76,7 +76,7 @@ def _rollouts(options: argparse.Namespace, overrides: list[str]) -> int:
         (kept, sample)
         for kept in reversed(read_samples(options.run))
         for sample in kept.samples
-        if (sample.cut or not options.cut) and options.prompt in (None, sample.prompt)
+        if (sample.truncated or not options.cut) and options.prompt in (None, sample.prompt)
     ]
     if options.worst:
         found.sort(key=lambda pair: math.inf if pair[1].reward is None else pair[1].reward)
@@ -88,7 +88,7 @@ def _rollouts(options: argparse.Namespace, overrides: list[str]) -> int:
     return 0
 
 
-def decoded(run: Path, config: Config, samples: Sequence[tuple[Round, Sample]]) -> list[Rollout]:
+def decoded(run: Path, config: Config, samples: Sequence[tuple[LoggedRound, LoggedRollout]]) -> list[ShownRollout]:
     """Return samples with their texts. Raise DataError or ModelError if the prompts of the run or the tokenizer of its
     model cannot be read."""
     if not samples:
@@ -101,12 +101,12 @@ def decoded(run: Path, config: Config, samples: Sequence[tuple[Round, Sample]]) 
     prompts = {prompt.id: prompt for prompt in prompt_set.train + prompt_set.heldout}
     decode = _decoder(config.model.source)
 
-    def response(sample: Sample) -> str | None:
+    def response(sample: LoggedRollout) -> str | None:
         whole = len(sample.tokens) >= 4 * sample.length  # more if an environment has added some
         return decode(np.frombuffer(sample.tokens, "<i4").tolist()) if whole else None
 
     return [
-        Rollout(
+        ShownRollout(
             step=kept.step,
             evaluation=kept.evaluation,
             prompt=sample.prompt,
@@ -116,7 +116,7 @@ def decoded(run: Path, config: Config, samples: Sequence[tuple[Round, Sample]]) 
             reward=sample.reward,
             reason=sample.reason,
             tokens=sample.length,
-            cut=sample.cut,
+            cut=sample.truncated,
             version=sample.version,
         )
         for kept, sample in samples
@@ -140,7 +140,7 @@ def _decoder(model_path: str) -> Callable[[list[int]], str]:
     return lambda ids: str(tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
 
-def _text(rollout: Rollout) -> str:
+def _text(rollout: ShownRollout) -> str:
     """Return a rollout in lines of which only the first begins at the margin, whatever the model has written."""
     when = f"evaluation after {rollout.step} batches" if rollout.evaluation else f"batch {rollout.step}"
     response = "(only its verdict was kept)" if rollout.response is None else rollout.response

@@ -25,7 +25,7 @@ import trio
 import zmq
 
 from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, way_on
-from gvm_stream.commands.placement import Place, described, place, visible_gpus
+from gvm_stream.commands.placement import Placement, described, place, visible_gpus
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.progress import Progress
 from gvm_stream.config import Config, StreamSection
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 EXAMPLES = Path(__file__).with_name("examples")
 """In a checkout, a link to its folder of that name; an installed package has copies."""
 STATUS_INTERVAL_S = 0.5
-LEAST_ROOM = 4096
+MIN_ROOM = 4096
 """Number of free bytes on a disk below which a log may have been cut off."""
 STOP_GRACE_S = 30.0
 """Seconds that the processes have to end in order after a stop. This includes the learner's last checkpoint."""
@@ -89,18 +89,19 @@ class Child:
         errors = [line for line in lines if line.startswith("error: ")]
         if errors:
             return errors[-1].removeprefix("error: ")
-        if shutil.disk_usage(self.log_path.parent).free < LEAST_ROOM:  # the last lines may be missing in the log
+        if shutil.disk_usage(self.log_path.parent).free < MIN_ROOM:  # the last lines may be missing in the log
             return f"No space left on device: {self.log_path.parent} is full"
         return lines[-1] if lines else "it said nothing"
 
 
 class Supervisor:
     def __init__(
-        self, config: Config, settings: Path, places: Mapping[str, Place], *, resume: bool, progress: Progress
+        self, config: Config, settings: Path, placements: Mapping[str, Placement], *, resume: bool, progress: Progress
     ) -> None:
-        """`settings` is the file from which the processes read `config`. `places` says which GPUs they get, by name."""
+        """`settings` is the file from which the processes read `config`. `placements` says which GPUs they get, by
+        name."""
         self._config, self._folder, self._progress = config, Path(config.run.dir), progress
-        self._places = places
+        self._placements = placements
         given = ["--config", str(settings)]
         resumed = ["--resume"] if resume else []
         self.allocator = self._child("allocator", ["allocator", *given, "--supervised", *resumed])
@@ -144,9 +145,9 @@ class Supervisor:
                 child.kill()
 
     def _child(self, name: str, arguments: list[str]) -> Child:
-        place = self._places.get(name, Place(()))
+        placement = self._placements.get(name, Placement(()))
         log_path = self._folder / "logs" / f"{name}.log"
-        return Child(name, [*arguments, *place.overrides], log_path, place.environment)
+        return Child(name, [*arguments, *placement.overrides], log_path, placement.environment)
 
     async def _watch_allocator(self) -> int:
         """Wait until the allocator ends for good, restart it if it was killed, and return its last exit status."""
@@ -209,7 +210,7 @@ class Supervisor:
     async def _show_progress(self) -> None:
         try:
             async with open_link(
-                self._config.stream, role="observer", name="run", agreed={}, patience_s=math.inf
+                self._config.stream, role="observer", name="run", shared_config={}, timeout_s=math.inf
             ) as link:
                 while True:
                     self._progress.show(await link.status())
@@ -229,7 +230,7 @@ def run(config: Config, *, resume: Path | None, plain: bool) -> int:
     preflight(config)
     check_address(config.stream)
     uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
-    places = place(config, visible_gpus()) if uses_gpus else {}
+    placements = place(config, visible_gpus()) if uses_gpus else {}
     folder = resume or free_folder(Path(config.run.dir))
     config = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, dir=str(folder)))
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
@@ -238,9 +239,9 @@ def run(config: Config, *, resume: Path | None, plain: bool) -> int:
     with Progress(config, folder, plain=plain) as progress:
         for change in changes:
             progress.note(f"changed: {change}")
-        for line in described(places):
+        for line in described(placements):
             progress.note(line)
-        supervisor = Supervisor(config, settings, places, resume=resume is not None, progress=progress)
+        supervisor = Supervisor(config, settings, placements, resume=resume is not None, progress=progress)
         trio.run(supervisor.run)
     report_path = folder / "report.json"
     if supervisor.interrupted and supervisor.exit_status == -signal.SIGTERM:

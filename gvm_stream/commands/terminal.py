@@ -196,25 +196,27 @@ def account(status: Status) -> str:
 
 
 def fates(status: Status, bar: int) -> Table:
-    """Return a table of what became of the tokens. It has the fates with at least one token, largest first, with bars
-    of up to `bar` cells."""
+    """Return a table of what became of the tokens. It has the dispositions with at least one token, largest first, with
+    bars of up to `bar` cells."""
     table = Table.grid(padding=(0, 2))
     for _ in range(2):
         table.add_column(no_wrap=True)
     for _ in range(2):
         table.add_column(no_wrap=True, justify="right")
     generated = status.tokens["generated"]
-    for fate, tokens in fates_of(status):
+    for disposition, tokens in dispositions_of(status):
         part = tokens / generated
-        style = {"trained": "green", "pending": "blue", "evaluation": "cyan", "failed": "red"}.get(fate, "yellow")
+        style = {"trained": "green", "pending": "blue", "evaluation": "cyan", "failed": "red"}.get(
+            disposition, "yellow"
+        )
         table.add_row(
-            fate.replace("_", " "), Text("█" * max(1, round(part * bar)), style), f"{part:.0%}", count(tokens)
+            disposition.replace("_", " "), Text("█" * max(1, round(part * bar)), style), f"{part:.0%}", count(tokens)
         )
     return table
 
 
-def fates_of(status: Status) -> list[tuple[str, int]]:
-    found = [(fate, n) for fate, n in status.tokens.items() if n and fate != "generated"]
+def dispositions_of(status: Status) -> list[tuple[str, int]]:
+    found = [(disposition, n) for disposition, n in status.tokens.items() if n and disposition != "generated"]
     return sorted(found, key=lambda pair: -pair[1])
 
 
@@ -238,14 +240,14 @@ def processes(peers: Sequence[PeerStatus]) -> Table:
     for name in ("version", "in hand", "credits", "oldest", "silent", "here for"):
         table.add_column(name, no_wrap=True, justify="right")
     for peer in peers:
-        works = peer.role == "producer"
-        behind = f" (-{peer.versions_behind})" if works and peer.versions_behind else ""
+        rollout_ids = peer.role == "producer"
+        behind = f" (-{peer.versions_behind})" if rollout_ids and peer.versions_behind else ""
         version = f"{peer.version}{behind}" if peer.version >= 0 else UNKNOWN
         table.add_row(
             label(peer),
             Text(version, "yellow" if behind else ""),
-            f"{peer.in_flight:,}" if works else UNKNOWN,
-            f"{peer.credits:,}" if works else UNKNOWN,
+            f"{peer.in_flight:,}" if rollout_ids else UNKNOWN,
+            f"{peer.credits:,}" if rollout_ids else UNKNOWN,
             duration(peer.oldest_s) if peer.in_flight else UNKNOWN,
             duration(peer.silent_s) if peer.connected else Text("cut off", "red"),
             duration(peer.joined_s),

@@ -3,16 +3,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from importlib import import_module
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
-from operator import attrgetter
+from inspect import signature
 from types import CodeType, ModuleType
 
-from gvm_stream.compat.aliases import MOVED, RENAMED
+from gvm_stream.compat.aliases import MOVED, PARAMETERS, RENAMED
 
 PACKAGE = "gvm_stream."
 
@@ -68,11 +68,29 @@ def _add_names(module: ModuleType, names: dict[str, str]) -> None:
     for old, new in names.items():
         owner, _, member = old.rpartition(".")
         if owner:
-            setattr(getattr(module, owner), member, find(new) if "." in new else property(attrgetter(new)))
+            kind = getattr(module, owner)
+            found = _method(getattr(kind, new), PARAMETERS[old]) if old in PARAMETERS else _attribute(new)
+            setattr(kind, member, find(new) if "." in new else found)
         elif "." not in new:
             setattr(module, old, getattr(module, new))
             exported = [*exported, old]
     vars(module).update(__all__=exported, __getattr__=partial(_elsewhere, module.__name__, names))
+
+
+def _method(new: Callable[..., object], old_names: dict[str, str]) -> object:
+    new_names = {old: name for name, old in old_names.items()}
+
+    @wraps(new)
+    def method(*arguments: object, **keywords: object) -> object:
+        return new(*arguments, **{new_names.get(name, name): value for name, value in keywords.items()})
+
+    parameters = [one.replace(name=old_names.get(name, name)) for name, one in signature(new).parameters.items()]
+    vars(method)["__signature__"] = signature(new).replace(parameters=parameters)
+    return method
+
+
+def _attribute(name: str) -> property:
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
 
 
 def _elsewhere(module: str, names: dict[str, str], name: str) -> object:

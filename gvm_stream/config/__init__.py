@@ -448,8 +448,8 @@ def derived(config: Config) -> Derived:
     if design == "auto":
         design = make_policy(allocation.policy, allocation.options).designs[0]
     exact = allocation.budget == "rollouts" and design == "planned"
-    most = budget if exact else allocation.prompts_per_step * allocation.max_rollouts
-    in_flight = (allocation.max_lag + 1) * most
+    max_per_step = budget if exact else allocation.prompts_per_step * allocation.max_rollouts
+    in_flight = (allocation.max_lag + 1) * max_per_step
     slots = config.run.producers * config.producer.slots
     return Derived(budget, in_flight, allocation.max_lag, slots, min(slots, in_flight))
 

@@ -20,7 +20,7 @@ from gvm_stream.errors import ConfigError, plain
 from gvm_stream.models.content import model_content
 from gvm_stream.models.tokens import read_template
 
-AGREED = (
+SHARED_KEYS = (
     "model.path",
     "model.dtype",
     "sampling.temperature",
@@ -156,15 +156,15 @@ def _nearest(name: str, known: Sequence[str]) -> str:
     return (keys | here)[nearest[0]] if nearest else ""
 
 
-def agreed_values(config: Config) -> dict[str, str]:
-    """Return the values of the keys in `AGREED`, and the content of the model under names that begin with `MODEL`, as
-    text. A hub model is looked up, which may take seconds."""
+def shared_config_of(config: Config) -> dict[str, str]:
+    """Return the values of the keys in `SHARED_KEYS`, and the content of the model under names that begin with `MODEL`,
+    as text. A hub model is looked up, which may take seconds."""
     from gvm_stream.methods import load_methods  # imports numpy
 
     built = msgspec.to_builtins(config)
     built["verifier"] = msgspec.to_builtins(with_function_files(config.verifier, os.path.basename))
     values = {}
-    for key in AGREED:
+    for key in SHARED_KEYS:
         section, name = key.split(".")
         values[key] = str(built[section][name])
     if config.run.methods:

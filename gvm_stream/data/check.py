@@ -70,7 +70,7 @@ def _read_message(item: object) -> Message | Problem:
 def before_answer(messages: tuple[Message, ...]) -> tuple[Message, ...]:
     """Return the messages before the assistant's answer to the user's last question, or all if there is no answer."""
     roles = [message["role"] for message in messages]
-    asked = max((place for place, role in enumerate(roles) if role == "user"), default=0)
+    asked = max((position for position, role in enumerate(roles) if role == "user"), default=0)
     return messages[: roles.index("assistant", asked)] if "assistant" in roles[asked:] else messages
 
 

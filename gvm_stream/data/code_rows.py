@@ -119,6 +119,6 @@ def _within(gold: CodeGold, max_kib: int) -> tuple[CodeGold, int]:
     if sizes and not fitting:
         raise ValueError(f"the smallest test has {min(sizes) / 1024:.1f} KiB, verifier.code.tests_kib = {max_kib}")
     kept = set(sorted(range(len(sizes)), key=sizes.__getitem__)[:fitting])
-    tests = [test for place, test in enumerate(gold.tests) if place in kept]
-    calls = [call for place, call in enumerate(gold.calls) if place in kept]
+    tests = [test for position, test in enumerate(gold.tests) if position in kept]
+    calls = [call for position, call in enumerate(gold.calls) if position in kept]
     return replace(gold, tests=tests, calls=calls), len(sizes) - fitting

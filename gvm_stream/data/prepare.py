@@ -219,11 +219,11 @@ def _int32(ids: Sequence[int]) -> bytes:
 def _none_usable(what: str, source: PromptSource, bad_rows: Sequence[BadRow]) -> str:
     data = source.data
     if data.source == "reasoning_gym":
-        place = data.reasoning_gym.task
+        position = data.reasoning_gym.task
     else:
-        place = (data.heldout if what == "held-out" else "") or data.train
+        position = (data.heldout if what == "held-out" else "") or data.train
     reasons = "; ".join(describe_bad_rows(bad_rows)) or "no row was refused, so there are too few rows"
-    return f"{place!r} has no usable {what} row: {reasons}"
+    return f"{position!r} has no usable {what} row: {reasons}"
 
 
 def main(arguments: Sequence[str]) -> int:

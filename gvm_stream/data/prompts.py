@@ -65,13 +65,13 @@ def set_of(prompt: PromptId) -> str:
     return prompt.partition("-")[2].rpartition("-")[0]
 
 
-def measured(heldout: Sequence[Prompt], most: int) -> list[Prompt]:
-    """Return the prompts on which the accuracy is measured: the first `most` of each held-out set."""
+def measured(heldout: Sequence[Prompt], max_prompts: int) -> list[Prompt]:
+    """Return the prompts on which the accuracy is measured: the first `max_prompts` of each held-out set."""
     used: Counter[str] = Counter()
     found = []
     for prompt in heldout:
         name = set_of(prompt.id)
-        if used[name] < most:
+        if used[name] < max_prompts:
             used[name] += 1
             found.append(prompt)
     return found

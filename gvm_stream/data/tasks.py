@@ -90,12 +90,12 @@ def _left_out(prompt: Prompt, detail: str) -> BadRow:
 def _prompts(
     config: Config, encoder: PromptEncoder, split: Split, tasks: Sequence[Task], bad_rows: list[BadRow]
 ) -> Iterator[Prompt]:
-    most = config.data.max_prompt_tokens
+    max_tokens = config.data.max_prompt_tokens
     for index, task in enumerate(tasks):
         messages = task.messages or [{"role": "user", "content": ""}]
         ids = encoder.encode(messages)
-        if not isinstance(ids, Problem) and len(ids) > most:
-            ids = Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {most}")
+        if not isinstance(ids, Problem) and len(ids) > max_tokens:
+            ids = Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {max_tokens}")
         if isinstance(ids, Problem):
             bad_rows.append(BadRow(split=split, row=index + 1, problem=ids.problem, detail=ids.detail))
             continue

@@ -49,18 +49,18 @@ class ClassicEnvironment:
         yield
         await self._client.close()
 
-    async def play(self, task: dict[str, Any], joins: Callable[[str], None]) -> m.Ended:
+    async def play(self, task: dict[str, Any], joins: Callable[[str], None]) -> m.EpisodeEnded:
         speaker = uuid.uuid4().hex
         joins(speaker)
         sampling = {"extra_headers": {SPEAKER: speaker}}
         done = await self._env.run_rollout(task, self._client, self._setup.model, sampling)
         error = done.get("error")
         if error and error.get("error") not in MODEL_ERRORS:
-            return m.Ended(
+            return m.EpisodeEnded(
                 rollout=0, problem=" ".join(f"{error.get('error')}: {error.get('error_chain_repr')}".split())
             )
         parts = {name: float(value) for name, value in (done.get("metrics") or {}).items()}
-        return m.Ended(rollout=0, reward=float(done["reward"]), parts=parts, scores=parts, speakers=(speaker,))
+        return m.EpisodeEnded(rollout=0, reward=float(done["reward"]), parts=parts, scores=parts, speakers=(speaker,))
 
     def _heldout(self, train: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return the tasks that `heldout_args` make or, if they make no others, the evaluation set."""

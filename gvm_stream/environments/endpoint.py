@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from gvm_stream.environments.messages import Said
+from gvm_stream.environments.messages import TurnCompletion
 
 SPEAKER = "X-Session-ID"
 """HTTP header that names the conversation of a request."""
 
-Speak = Callable[[str, list[int], int | None, list[int]], Awaitable[Said]]
+Speak = Callable[[str, list[int], int | None, list[int]], Awaitable[TurnCompletion]]
 """Called with the conversation, the tokens that the model sees, the largest number of new ones, and the stop tokens."""
 
 
@@ -44,20 +44,20 @@ class Endpoint:
         speaker = request.headers.get(SPEAKER, "")
         sampling = body["sampling_params"]
         stops = sampling.get("stop_token_ids") or []
-        said = await self._speak(speaker, body["token_ids"], sampling.get("max_tokens"), stops)
-        if said.problem:
-            return _refused(said.problem)
+        completion = await self._speak(speaker, body["token_ids"], sampling.get("max_tokens"), stops)
+        if completion.problem:
+            return _refused(completion.problem)
         logprobs = [
             {"token": f"token_id:{token}", "logprob": logprob}
-            for token, logprob in zip(said.tokens, said.logprobs, strict=True)
+            for token, logprob in zip(completion.tokens, completion.logprobs, strict=True)
         ]
         choice = {
             "index": 0,
-            "token_ids": said.tokens,
+            "token_ids": completion.tokens,
             "logprobs": {"content": logprobs},
-            "finish_reason": "length" if said.cut else "stop",
+            "finish_reason": "length" if completion.truncated else "stop",
         }
-        return web.json_response({"request_id": f"turn-{said.turn}", "choices": [choice]})
+        return web.json_response({"request_id": f"turn-{completion.turn}", "choices": [choice]})
 
 
 def _refused(reason: str) -> web.Response:

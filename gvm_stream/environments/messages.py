@@ -14,14 +14,14 @@ import msgspec
 Split = Literal["train", "heldout"]
 
 
-class Message(msgspec.Struct, frozen=True, kw_only=True):
+class EnvironmentMessage(msgspec.Struct, frozen=True, kw_only=True):
     pass
 
 
 # --- to the environments -----------------------------------------------------------------------------------------
 
 
-class Setup(Message, tag="setup", frozen=True, kw_only=True):
+class Setup(EnvironmentMessage, tag="setup", frozen=True, kw_only=True):
     """First message: what to load."""
 
     id: str
@@ -43,12 +43,13 @@ class Setup(Message, tag="setup", frozen=True, kw_only=True):
     """End tokens that the files of the model name."""
 
 
-class List(Message, tag="list", frozen=True, kw_only=True):
+class ListTasks(EnvironmentMessage, tag="list", frozen=True, kw_only=True):
     """Asks for all tasks. The answer is `Tasks`."""
 
 
-class Begin(Message, tag="begin", frozen=True, kw_only=True):
-    """Begins a rollout of a task. The answers are a `Turn` for each time that the model is to speak, and `Ended`."""
+class Begin(EnvironmentMessage, tag="begin", frozen=True, kw_only=True):
+    """Begins a rollout of a task. The answers are a `Turn` for each time that the model is to speak, and
+    `EpisodeEnded`."""
 
     rollout: int
     split: Split
@@ -58,20 +59,20 @@ class Begin(Message, tag="begin", frozen=True, kw_only=True):
     """As in `Task`. The prompts of older runs have neither, and go by the number alone."""
 
 
-class Said(Message, tag="said", frozen=True, kw_only=True):
+class TurnCompletion(EnvironmentMessage, tag="said", frozen=True, kw_only=True):
     """What the model has said: the answer to a `Turn`."""
 
     turn: int
     tokens: tuple[int, ...]
     logprobs: tuple[float, ...]
-    cut: bool
+    truncated: bool
     """True if the length limit ended it."""
     problem: str = ""
     """Why the model cannot speak, because there is no room for another token. The rollout is then judged as it is."""
 
 
-class End(Message, tag="end", frozen=True, kw_only=True):
-    """Ends a rollout with its tools. The answer is `Ended`, unless the rollout has ended already."""
+class EndEpisode(EnvironmentMessage, tag="end", frozen=True, kw_only=True):
+    """Ends a rollout with its tools. The answer is `EpisodeEnded`, unless the rollout has ended already."""
 
     rollout: int
 
@@ -79,7 +80,7 @@ class End(Message, tag="end", frozen=True, kw_only=True):
 # --- from the environments ---------------------------------------------------------------------------------------
 
 
-class Ready(Message, tag="ready", frozen=True, kw_only=True):
+class Ready(EnvironmentMessage, tag="ready", frozen=True, kw_only=True):
     """The environment is loaded, or cannot be."""
 
     problem: str = ""
@@ -96,13 +97,13 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """Its content as JSON; empty if it cannot be made again from that."""
 
 
-class Tasks(Message, tag="tasks", frozen=True, kw_only=True):
+class Tasks(EnvironmentMessage, tag="tasks", frozen=True, kw_only=True):
     train: list[Task]
     heldout: list[Task]
     """Empty if the environment has no tasks of its own for this."""
 
 
-class Turn(Message, tag="turn", frozen=True, kw_only=True):
+class Turn(EnvironmentMessage, tag="turn", frozen=True, kw_only=True):
     """The model is to speak."""
 
     rollout: int
@@ -116,7 +117,7 @@ class Turn(Message, tag="turn", frozen=True, kw_only=True):
     """Tokens with which the renderer takes a turn to be over."""
 
 
-class Ended(Message, tag="ended", frozen=True, kw_only=True):
+class EpisodeEnded(EnvironmentMessage, tag="ended", frozen=True, kw_only=True):
     rollout: int
     reward: float = 0.0
     parts: dict[str, float] = {}
@@ -129,5 +130,5 @@ class Ended(Message, tag="ended", frozen=True, kw_only=True):
     """Why there is no reward; empty if there is one."""
 
 
-ToEnvironment = Setup | List | Begin | Said | End
-FromEnvironment = Ready | Tasks | Turn | Ended
+ToEnvironment = Setup | ListTasks | Begin | TurnCompletion | EndEpisode
+FromEnvironment = Ready | Tasks | Turn | EpisodeEnded

@@ -55,13 +55,13 @@ def command_of(config: Config) -> tuple[list[str], dict[str, str]]:
 def read_tasks(config: Config) -> m.Tasks:
     """Return the tasks of the environment. Raise DataError if it cannot be loaded."""
     command, variables = command_of(config)
-    with tempfile.TemporaryFile() as said:
+    with tempfile.TemporaryFile() as text:
         try:
             process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=said,
+                stderr=text,
                 bufsize=0,
                 env=variables,
                 start_new_session=True,
@@ -74,8 +74,8 @@ def read_tasks(config: Config) -> m.Tasks:
             _end(process)
         if isinstance(found, m.Tasks):
             return found
-        said.seek(0)
-        lines = said.read().decode(errors="replace").strip().splitlines() or ["its process has ended"]
+        text.seek(0)
+        lines = text.read().decode(errors="replace").strip().splitlines() or ["its process has ended"]
     raise DataError(f"environment.id = {config.environment.id!r} cannot be loaded: {found or lines[-1]}")
 
 
@@ -85,7 +85,7 @@ def _ask_for_tasks(process: subprocess.Popen[bytes], config: Config) -> m.Tasks 
     assert process.stdout is not None
     problem = ""
     with contextlib.suppress(BrokenPipeError):
-        process.stdin.write(frame(setup_of(config)) + frame(m.List()))
+        process.stdin.write(frame(setup_of(config)) + frame(m.ListTasks()))
     while (content := read_frame(process.stdout)) is not None:
         message = msgspec.msgpack.decode(content, type=m.FromEnvironment)
         if isinstance(message, m.Tasks):

@@ -81,21 +81,21 @@ class TasksetEnvironment:
         async with pool.acquire(), self._env.serving():  # loads the tokenizer before the first rollout waits for it
             yield
 
-    async def play(self, task: Task[Any, Any, Any], joins: Callable[[str], None]) -> m.Ended:
+    async def play(self, task: Task[Any, Any, Any], joins: Callable[[str], None]) -> m.EpisodeEnded:
         assert self._context is not None
         episode = await self._env.run_episode(task, self._context, on_trace=lambda trace: joins(trace.id))
         trained = [trace for trace in episode.traces if trace.agent.trainable]
         errors = [error for trace in episode.traces if not trace.ok for error in trace.errors] + episode.errors
         if not episode.ok:
             reason = f"{errors[-1].type}: {errors[-1].message}" if errors else "it did not complete"
-            return m.Ended(rollout=0, problem=" ".join(reason.split()))
+            return m.EpisodeEnded(rollout=0, problem=" ".join(reason.split()))
         if len(trained) != 1:
-            return m.Ended(rollout=0, problem=f"{len(trained)} agents are to be trained at once, expected one")
+            return m.EpisodeEnded(rollout=0, problem=f"{len(trained)} agents are to be trained at once, expected one")
         (trace,) = trained
         parts = {name: reward.value for name, reward in trace.rewards.items() if reward is not None}
         scores = {name: float(value) for name, value in trace.metrics.items() if value is not None}
         scores |= {name: reward.score for name, reward in trace.rewards.items() if reward is not None}
-        return m.Ended(rollout=0, reward=trace.reward, parts=parts, scores=scores, speakers=(trace.id,))
+        return m.EpisodeEnded(rollout=0, reward=trace.reward, parts=parts, scores=scores, speakers=(trace.id,))
 
     def _config(self, setup: m.Setup) -> dict[str, Any]:
         """Return the configuration of the environment. Agents for which nothing else is said hold their conversation in

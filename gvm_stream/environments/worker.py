@@ -21,15 +21,15 @@ from gvm_stream.environments.catalog import Catalog, Source, seeded
 from gvm_stream.environments.endpoint import Endpoint
 from gvm_stream.environments.messages import (
     Begin,
-    End,
-    Ended,
+    EndEpisode,
+    EpisodeEnded,
     FromEnvironment,
-    List,
+    ListTasks,
     Ready,
-    Said,
     Setup,
     ToEnvironment,
     Turn,
+    TurnCompletion,
 )
 from gvm_stream.program import run_program
 from gvm_stream.verify.frames import HEADER, content_length, frame
@@ -45,7 +45,7 @@ class Environment(Source, Protocol):
         """Keep what all rollouts share. `url` is the address of the model."""
         ...
 
-    async def play(self, task: Any, joins: Speaker) -> Ended:  # noqa: ANN401
+    async def play(self, task: Any, joins: Speaker) -> EpisodeEnded:  # noqa: ANN401
         """Run a rollout to its end and judge it. The number of the rollout is filled in later."""
         ...
 
@@ -65,14 +65,14 @@ def load(setup: Setup) -> Environment:
     return ClassicEnvironment(setup)
 
 
-class Worker:
+class EnvironmentWorker:
     def __init__(self, out: BinaryIO) -> None:
         self._out = out
         self._rollouts: dict[int, asyncio.Task[None]] = {}
         self._speakers: dict[str, int] = {}
         """Conversation -> its rollout."""
         self._turns = count()
-        self._said: dict[int, asyncio.Future[Said]] = {}
+        self._completions: dict[int, asyncio.Future[TurnCompletion]] = {}
 
     def send(self, message: FromEnvironment) -> None:
         self._out.write(frame(message))
@@ -96,15 +96,15 @@ class Worker:
             self.send(Ready())
             async for message in messages:
                 match message:
-                    case List():
+                    case ListTasks():
                         self.send(catalog.listed())
                     case Begin():
                         task = asyncio.create_task(self._play(environment, catalog, message))
                         self._rollouts[message.rollout] = task
-                    case Said():
-                        if (waiting := self._said.pop(message.turn, None)) and not waiting.done():
+                    case TurnCompletion():
+                        if (waiting := self._completions.pop(message.turn, None)) and not waiting.done():
                             waiting.set_result(message)
-                    case End():
+                    case EndEpisode():
                         if found := self._rollouts.get(message.rollout):
                             found.cancel()
             for task in self._rollouts.values():
@@ -121,20 +121,22 @@ class Worker:
         try:
             ended = await environment.play(catalog.find(begin), joins)
         except asyncio.CancelledError:
-            ended = Ended(rollout=begin.rollout, problem="ended")
+            ended = EpisodeEnded(rollout=begin.rollout, problem="ended")
         except Exception as error:  # the code of an environment may raise anything
-            ended = Ended(rollout=begin.rollout, problem=describe(error))
+            ended = EpisodeEnded(rollout=begin.rollout, problem=describe(error))
         finally:
             del self._rollouts[begin.rollout]
             for speaker in mine:
                 del self._speakers[speaker]
         self.send(msgspec.structs.replace(ended, rollout=begin.rollout))
 
-    async def _speak(self, speaker: str, prompt: list[int], max_tokens: int | None, stops: list[int]) -> Said:
+    async def _speak(self, speaker: str, prompt: list[int], max_tokens: int | None, stops: list[int]) -> TurnCompletion:
         turn = next(self._turns)
         if speaker not in self._speakers:
-            return Said(turn=turn, tokens=(), logprobs=(), cut=True, problem=f"there is no conversation {speaker!r}")
-        said = self._said[turn] = asyncio.get_running_loop().create_future()
+            return TurnCompletion(
+                turn=turn, tokens=(), logprobs=(), truncated=True, problem=f"there is no conversation {speaker!r}"
+            )
+        completion = self._completions[turn] = asyncio.get_running_loop().create_future()
         rollout = self._speakers[speaker]
         self.send(
             Turn(
@@ -147,10 +149,10 @@ class Worker:
             )
         )
         try:
-            answer: Said = await said
+            answer: TurnCompletion = await completion
             return answer
         finally:
-            self._said.pop(turn, None)
+            self._completions.pop(turn, None)
 
 
 def describe(error: BaseException) -> str:
@@ -176,7 +178,7 @@ async def serve() -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     reader = asyncio.StreamReader(limit=2**30)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    await Worker(out).run(read_messages(reader))
+    await EnvironmentWorker(out).run(read_messages(reader))
 
 
 def main() -> int:

@@ -30,8 +30,9 @@ from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import in_unit_range, same
 
-LEAST_ENERGY = 1e-200
-"""Least energy that is computed with. A response of which the policy is certain has an energy of 0, up to rounding."""
+MIN_GRAD_SQ_NORM = 1e-200
+"""Least squared norm that is computed with. A response of which the policy is certain has a squared norm of 0, up to
+rounding."""
 
 
 @ADVANTAGES.register("allocated")
@@ -113,7 +114,7 @@ class Opob(Rloo, frozen=True):
     cap). This baseline has the least variance for the loss `pg` with `weights = "sequence"` and the same cap. Gradients
     are those in the lm_head. Source: VCPO, arXiv 2602.17616, in the leave-one-out form, which is unbiased except for
     the truncation (the paper's baseline includes the rollout itself). With equal weights it is the same as `rloo`; on
-    policy, with energies in proportion to length, it is the same as `opo`."""
+    policy, with squared norms in proportion to length, it is the same as `opo`."""
 
     measured: ClassVar[Literal["", "response", "token"]] = "response"
 
@@ -121,9 +122,9 @@ class Opob(Rloo, frozen=True):
 
     def of_measured(self, group: Group, measured: Measured) -> list[Floats]:
         log_weights = np.minimum([ratios.sum() for ratios in measured.log_ratios], math.log(self.cap))
-        # Logarithms are used because ratios of long responses underflow. Without any energy, all rollouts count the
-        # same.
-        log_weights = 2 * log_weights + np.log(np.maximum(np.concatenate(measured.energies), LEAST_ENERGY))
+        # Logarithms are used because ratios of long responses underflow. Without any squared norm, all rollouts count
+        # the same.
+        log_weights = 2 * log_weights + np.log(np.maximum(np.concatenate(measured.grad_sq_norms), MIN_GRAD_SQ_NORM))
         others = np.where(np.eye(len(log_weights), dtype=bool), -np.inf, log_weights)
         others = np.exp(others - others.max(1, keepdims=True))
         return list((group.rewards - others @ group.rewards / others.sum(1))[:, None])
@@ -131,9 +132,9 @@ class Opob(Rloo, frozen=True):
 
 @ADVANTAGES.register("otb")
 class Otb(Rloo, frozen=True):
-    """For token t: r - mean over the others that have a token t, weighted by their energy so far. That energy is the
-    sum over s <= t of w_s^2 ||e(y_s) - pi_s||^2, where w = min(ratio of the token, cap) is the weight in the loss.
-    After the last token of the others, their last baseline is used. Source: the optimal token baseline, arXiv
+    """For token t: r - mean over the others that have a token t, weighted by their squared norm so far. That squared
+    norm is the sum over s <= t of w_s^2 ||e(y_s) - pi_s||^2, where w = min(ratio of the token, cap) is the weight in
+    the loss. After the last token of the others, their last baseline is used. Source: the optimal token baseline, arXiv
     2602.07078, in the leave-one-out form, which is unbiased (the paper's baseline includes the rollout itself)."""
 
     measured: ClassVar[Literal["", "response", "token"]] = "token"
@@ -143,9 +144,9 @@ class Otb(Rloo, frozen=True):
     def of_measured(self, group: Group, measured: Measured) -> list[Floats]:
         lengths = group.lengths.astype(int)
         so_far = np.zeros((len(lengths), lengths.max()))
-        for row, ratios, energies in zip(so_far, measured.log_ratios, measured.energies, strict=True):
+        for row, ratios, grad_sq_norms in zip(so_far, measured.log_ratios, measured.grad_sq_norms, strict=True):
             weights = np.exp(2 * np.minimum(ratios, math.log(self.cap)))
-            row[: len(ratios)] = np.maximum((weights * energies).cumsum(), LEAST_ENERGY)
+            row[: len(ratios)] = np.maximum((weights * grad_sq_norms).cumsum(), MIN_GRAD_SQ_NORM)
         others = 1 - np.eye(len(lengths))
         total = others @ so_far
         baselines = others @ (so_far * group.rewards[:, None]) / np.where(total > 0, total, 1.0)

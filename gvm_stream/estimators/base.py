@@ -92,6 +92,10 @@ class Measured:
     """For each rollout [1], the squared norm of the gradient of the response's log-prob in the lm_head; or [T_j], those
     of the tokens' log-probs in the logits. `Advantage.measured` says which."""
 
+    @property
+    def grad_sq_norms(self) -> Sequence[Floats]:
+        return self.energies
+
 
 class Advantage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Base class of advantages. The fields are hyper-parameters. Override `of_group`, or `of_batch` if groups depend on
@@ -101,8 +105,8 @@ class Advantage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """True if rewards are compared with each other. Advantages are then exactly 0 where rewards do not differ, apart
     from rounding."""
     measured: ClassVar[Literal["", "response", "token"]] = ""
-    """If set, `of_measured` gives the final advantages, from energies of whole responses or of tokens, for the groups
-    in which `of_group` finds an advantage. This takes a forward pass over these groups beforehand."""
+    """If set, `of_measured` gives the final advantages, from squared norms of whole responses or of tokens, for the
+    groups in which `of_group` finds an advantage. This takes a forward pass over these groups beforehand."""
     single: ClassVar[bool] = False
     """True if a rollout has a baseline even if it is the only one of its prompt."""
     by_token: ClassVar[bool] = False

@@ -110,8 +110,8 @@ class Egspo(Demonstrations, frozen=True):
 
     def gated(self, terms: Tensor, r: Responses, entropies: Tensor) -> Tensor:
         highest = entropies.masked_fill(~r.mask, -1.0).sort(-1, descending=True).values
-        least = highest.gather(-1, (self.share * r.lengths).ceil().long() - 1)
-        return terms.where(entropies >= least, self.damping * terms)
+        min_entropy = highest.gather(-1, (self.share * r.lengths).ceil().long() - 1)
+        return terms.where(entropies >= min_entropy, self.damping * terms)
 
 
 def _successes(group: Group) -> int:

@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 
 MAX_LOG_RATIO = 20.0  # nats; exp(89) is already infinite in float32
 KL_CAP = 2.0  # the same as the cap of `pg`
-LEAST_REST = 1e-6
+MIN_REST = 1e-6
 """Least probability of the tokens outside a lesson. Rounding can make their sum negative."""
 
 
 @dataclass(frozen=True, eq=False)
-class Lesson:
+class TeacherLogprobs:
     """What a teacher says about B responses of at most T tokens: log-probs in nats, 0 in the padding."""
 
     sampled: Tensor
@@ -61,7 +61,7 @@ class Responses:
     """[B, 1], or [B, T] if every token has its own advantage."""
     peers: Tensor
     """[B, 1]: mean of the summed log-ratio over the other rollouts of the prompt; only for losses with `peers`."""
-    lesson: Lesson | None = None
+    lesson: TeacherLogprobs | None = None
     """Set if there is a teacher."""
 
     @classmethod
@@ -72,10 +72,19 @@ class Responses:
         mask: Tensor,
         advantages: Tensor,
         peers: Tensor,
-        lesson: Lesson | None = None,
+        lesson: TeacherLogprobs | None = None,
     ) -> Responses:
         """Return the responses, given both log-probs [B, T], which are 0 in the padding."""
         return cls(logprobs, clamped_log_ratio(logprobs, sampled), mask, advantages, peers, lesson)
+
+    @property
+    def loo_log_ratio(self) -> Tensor:
+        return self.peers
+
+    @property
+    def teacher_logprobs(self) -> TeacherLogprobs:
+        assert self.lesson is not None, "every loss gets them if there is a teacher"
+        return self.lesson
 
     @property
     def ratio(self) -> Tensor:
@@ -221,7 +230,7 @@ class Gvpo(Loss, frozen=True):
     beta: Annotated[float, Meta(gt=0)] = 0.1
 
     def terms(self, r: Responses) -> Tensor:
-        residual = self.beta * (r.log_ratio.sum(-1, keepdim=True) - r.peers) - r.advantages
+        residual = self.beta * (r.log_ratio.sum(-1, keepdim=True) - r.loo_log_ratio) - r.advantages
         return residual**2 / (2 * r.lengths)
 
 
@@ -273,10 +282,10 @@ class Distill(Loss, frozen=True):
     reward: Annotated[float, Meta(ge=0)] = 0.0
 
     def terms(self, r: Responses) -> Tensor:
-        lesson = _lesson(r)
-        gain = lesson.sampled - r.logprobs.detach()
+        teacher_logprobs = r.teacher_logprobs
+        gain = teacher_logprobs.sampled - r.logprobs.detach()
         if self.baseline:
-            gain = gain + reverse_kl(lesson, rest=True).detach()
+            gain = gain + reverse_kl(teacher_logprobs, rest=True).detach()
         return -r.ratio.detach().clamp(max=self.cap) * (gain + self.reward * r.advantages) * r.logprobs
 
 
@@ -295,7 +304,7 @@ class DistillTopK(Loss, frozen=True):
     rest: bool = False
 
     def terms(self, r: Responses) -> Tensor:
-        return reverse_kl(_lesson(r), rest=self.rest)
+        return reverse_kl(r.teacher_logprobs, rest=self.rest)
 
 
 @LOSSES.register("pg_top_k")
@@ -314,10 +323,10 @@ class PolicyGradientTopK(Loss, frozen=True):
     cap: Annotated[float, Meta(gt=0)] = 2.0
 
     def terms(self, r: Responses) -> Tensor:
-        lesson = _lesson(r)
-        log_kept = lesson.learner.logsumexp(-1)
+        teacher_logprobs = r.teacher_logprobs
+        log_kept = teacher_logprobs.learner.logsumexp(-1)
         weights = (r.log_ratio - log_kept).detach().exp().clamp(max=self.cap)
-        kept = lesson.sampled >= lesson.teacher.amin(-1)
+        kept = teacher_logprobs.sampled >= teacher_logprobs.teacher.amin(-1)
         return (-weights * r.advantages * (r.logprobs - log_kept)).where(kept, 0.0)
 
 
@@ -347,7 +356,7 @@ def kl_terms(r: Responses, reference: Tensor, estimator: KlEstimator) -> Tensor:
     return r.ratio.detach().clamp(max=KL_CAP) * terms
 
 
-def reverse_kl(lesson: Lesson, *, rest: bool) -> Tensor:
+def reverse_kl(lesson: TeacherLogprobs, *, rest: bool) -> Tensor:
     """Return KL(pi || teacher), [B, T], over the K tokens of the lesson: with the rest of the vocabulary as one more
     token, or with both distributions normalised over the K tokens. The first is a lower bound of the divergence over
     the whole vocabulary and equal to it if the K tokens are all there are."""
@@ -366,12 +375,7 @@ def clamped_log_ratio(logprobs: Tensor, sampled: Tensor) -> Tensor:
 
 def _left(logprobs: Tensor) -> Tensor:
     """Return the probability that K tokens leave for others."""
-    return (1 - logprobs.exp().sum(-1)).clamp(min=LEAST_REST)
-
-
-def _lesson(r: Responses) -> Lesson:
-    assert r.lesson is not None, "the learner gives a lesson to every loss if there is a teacher"
-    return r.lesson
+    return (1 - logprobs.exp().sum(-1)).clamp(min=MIN_REST)
 
 
 def _clipped(ratio: Tensor, advantages: Tensor, low: float, high: float) -> Tensor:

@@ -9,7 +9,7 @@ from gvm_stream.allocator.arrays import Floats
 ROUNDING = 0.01
 """Standard deviation that is added to that of every feature. Features are of a size around 1, and what varies by less
 is mostly the rounding of a forward pass."""
-LEAST_PENALTY = 1e-9
+MIN_PENALTY = 1e-9
 """Least penalty, relative to the weight of the examples, so that there is always one solution."""
 
 
@@ -61,6 +61,6 @@ class Ridge:
         covariance = self.sums[1:, 1:] / count - np.outer(means, means)
         scale = 1 / np.sqrt(covariance.diagonal()[:-1].clip(min=0) + ROUNDING**2)
         correlations = covariance[:-1, :-1] * np.outer(scale, scale)
-        penalties = np.eye(len(scale)) * max(self._penalty / count, LEAST_PENALTY)
+        penalties = np.eye(len(scale)) * max(self._penalty / count, MIN_PENALTY)
         coefficients = scale * np.linalg.solve(correlations + penalties, scale * covariance[:-1, -1])
         return coefficients, float(means[-1] - means[:-1] @ coefficients)

@@ -102,7 +102,7 @@ class Loop(AsyncRolloutLoop):
     def compute_advantages(self, group: RolloutGroup) -> Any:
         ids, tokens = [str(group.row_index)] * len(group.rewards), [len(ids) for ids in group.completions_ids]
         won = self._success.of(group.rewards, self._parts)
-        return self._allocator.settle(ids, group.rewards, tokens, successes=won, version=group.model_version).advantages
+        return self._allocator.commit(ids, group.rewards, tokens, successes=won, version=group.model_version).advantages
 
 
 class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
@@ -123,17 +123,17 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         `args.num_generations`, which is the greatest number. `label_columns` and `success` are as in
         `GRPOTrainer`."""
         args = args or trl.AsyncGRPOConfig()
-        most = args.num_generations
-        settings = allocation or Settings(budget=Rollouts(rollouts=max(most / 2, 2)), max_rollouts=most)
+        max_rollouts = args.num_generations
+        settings = allocation or Settings(budget=Rollouts(rollouts=max(max_rollouts / 2, 2)), max_rollouts=max_rollouts)
         if label_columns and not settings.learns:
             raise ValueError(
                 f'label_columns = {label_columns} has no effect on plain counts: set estimates = "learned"'
             )
         if settings.max_rollouts != Settings().max_rollouts:
-            most = min(most, settings.max_rollouts)
-        if settings.budget.rollouts > most:
+            max_rollouts = min(max_rollouts, settings.max_rollouts)
+        if settings.budget.rollouts > max_rollouts:
             raise ValueError(
-                f"num_generations = {most} is the greatest number of rollouts, expected at least "
+                f"num_generations = {max_rollouts} is the greatest number of rollouts, expected at least "
                 f"allocation.budget.rollouts = {settings.budget.rollouts:g}"
             )
         given = signature(super().__init__).bind(model, reward_funcs, args, *more, **options).arguments
@@ -143,7 +143,7 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
             functions = reward_funcs if isinstance(reward_funcs, list) else [reward_funcs]
             Success(settings, success).check([get_callable_name(function) for function in functions])
         args.label_columns, args.success = tuple(label_columns), success
-        args.allocation = structs.replace(settings, max_rollouts=most)  # travels to the process of the loop
+        args.allocation = structs.replace(settings, max_rollouts=max_rollouts)  # travels to the process of the loop
         super().__init__(model, reward_funcs, args, *more, **options)
 
     def _inner_training_loop(self, *args: Any, **options: Any) -> Any:

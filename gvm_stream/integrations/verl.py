@@ -215,15 +215,15 @@ class Learning(ReplayBuffer):
 
     def _materialize_batch(self, partition_id: str, uids: list[str], snapshot: Any) -> KVBatchMeta:
         if partition_id == "train":
-            Run.weight_of, Run.won = self._settle(uids)
+            Run.weight_of, Run.won = self._commit(uids)
         return super()._materialize_batch(partition_id, uids, snapshot)
 
     def _clear_groups(self, partition_id: str, uids: set[str]) -> None:
         if partition_id == "train":
-            self._settle(uids)
+            self._commit(uids)
         super()._clear_groups(partition_id, uids)
 
-    def _settle(self, uids: Iterable[str]) -> tuple[dict[str, float], dict[tuple[str, int], bool]]:
+    def _commit(self, uids: Iterable[str]) -> tuple[dict[str, float], dict[tuple[str, int], bool]]:
         """Return the weights of these groups and the successes of their rollouts, as `Run` holds them."""
         # A group from a checkpoint without the allocator's state counts as a prompt of its own.
         names, tags = {uid: Run.prompt_of.pop(uid, uid) for uid in uids}, self.partitions["train"]
@@ -234,7 +234,7 @@ class Learning(ReplayBuffer):
         weight_of, won = {}, {}
         for group, rollouts in rollouts_of(keys).items():  # one by one, because a batch may have a prompt twice
             last = [rows[-1] for rows in rollouts.values()]
-            _, weights = Run.allocator.settle(
+            _, weights = Run.allocator.commit(
                 [names[group]] * len(last),
                 rewards[last],
                 [sum(tags[keys[row]]["response_len"] for row in rows) for rows in rollouts.values()],

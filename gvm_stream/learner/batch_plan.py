@@ -9,7 +9,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.errors import TrainingError
 from gvm_stream.estimators.base import Advantage, Group, group_of
 from gvm_stream.learner.loss import TrainingObjective
@@ -25,7 +25,7 @@ class BatchPlan:
     rows: tuple[Sample, ...]
     """The samples to train on, one for each context."""
     fates: dict[str, tuple[int, ...]]
-    """Fate -> rollout ids. Each rollout of the batch occurs once."""
+    """Disposition -> rollout ids. Each rollout of the batch occurs once."""
     lags: tuple[int, ...]
     """For every rollout with tokens, including stale ones, how many batches its oldest token is behind."""
     zero_signal_groups: int
@@ -46,7 +46,8 @@ def plan_batch(
     Stale rollouts (more than `max_lag` batches behind) and empty ones are removed from their group before the
     advantages are computed. Samples whose advantage is 0 count in every weight but are not trained on. They are kept in
     two cases: in the whole batch if the objective uses every rollout and some group has a signal or none is needed, and
-    in groups with a signal if a method takes a first pass. A demonstration counts in the weights, but has no fate.
+    in groups with a signal if a method takes a first pass. A demonstration counts in the weights, but has no
+    disposition.
     """
     sampled = [s for group in groups for s in group.rollouts if s.num_loss_tokens]
     stale = tuple(s.rollout_id for s in sampled if s.lag > max_lag)
@@ -75,9 +76,9 @@ def plan_batch(
     return BatchPlan(
         rows=tuple(row for sample in trained for row in sample.contexts()),
         fates={
-            str(Fate.TRAINED): _rollout_ids(trained),
-            str(Fate.ZERO_SIGNAL): (*idle, *_rollout_ids(untrained)),
-            str(Fate.STALE): stale,
+            str(Disposition.TRAINED): _rollout_ids(trained),
+            str(Disposition.ZERO_SIGNAL): (*idle, *_rollout_ids(untrained)),
+            str(Disposition.STALE): stale,
         },
         lags=tuple(s.lag for s in sampled),
         zero_signal_groups=sum(silent),

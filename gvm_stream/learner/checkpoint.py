@@ -41,7 +41,7 @@ from gvm_stream.weights.files import checksum, checksum_like, let_read
 
 log = logging.getLogger(__name__)
 
-LEAST_KEPT = 2
+MIN_KEPT = 2
 """Smallest value of `learner.keep_checkpoints`, with which the older checkpoint is a reserve."""
 
 _PARTIAL = ".partial-"
@@ -119,19 +119,19 @@ class Saver:
     def rehearse(self, trainer_state: dict[str, Any], saves: int) -> None:
         """Raise `ModelError` now if something would stop the `saves` checkpoints that are to come. All files but the
         large ones are written once; for those there must be room, in a folder that all ranks see."""
-        place = self._root if os.path.lexists(self._root) else self._root.parent
-        trial = place / f"{_PARTIAL}trial"
+        position = self._root if os.path.lexists(self._root) else self._root.parent
+        trial = position / f"{_PARTIAL}trial"
         problem = ""
         try:
             (trial / str(self._ranks.rank)).mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            problem = _cause(error, place)
+            problem = _cause(error, position)
         problem = next(filter(None, self._ranks.gather(problem)), "")
         if self._ranks.first and not problem:
             try:
                 self._try(trial, trainer_state, min(saves, self._keep + 1 - len(self._complete)))
             except Exception as error:  # of one of several libraries
-                problem = _cause(error, place)
+                problem = _cause(error, position)
         problem = self._ranks.share(problem)
         shutil.rmtree(trial, ignore_errors=True)
         if problem:
@@ -186,7 +186,7 @@ class Saver:
 
     def finish(self) -> None:
         """Delete what is only there in case the newest checkpoint is damaged. The run has ended, and all is written."""
-        if self._ranks.first and self._keep == LEAST_KEPT:
+        if self._ranks.first and self._keep == MIN_KEPT:
             for _, path in checkpoint_folders(self._root)[:-1]:
                 shutil.rmtree(path, ignore_errors=True)
 
@@ -250,10 +250,10 @@ def set_aside(checkpoints: Iterable[Checkpoint]) -> None:
     """Rename checkpoints that are newer than the point from which the run continues, so that no later start uses
     them."""
     for checkpoint in checkpoints:
-        place = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
-        shutil.rmtree(place, ignore_errors=True)
-        checkpoint.path.rename(place)
-        log.warning("the run goes on from before checkpoint %s: it is now %s", checkpoint.path, place.name)
+        position = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
+        shutil.rmtree(position, ignore_errors=True)
+        checkpoint.path.rename(position)
+        log.warning("the run goes on from before checkpoint %s: it is now %s", checkpoint.path, position.name)
 
 
 def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) -> None:

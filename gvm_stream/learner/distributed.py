@@ -111,12 +111,12 @@ def _watch(ranks: Ranks) -> dict[int, int]:
     return {os.pidfd_open(pid): rank for rank, (at, pid) in enumerate(places) if at == host and rank != ranks.rank}
 
 
-def _ended(neighbours: dict[int, int], patience_ms: int) -> list[int]:
+def _ended(neighbours: dict[int, int], timeout_ms: int) -> list[int]:
     """Return the ranks whose processes have ended."""
     poller = select.poll()
     for descriptor in neighbours:
         poller.register(descriptor, select.POLLIN)
-    return sorted(neighbours[descriptor] for descriptor, _ in poller.poll(patience_ms))
+    return sorted(neighbours[descriptor] for descriptor, _ in poller.poll(timeout_ms))
 
 
 def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str) -> PreTrainedModel:
@@ -145,9 +145,9 @@ def balance(rows: Sequence[Sample], ranks: Ranks) -> list[Sample]:
     tokens = [0] * ranks.size
     mine: list[Sample] = []
     for row in sorted(rows, key=lambda r: r.length, reverse=True):
-        least = tokens.index(min(tokens))
-        tokens[least] += row.length
-        if least == ranks.rank:
+        idlest = tokens.index(min(tokens))
+        tokens[idlest] += row.length
+        if idlest == ranks.rank:
             mine.append(row)
     return mine
 
@@ -182,7 +182,7 @@ class SharedFeed:
         """The error that ended the batches, if it was one; only on rank 0."""
 
     def join(self) -> tuple[int, int]:
-        """Call `Feed.join` and return the batch to start with and the number of settled batches."""
+        """Call `Feed.join` and return the batch to start with and the number of committed batches."""
         welcome = self._feed.join() if self._feed else None
         return self._ranks.share((welcome.next_step, welcome.settled) if welcome else (0, 0))
 
@@ -219,10 +219,10 @@ class SharedFeed:
         if self._feed:
             self._feed.post(message)
 
-    def settle(self, patience_s: float) -> None:
+    def wait_for_acks(self, timeout_s: float) -> None:
         """Call `Feed.settle` on rank 0."""
         if self._feed:
-            self._feed.settle(patience_s)
+            self._feed.wait_for_acks(timeout_s)
 
     def interrupt(self) -> None:
         """End a wait of the main thread. This may be called from any thread."""

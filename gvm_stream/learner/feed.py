@@ -26,7 +26,7 @@ from gvm_stream.wire.messages import (
     Goodbye,
     Heartbeat,
     Published,
-    Settled,
+    StepAck,
     StepDone,
     Stop,
     ToAllocator,
@@ -42,10 +42,16 @@ class Feed:
     and set `interrupted`."""
 
     def __init__(
-        self, stream: StreamSection, *, name: str, agreed: dict[str, str], checkpoints: tuple[int, ...], health: Health
+        self,
+        stream: StreamSection,
+        *,
+        name: str,
+        shared_config: dict[str, str],
+        checkpoints: tuple[int, ...],
+        health: Health,
     ) -> None:
         self._stream, self._health = stream, health
-        self._name, self._agreed, self._checkpoints = name, agreed, checkpoints
+        self._name, self._shared_config, self._checkpoints = name, shared_config, checkpoints
         self._open = ExitStack()
         self._portal: BlockingPortal = self._open.enter_context(start_blocking_portal("trio"))
         self._token = self._portal.call(trio.lowlevel.current_trio_token)
@@ -63,7 +69,7 @@ class Feed:
         """The request for the batch that the learner waits for."""
         self._step = 0
         """Number of batches that the model in memory has been trained on."""
-        self._unsettled: dict[int, StepDone] = {}
+        self._unacked: dict[int, StepDone] = {}
         self._published: Published | None = None
         self._checkpointed: Checkpointed | None = None
         self._interrupted = False
@@ -100,9 +106,9 @@ class Feed:
         """Wait until the allocator ends the run. It evaluates the last weights meanwhile."""
         self._portal.call(self._wait_for_stop)
 
-    def settle(self, patience_s: float) -> None:
-        """Wait up to `patience_s` until the allocator has saved the results of all batches."""
-        self._portal.call(self._wait_until_settled, patience_s)
+    def wait_for_acks(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until the allocator has saved the results of all batches."""
+        self._portal.call(self._wait_for_acks, timeout_s)
 
     def working(self) -> None:
         """Call this between micro-batches, as a sign that the learner does not hang."""
@@ -133,9 +139,9 @@ class Feed:
                     self._stream,
                     role="learner",
                     name=self._name,
-                    agreed=self._agreed,
+                    shared_config=self._shared_config,
                     checkpoints=self._checkpoints,
-                    patience_s=self._stream.progress_s,
+                    timeout_s=self._stream.progress_s,
                 ) as link,
                 trio.open_nursery() as nursery,
             ):
@@ -166,8 +172,8 @@ class Feed:
             match await link.receive():
                 case Batch() as batch:
                     self._batch = batch
-                case Settled(step=step):
-                    self._unsettled.pop(step, None)
+                case StepAck(step=step):
+                    self._unacked.pop(step, None)
                 case Stop() as stop:
                     self.stop = stop
                 case Welcome() if not self._left:  # the allocator has been started again
@@ -185,7 +191,7 @@ class Feed:
         match message:
             case StepDone():
                 self._step = message.step + 1
-                self._unsettled[message.step] = message
+                self._unacked[message.step] = message
             case Published():
                 self._published = message
             case Checkpointed():
@@ -198,7 +204,7 @@ class Feed:
 
     def _repeat(self) -> None:
         """Send again what the allocator may not have received or not have saved, and what the learner waits for."""
-        for message in (self._published, *self._unsettled.values(), self._checkpointed, self._wanted):
+        for message in (self._published, *self._unacked.values(), self._checkpointed, self._wanted):
             if message is not None:
                 self._outbox.send_nowait(message)
 
@@ -225,16 +231,16 @@ class Feed:
         if self.stop is not None or self._interrupted:
             return False
         self._waiting_for = waiting_for
-        with trio.move_on_after(self._stream.silence_s) as patience:
+        with trio.move_on_after(self._stream.silence_s) as timeout:
             await self._news.wait()
         self._news, self._waiting_for = trio.Event(), ""
-        if patience.cancelled_caught:  # a message or its answer may have been lost
+        if timeout.cancelled_caught:  # a message or its answer may have been lost
             self._repeat()
         return True
 
-    async def _wait_until_settled(self, patience_s: float) -> None:
-        with trio.move_on_after(patience_s):
-            while self._unsettled and self._problem is None:
+    async def _wait_for_acks(self, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            while self._unacked and self._problem is None:
                 await self._news.wait()
                 self._news = trio.Event()
 

@@ -18,9 +18,9 @@ import msgspec
 import torch
 from transformers.utils.logging import disable_progress_bar
 
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
-from gvm_stream.config.file import agreed_values
+from gvm_stream.config.file import shared_config_of
 from gvm_stream.diagnosis import SEVERAL, diagnosis
 from gvm_stream.errors import ConfigError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
@@ -36,8 +36,8 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
-from gvm_stream.weights.beside import beside
 from gvm_stream.weights.publish import delete_old_versions, published_versions
+from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats
 
 log = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ def main(config: Config, *, resume: bool) -> None:
             signal.signal(signal.SIGINT, signal.SIG_IGN)
             logging.getLogger().setLevel(logging.ERROR)
         shared = SharedFeed(feed, ranks)
-        start, settled = shared.join()
+        start, committed = shared.join()
         health.waiting_for = "its model"
         track = stack.enter_context(
             open_trackers(
@@ -77,11 +77,11 @@ def main(config: Config, *, resume: bool) -> None:
             )
         )
         try:
-            behind = history(checkpoints, start, settled)
+            behind = history(checkpoints, start, committed)
             if ranks.first:
                 set_aside(c for c in checkpoints if c.step > start)
             with shared.busy():
-                learner = Learner(config, shared, metrics, track, behind, settled, ranks)
+                learner = Learner(config, shared, metrics, track, behind, committed, ranks)
             health.waiting_for = ""
             with closing(learner):
                 learner.run()
@@ -110,18 +110,18 @@ def _checkpoints(root: Path, *, resume: bool) -> list[Checkpoint]:
     return []
 
 
-def history(checkpoints: Sequence[Checkpoint], start: int, settled: int) -> list[Checkpoint]:
+def history(checkpoints: Sequence[Checkpoint], start: int, committed: int) -> list[Checkpoint]:
     """Return the checkpoints, newest first, of the run that goes on from batch `start`.
 
     Raise ModelError if there is none of that batch, or if an allocator that has lost its state would begin the run
-    again. The learner is at most one batch ahead of the `settled` ones.
+    again. The learner is at most one batch ahead of the `committed` ones.
     """
     behind = [c for c in checkpoints if c.step <= start]
     if start and (not behind or behind[0].step != start):
         raise ModelError(f"the allocator goes on from batch {start}, for which there is no checkpoint")
-    if checkpoints and not behind and checkpoints[-1].step > settled + 1:
+    if checkpoints and not behind and checkpoints[-1].step > committed + 1:
         raise ModelError(
-            f"the allocator knows of {settled} batches, and the oldest checkpoint was saved after "
+            f"the allocator knows of {committed} batches, and the oldest checkpoint was saved after "
             f"{checkpoints[-1].step}: it has lost the state of the run. Begin a new run with model.path = "
             f'"{checkpoints[0].path}"'
         )
@@ -135,7 +135,7 @@ def _feed(config: Config, checkpoints: Sequence[Checkpoint], health: Health, ran
     feed = Feed(
         config.stream,
         name="learner",
-        agreed=agreed_values(config),
+        shared_config=shared_config_of(config),
         checkpoints=tuple(c.step for c in checkpoints),
         health=health,
     )
@@ -162,14 +162,14 @@ class Learner:
         metrics: Metrics,
         track: Log,
         checkpoints: Sequence[Checkpoint],
-        settled: int,
+        committed: int,
         ranks: Ranks,
     ) -> None:
-        """`checkpoints` are those from which the run continues, newest first. `settled` is the number of batches whose
-        results the allocator has saved. Batches between the newest checkpoint and `settled` were trained on by a
-        learner that died; training on them again gives the same model."""
+        """`checkpoints` are those from which the run continues, newest first. `committed` is the number of batches
+        whose results the allocator has saved. Batches between the newest checkpoint and `committed` were trained on by
+        a learner that died; training on them again gives the same model."""
         root = Path(config.run.dir)
-        self._config, self._feed, self._metrics, self._settled = config, feed, metrics, settled
+        self._config, self._feed, self._metrics, self._committed = config, feed, metrics, committed
         self._track, self._ranks = track, ranks
         checkpoint = checkpoints[0] if checkpoints else None
         source = str(checkpoint.path) if checkpoint else config.model.source
@@ -203,12 +203,12 @@ class Learner:
             log.info("continuing from %s", checkpoint.path)
         saves = math.ceil((config.run.steps - self._step) / config.learner.checkpoint_every)
         self._saver.rehearse(self._trainer.state_dict(), saves)
-        if self._step < settled:
-            log.info("batches %d to %d are trained on again", self._step, settled - 1)
+        if self._step < committed:
+            log.info("batches %d to %d are trained on again", self._step, committed - 1)
 
     def run(self) -> None:
         feed, steps = self._feed, self._config.run.steps
-        if self._step == self._settled:
+        if self._step == self._committed:
             self._publish()
         while self._step < steps:
             asked_at = time.monotonic()
@@ -229,7 +229,7 @@ class Learner:
             self._saver.wait()
         if feed.problem:
             raise feed.problem
-        feed.settle(self._config.stream.silence_s)
+        feed.wait_for_acks(self._config.stream.silence_s)
         if feed.stop:
             self._best.evaluated(feed.stop.evaluated)
             if feed.stop.final:
@@ -248,12 +248,12 @@ class Learner:
         result = self._trainer.train(batch.step, batch.groups, self._working)
         self._step += 1
         self._recent.append(result.stats)
-        if batch.step >= self._settled:
+        if batch.step >= self._committed:
             self._changed |= result.trained
             if self._changed and (self._step % self._config.learner.publish_every == 0 or self._at_the_end):
                 self._publish()
             self._report(batch, result, waited_s)
-        elif self._step == self._settled:
+        elif self._step == self._committed:
             self._publish()
         if self._trainer.skipped_in_a_row >= self._config.learner.max_skipped:
             self._save()
@@ -310,8 +310,8 @@ class Learner:
             metrics.count("gvm_learner_skips", label=result.cause)
         metrics.count("gvm_learner_wait_seconds", waited_s)
         metrics.observe("gvm_learner_step_seconds", stats.seconds)
-        trained = set(result.fates.get(Fate.TRAINED, ()))
-        rollouts = [r for group in batch.groups for r in group.rollouts if r.work in trained]
+        trained = set(result.fates.get(Disposition.TRAINED, ()))
+        rollouts = [r for group in batch.groups for r in group.rollouts if r.rollout_id in trained]
         lags = Counter(rollout.lag for rollout in rollouts)
         metrics.count("gvm_learner_tokens", sum(len(rollout.tokens) // 4 for rollout in rollouts))
         metrics.observe_counts("gvm_lag_batches", lags)
@@ -339,6 +339,6 @@ def serve_weights(config: Config, folder: Path, stack: ExitStack) -> None:
     GPU."""
     section = msgspec.json.encode(config.stream).decode()
     if config.stream.weights_address:
-        stack.enter_context(beside("gvm_stream.weights.server", str(folder), section))
+        stack.enter_context(sidecar("gvm_stream.weights.server", str(folder), section))
     if config.stream.nccl_address:
-        stack.enter_context(beside("gvm_stream.weights.nccl_sender", str(folder), section, config.learner.device))
+        stack.enter_context(sidecar("gvm_stream.weights.nccl_sender", str(folder), section, config.learner.device))

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 from transformers import PreTrainedModel
 
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
 from gvm_stream.learner import random_states
 from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
@@ -43,10 +43,10 @@ class StepResult(msgspec.Struct, frozen=True, kw_only=True):
     cause: SkipCause | None
     """Category of `reason`."""
     fates: dict[str, tuple[int, ...]]
-    """Fate -> work ids. Rollouts of a mini-batch that was skipped because of its figures count as zero_signal, since
-    they changed nothing."""
+    """Disposition -> rollout ids. Rollouts of a mini-batch that was skipped because of its figures count as
+    zero_signal, since they changed nothing."""
     energies: dict[int, float]
-    """Work id -> gradient energy in the lm_head, for the rollouts trained on; empty if `learner.energies` is off."""
+    """Rollout id -> gradient norm in the lm_head, for the rollouts trained on; empty if `learner.energies` is off."""
     stats: StepStats
     clamped_tokens: int
     """Number of tokens whose log-ratio was beyond `losses.MAX_LOG_RATIO`."""
@@ -62,7 +62,7 @@ class _Done(NamedTuple):
     """Share of padding in all tokens of the forward passes."""
     noise: NoiseStats | None
     skipped: Skip | None
-    works: tuple[int, ...]
+    rollout_ids: tuple[int, ...]
 
 
 class Trainer:
@@ -117,7 +117,7 @@ class Trainer:
             method.after_batch()
         metrics = StepMetrics.joined([d.metrics for d in done])
         skips = [d for d in done if d.skipped]
-        learned = {work for d in done if not d.skipped for work in d.works}
+        learned = {rollout_id for d in done if not d.skipped for rollout_id in d.rollout_ids}
         skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
         self.skipped_in_a_row = self.skipped_in_a_row + 1 if skipped else 0
         self._warn(step, metrics, skipped, skips)
@@ -142,15 +142,17 @@ class Trainer:
             unsolved_groups=sum(not any(r.success for r in group.rollouts) for group in decoded),
             copies=sum(copies(group) for group in decoded),
         )
-        energies = {}
+        grad_sq_norms = {}
         if self._config.learner.energies == "lm_head" and not skipped:
-            energies = dict(zip(metrics.rollout_ids.astype(int).tolist(), metrics.grad_sq_norms.tolist(), strict=True))
+            grad_sq_norms = dict(
+                zip(metrics.rollout_ids.astype(int).tolist(), metrics.grad_sq_norms.tolist(), strict=True)
+            )
         return StepResult(
             trained=not skipped,
             reason=skipped.reason if skipped else "",
             cause=skipped.cause if skipped else None,
             fates=_without(plan.fates, {row.rollout_id for row in plan.rows} - learned),
-            energies=energies,
+            energies=grad_sq_norms,
             stats=stats,
             clamped_tokens=int(metrics.clamped.sum()),
         )
@@ -218,10 +220,10 @@ class Trainer:
         found = noise.result() if noise and not skipped else None
         if found:
             self._rates.measured(found)
-        works = [
+        rollout_ids = [
             row.rollout_id for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows
         ]
-        return _Done(metrics, norm, prepared.padding, found, skipped, tuple(works))
+        return _Done(metrics, norm, prepared.padding, found, skipped, tuple(rollout_ids))
 
     def _step(self, metrics: StepMetrics) -> tuple[float, Skip | None]:
         """Clip the gradient and make a step. Return the gradient norm before clipping, and why the step was skipped if
@@ -251,7 +253,7 @@ def _nothing_usable(plan: BatchPlan, groups: Sequence[SampleGroup]) -> Skip | No
     """Return why the batch is skipped if it has no rows to train on, and None otherwise."""
     if plan.rows:
         return None
-    stale, silent = len(plan.fates[Fate.STALE]), len(plan.fates[Fate.ZERO_SIGNAL])
+    stale, silent = len(plan.fates[Disposition.STALE]), len(plan.fates[Disposition.ZERO_SIGNAL])
     which = f" ({named([g.id for g in groups])})" if groups else ""
     return Skip(
         "no_signal",
@@ -268,11 +270,14 @@ def _entropy(metrics: StepMetrics, plan: BatchPlan) -> float:
     return (surprise + float(metrics.entropies.sum())) / total if total else 0.0
 
 
-def _without(fates: dict[str, tuple[int, ...]], left: set[int]) -> dict[str, tuple[int, ...]]:
-    """Return `fates` with the rollouts in `left` as zero_signal instead of trained, because they changed nothing."""
-    trained = tuple(work for work in fates[Fate.TRAINED] if work not in left)
-    silent = fates[Fate.ZERO_SIGNAL] + tuple(work for work in fates[Fate.TRAINED] if work in left)
-    return {**fates, str(Fate.TRAINED): trained, str(Fate.ZERO_SIGNAL): silent}
+def _without(dispositions: dict[str, tuple[int, ...]], left: set[int]) -> dict[str, tuple[int, ...]]:
+    """Return `dispositions` with the rollouts in `left` as zero_signal instead of trained, because they changed
+    nothing."""
+    trained = tuple(rollout_id for rollout_id in dispositions[Disposition.TRAINED] if rollout_id not in left)
+    silent = dispositions[Disposition.ZERO_SIGNAL] + tuple(
+        rollout_id for rollout_id in dispositions[Disposition.TRAINED] if rollout_id in left
+    )
+    return {**dispositions, str(Disposition.TRAINED): trained, str(Disposition.ZERO_SIGNAL): silent}
 
 
 def _mean(values: Sequence[float]) -> float:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.estimators.losses import Lesson, Loss, reverse_kl
+from gvm_stream.estimators.losses import Loss, TeacherLogprobs, reverse_kl
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import small_files
@@ -100,9 +100,13 @@ class DistillationMethod(LearnerMethod):
         scores, batch = next(self._scores), forward.batch
         forward.candidate_ids = scores.tokens
         yield
-        lesson = Lesson(batch.padded(scores.sampled), batch.padded(scores.logprobs), forward.candidate_logprobs)
-        forward.responses = replace(forward.responses, lesson=lesson)
-        forward.kl = reverse_kl(replace(lesson, learner=lesson.learner.detach()), rest=True).where(batch.mask, 0.0)
+        teacher_logprobs = TeacherLogprobs(
+            batch.padded(scores.sampled), batch.padded(scores.logprobs), forward.candidate_logprobs
+        )
+        forward.responses = replace(forward.responses, lesson=teacher_logprobs)
+        forward.kl = reverse_kl(replace(teacher_logprobs, learner=teacher_logprobs.learner.detach()), rest=True).where(
+            batch.mask, 0.0
+        )
 
 
 def check_tokens(config: Config) -> None:

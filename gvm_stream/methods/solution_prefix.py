@@ -69,8 +69,8 @@ class SolutionPrefixMethod(PromptMethod):
         return max(0, min(length, data.max_prompt_tokens - prompt_ids.size))
 
     def group_began(self, step: int, group_id: int, choice: int, allocator: OnlineAllocator) -> None:
-        for settled in [number for number in self._groups if number < allocator.settled_steps]:
-            del self._groups[settled]
+        for committed in [number for number in self._groups if number < allocator.committed_steps]:
+            del self._groups[committed]
         self._groups.setdefault(step, {})[group_id] = (choice, None)
         if choice:
             allocator.assist(group_id)

@@ -44,7 +44,7 @@ class Health:
 
     @property
     def is_busy(self) -> bool:
-        """True inside the block of `busy`, for up to `PATIENCE_S`."""
+        """True inside the block of `busy`, for up to `TIMEOUT_S`."""
         return self._clock() - self._busy_since <= PATIENCE_S
 
     @asynccontextmanager

@@ -34,11 +34,11 @@ def http_endpoints(host: str, port: int, registry: CollectorRegistry, health: He
     if the server cannot listen on `host` and `port`."""
     family, _, _, _, (address, *_) = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
 
-    class Server(ThreadingMixIn, WSGIServer):
+    class HttpServer(ThreadingMixIn, WSGIServer):
         address_family = family
         daemon_threads = True
 
-    with make_server(str(address), port, _application(registry, health), Server, _Handler) as server:
+    with make_server(str(address), port, _application(registry, health), HttpServer, _Handler) as server:
         thread = Thread(target=server.serve_forever, name="http endpoints", daemon=True)
         thread.start()
         try:

@@ -15,7 +15,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.policies.elimination import STATES
-from gvm_stream.allocator.types import Exit, Fate
+from gvm_stream.allocator.types import Disposition, Exit
 from gvm_stream.metrics.labels import Reason, SkipCause
 from gvm_stream.verify.verdict import Cause
 
@@ -34,7 +34,7 @@ ROLLOUTS = (0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 128, 256)
 LAGS = (0, 1, 2, 3, 4, 6, 8, 16)
 SHARES = (0.0, 0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.95, 1.0)
 
-FATES = tuple(fate.value for fate in Fate)
+FATES = tuple(fate.value for fate in Disposition)
 OUTCOMES = ("scored", "unscorable", "cancelled", "failed", "expired")
 ACCEPTANCE = ("0-0.1", "0.1-0.3", "0.3-0.7", "0.7-0.9", "0.9-1")
 """Bins of the acceptance rate of a prompt, with the hardest prompts first."""

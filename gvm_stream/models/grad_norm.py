@@ -1,15 +1,15 @@
-"""Gradient energies of rollouts. The energy is the squared norm of grad log pi(y), where log pi(y) is summed over the
-tokens of a response, not averaged.
+"""Gradient norms of rollouts. The squared norm is the squared norm of grad log pi(y), where log pi(y) is summed over
+the tokens of a response, not averaged.
 
 For the weight W of the lm_head the gradient is a sum of outer products, sum_t delta_t h_t^T, where h_t is the hidden
 state that predicts token y_t, and delta_t = (e(y_t) - pi_t) / temperature. A forward pass is therefore enough. The
-gradient itself is never built, because the energy can be computed in Gram form (ghost norms: Goodfellow, arXiv
+gradient itself is never built, because the squared norm can be computed in Gram form (ghost norms: Goodfellow, arXiv
 1510.01799; Li et al., arXiv 2110.05679):
 
-    energy = sum over t, s of (delta_t . delta_s) (h_t . h_s)
+    squared norm = sum over t, s of (delta_t . delta_s) (h_t . h_s)
 
-If the embedding is tied to the lm_head, the energy covers only the lm_head's part. pi is softmax(W h / temperature).
-With a soft cap on the logits, delta_t is multiplied by the slope of the cap.
+If the embedding is tied to the lm_head, the squared norm covers only the lm_head's part. pi is softmax(W h /
+temperature). With a soft cap on the logits, delta_t is multiplied by the slope of the cap.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ TILE = 1 << 24
 """Maximum number of logits at a time. They take 64 MiB of float32, and as much again while they are turned into
 probabilities."""
 BUCKETS = 512
-"""Number of buckets of the sketch. The relative standard deviation of an energy is at most sqrt(2 / BUCKETS) = 6 %, and
-far less for gradients of full rank. The energies of rollouts of one prompt differ by several times that."""
+"""Number of buckets of the sketch. The relative standard deviation of a squared norm is at most sqrt(2 / BUCKETS) = 6
+%, and far less for gradients of full rank. The squared norms of rollouts of one prompt differ by several times that."""
 FOLDING = 100
 """Number of multiply-adds of a matrix product that take as long as adding one probability to its bucket; 60 to 110 on
 CPUs."""
@@ -45,7 +45,7 @@ def lm_head_grad_sq_norms(
     method: Literal["exact", "sketch"] | None = None,
     softcap: float = 0.0,
 ) -> Tensor:
-    """Return the energies of R rollouts in the weight of the lm_head, float32 [R].
+    """Return the squared norms of R rollouts in the weight of the lm_head, float32 [R].
 
     `hidden` [N, d] are the inputs of the lm_head from which the N response tokens were predicted. `tokens`, int64 [N],
     are these tokens, one rollout after the other. `lengths` [R] are the lengths of the responses and add up to N.
@@ -98,19 +98,19 @@ def _exact(
     for tile in tiles:
         values = logits(tile)
         log_sum = torch.logaddexp(log_sum, values.logsumexp(-1))
-    energies = hidden.new_zeros(len(lengths), dtype=torch.float32)
-    places = torch.arange(n, device=hidden.device)
+    grad_sq_norms = hidden.new_zeros(len(lengths), dtype=torch.float32)
+    positions = torch.arange(n, device=hidden.device)
     for first, tile in zip(range(0, vocabulary, width), tiles, strict=True):
         if len(tiles) > 1:
             values = logits(tile)
         slopes = 1 - (values * (temperature / softcap)).square() if softcap else None
         scores = values.sub_(log_sum[:, None]).exp_().neg_()
         column = tokens - first
-        scores[places, column.clamp(0, len(tile) - 1)] += (column >= 0) & (column < len(tile))
+        scores[positions, column.clamp(0, len(tile) - 1)] += (column >= 0) & (column < len(tile))
         if slopes is not None:
             scores *= slopes
-        energies += _squared_norms(torch.split(scores, list(lengths)), states)
-    return energies / temperature**2
+        grad_sq_norms += _squared_norms(torch.split(scores, list(lengths)), states)
+    return grad_sq_norms / temperature**2
 
 
 def _sketched(

@@ -34,19 +34,19 @@ def token_logprobs(
     device = hidden.device.type
     dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
     chunk = max(1, CHUNK // len(weight))
-    places = tokens.view(len(tokens), -1)
-    logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, places, temperature, softcap, chunk)  # type: ignore[no-untyped-call]
+    positions = tokens.view(len(tokens), -1)
+    logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, positions, temperature, softcap, chunk)  # type: ignore[no-untyped-call]
     return logprobs.view(tokens.shape), entropies
 
 
 @torch.no_grad()
-def likeliest_tokens(hidden: Tensor, weight: Tensor, most: int, temperature: float, softcap: float = 0.0) -> Tensor:
-    """Return the ids of the `most` likeliest tokens at every place, int64 [N, most]. The other arguments are those of
+def likeliest_tokens(hidden: Tensor, weight: Tensor, top_k: int, temperature: float, softcap: float = 0.0) -> Tensor:
+    """Return the ids of the `top_k` likeliest tokens at every place, int64 [N, most]. The other arguments are those of
     `token_logprobs`."""
     low = weight.to(hidden.dtype)
     chunk = max(1, CHUNK // len(weight))
     with torch.autocast(hidden.device.type, enabled=False):
-        parts = [_logits(part, low, temperature, softcap).topk(most).indices for part in torch.split(hidden, chunk)]
+        parts = [_logits(part, low, temperature, softcap).topk(top_k).indices for part in torch.split(hidden, chunk)]
     return torch.cat(parts)
 
 
@@ -57,7 +57,7 @@ def token_grad_sq_norms(
     """Return the squared norm of the gradient of each token's log-prob with respect to the logits, ||e(y) - pi||^2 /
     temperature^2, float32 [N]. The arguments are those of `token_logprobs`. Source: the logit-gradient proxy of arXiv
     2602.07078."""
-    energies = hidden.new_empty(len(tokens), dtype=torch.float32)
+    grad_sq_norms = hidden.new_empty(len(tokens), dtype=torch.float32)
     low = weight.to(hidden.dtype)
     chunk = max(1, CHUNK // len(weight))
     with torch.autocast(hidden.device.type, enabled=False):
@@ -65,8 +65,8 @@ def token_grad_sq_norms(
             part = slice(first, first + chunk)
             slopes = _logits(hidden[part], low, temperature, softcap).softmax(-1)
             slopes.scatter_add_(1, tokens[part, None], slopes.new_full((len(slopes), 1), -1.0))
-            energies[part] = torch.linalg.vecdot(slopes, slopes)
-    return energies / temperature**2
+            grad_sq_norms[part] = torch.linalg.vecdot(slopes, slopes)
+    return grad_sq_norms / temperature**2
 
 
 class _TokenLogprobs(torch.autograd.Function):

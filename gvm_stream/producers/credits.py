@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from gvm_stream.producers.engine import EngineLoad
+from gvm_stream.producers.engines.base import EngineLoad
 
 GROWTH = 1 / 16
 """Share of the configured slots that is added at every heartbeat at which there was no new preemption."""
@@ -19,21 +19,21 @@ class Credits:
     that is put back is computed twice."""
 
     def __init__(self, slots: int) -> None:
-        self._most, self._slots, self._preemptions, self._outside = slots, slots, 0, 0
+        self._max_slots, self._slots, self._preemptions, self._outside = slots, slots, 0, 0
 
     @property
     def orders(self) -> int:
-        """Number of work items that the producer should have in hand at once."""
+        """Number of work items that the producer should have in flight at once."""
         return self._slots + math.ceil(self._slots * PREFETCH_SHARE) + self._outside
 
     def look(self, load: EngineLoad, outside: int = 0) -> bool:
         """Take the engine's load into account and return whether `orders` has changed. `outside` is the number of
         rollouts that use no slot of the engine now, because they wait for their environment."""
         before = self.orders
-        self._outside = min(outside, self._most)
+        self._outside = min(outside, self._max_slots)
         if load.preemptions > self._preemptions:
             self._slots = max(1, min(self._slots, load.running))
         else:
-            self._slots = min(self._most, self._slots + math.ceil(self._most * GROWTH))
+            self._slots = min(self._max_slots, self._slots + math.ceil(self._max_slots * GROWTH))
         self._preemptions = load.preemptions
         return self.orders != before

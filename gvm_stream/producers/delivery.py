@@ -15,18 +15,18 @@ from gvm_stream.wire.link import Link
 HOLD_S = 0.01
 """Time in seconds for which a rollout waits for others to share its message. Verdicts arrive one by one, and every
 message costs both ends time."""
-MOST_PER_MESSAGE = 64
+MAX_PER_MESSAGE = 64
 
 
 class Delivery:
     def __init__(self, link: Link, resend_s: float) -> None:
         """`resend_s` is the time in seconds that the allocator may take to confirm what was sent."""
         self._link, self._resend_s = link, resend_s
-        # The channel needs no bound: it never holds more than the work in hand, which is bounded by the credits.
+        # The channel needs no bound: it never holds more than the work in flight, which is bounded by the credits.
         self._to_send, self._rollouts = trio.open_memory_channel[m.Rollout](math.inf)
-        self.in_hand: dict[int, int] = {}
-        """Work id -> attempt of every order whose rollout the allocator has not confirmed."""
-        self._sent: deque[m.Rollouts] = deque()
+        self.in_flight: dict[int, int] = {}
+        """Rollout id -> attempt of every order whose rollout the allocator has not confirmed."""
+        self._sent: deque[m.RolloutReport] = deque()
         """Messages that the allocator has not confirmed, oldest first."""
         self._seq = 0
         self._sent_at = -math.inf
@@ -34,7 +34,7 @@ class Delivery:
         self._empty = trio.Event()
 
     def take(self, orders: Sequence[m.WorkOrder]) -> None:
-        self.in_hand.update((order.work, order.attempt) for order in orders)
+        self.in_flight.update((order.rollout_id, order.attempt) for order in orders)
 
     def put(self, rollout: m.Rollout) -> None:
         self._to_send.send_nowait(rollout)
@@ -46,7 +46,7 @@ class Delivery:
             async for first in self._rollouts:
                 batch = [first]
                 await trio.sleep(HOLD_S)
-                while len(batch) < MOST_PER_MESSAGE:
+                while len(batch) < MAX_PER_MESSAGE:
                     try:
                         batch.append(self._rollouts.receive_nowait())
                     except trio.WouldBlock:
@@ -55,7 +55,7 @@ class Delivery:
 
     async def send(self, rollouts: Sequence[m.Rollout]) -> None:
         self._seq += 1
-        message = m.Rollouts(seq=self._seq, rollouts=tuple(rollouts))
+        message = m.RolloutReport(seq=self._seq, rollouts=tuple(rollouts))
         if not self._sent:
             self._sent_at = trio.current_time()
         self._sent.append(message)
@@ -66,9 +66,9 @@ class Delivery:
         while self._sent and self._sent[0].seq <= seq:
             self._sent_at = trio.current_time()
             for rollout in self._sent.popleft().rollouts:
-                if self.in_hand.get(rollout.work) == rollout.attempt:
-                    del self.in_hand[rollout.work]
-        if not self.in_hand:
+                if self.in_flight.get(rollout.rollout_id) == rollout.attempt:
+                    del self.in_flight[rollout.rollout_id]
+        if not self.in_flight:
             self._empty.set()
 
     async def resend(self) -> None:
@@ -77,8 +77,8 @@ class Delivery:
             await self._link.send(message)
 
     async def wait_until_empty(self) -> None:
-        """Wait until the allocator has confirmed everything in hand."""
-        if self.in_hand:
+        """Wait until the allocator has confirmed everything in flight."""
+        if self.in_flight:
             self._empty = trio.Event()
             await self._empty.wait()
 

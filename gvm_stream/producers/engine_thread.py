@@ -19,7 +19,7 @@ import numpy as np
 import trio
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.producers.engine import Completion, Engine, EngineLoad, Request
+from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Request
 from gvm_stream.wire.messages import Canary
 
 log = logging.getLogger(__name__)
@@ -198,10 +198,10 @@ async def run_engine(
     token = trio.lowlevel.current_trio_token()
     thread = EngineThread(lambda event: token.run_sync_soon(events.send_nowait, event), test)
     ready = trio.Event()
-    patience = trio.CancelScope(shield=True)
+    timeout = trio.CancelScope(shield=True)
 
     async def body() -> None:
-        with patience:
+        with timeout:
             await trio.to_thread.run_sync(
                 thread.run,
                 make_engine,
@@ -209,7 +209,7 @@ async def run_engine(
                 abandon_on_cancel=True,
                 limiter=trio.CapacityLimiter(1),
             )
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             log.error("the engine has not ended for %g s; it is left behind", CLOSE_S)
 
     async with trio.open_nursery() as nursery:
@@ -219,4 +219,4 @@ async def run_engine(
             yield thread
         finally:
             thread.close()
-            patience.deadline = trio.current_time() + CLOSE_S
+            timeout.deadline = trio.current_time() + CLOSE_S

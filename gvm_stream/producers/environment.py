@@ -31,7 +31,7 @@ class ProcessEnded:
     """The process has ended, so its rollouts have no result."""
 
 
-Told = m.Turn | m.Ended | ProcessEnded
+EnvironmentEvent = m.Turn | m.EpisodeEnded | ProcessEnded
 
 
 class EnvironmentProcess:
@@ -40,7 +40,7 @@ class EnvironmentProcess:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._out, self._queue = trio.open_memory_channel[m.ToEnvironment](math.inf)
-        self._inboxes: dict[int, trio.MemorySendChannel[Told]] = {}
+        self._inboxes: dict[int, trio.MemorySendChannel[EnvironmentEvent]] = {}
         self._process: trio.Process | None = None
 
     @property
@@ -49,16 +49,16 @@ class EnvironmentProcess:
         return len(self._inboxes)
 
     @contextlib.contextmanager
-    def rollout(self, begin: m.Begin) -> Iterator[trio.MemoryReceiveChannel[Told]]:
+    def rollout(self, begin: m.Begin) -> Iterator[trio.MemoryReceiveChannel[EnvironmentEvent]]:
         """Begin a rollout and give the channel with all messages about it. At the end of the block, the rollout ends
         with its tools."""
-        self._inboxes[begin.rollout], inbox = trio.open_memory_channel[Told](math.inf)
+        self._inboxes[begin.rollout], inbox = trio.open_memory_channel[EnvironmentEvent](math.inf)
         self.send(begin)
         try:
             yield inbox
         finally:
             del self._inboxes[begin.rollout]
-            self.send(m.End(rollout=begin.rollout))
+            self.send(m.EndEpisode(rollout=begin.rollout))
 
     def send(self, message: m.ToEnvironment) -> None:
         self._out.send_nowait(message)
@@ -101,18 +101,18 @@ class EnvironmentProcess:
         """Pass on what the process says until it ends. Raise DataError if it ends before it is ready."""
         assert process.stdout is not None
         problem, received = "its process has ended", b""
-        with trio.move_on_after(START_S) as patience:
+        with trio.move_on_after(START_S) as timeout:
             async for chunk in process.stdout:
                 contents, received = split_frames(received + chunk)
                 for message in map(_decode, contents):
-                    if isinstance(message, m.Turn | m.Ended):
+                    if isinstance(message, m.Turn | m.EpisodeEnded):
                         if inbox := self._inboxes.get(message.rollout):
                             inbox.send_nowait(message)
                     elif isinstance(message, m.Ready):
-                        problem, patience.deadline = message.problem, math.inf
+                        problem, timeout.deadline = message.problem, math.inf
                         if not problem:
                             task_status.started()
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             problem = f"it was not ready after {START_S:g} s"
         if problem:
             raise DataError(f"environment.id = {self._config.environment.id!r} cannot be loaded: {problem}")

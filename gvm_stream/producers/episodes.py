@@ -14,9 +14,9 @@ import trio
 
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
-from gvm_stream.producers.engine import Completion, Request
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
-from gvm_stream.producers.environment import EnvironmentProcess, ProcessEnded, Told
+from gvm_stream.producers.engines.base import Completion, Request
+from gvm_stream.producers.environment import EnvironmentEvent, EnvironmentProcess, ProcessEnded
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.transcript import Transcript, joined
 from gvm_stream.verify.reward.success import with_success
@@ -35,7 +35,7 @@ class Episode:
         self.tokens = 0
         """Number of tokens of the turns that have ended."""
         self.transcripts: defaultdict[str, Transcript] = defaultdict(Transcript)
-        self.cut = False
+        self.truncated = False
         self.extra_cost = 0.0
 
 
@@ -48,7 +48,7 @@ class Episodes(Relay):
         super().__init__(engine, nursery)
         self._processes, self._verifier = processes, config.verifier
         self._max_tokens, self._max_prompt_tokens = config.sampling.max_tokens, config.data.max_prompt_tokens
-        self._patience_s = config.environment.timeout_s
+        self._timeout_s = config.environment.timeout_s
         self._turn_cost, self._second_cost = config.environment.turn_cost, config.environment.second_cost
         self._episodes: dict[int, Episode] = {}
         self._numbers = count()
@@ -57,7 +57,7 @@ class Episodes(Relay):
 
     @property
     def progress(self) -> dict[int, int]:
-        return {work: episode.tokens + self._tokens(work) for work, episode in self._episodes.items()}
+        return {rollout_id: episode.tokens + self._tokens(rollout_id) for rollout_id, episode in self._episodes.items()}
 
     def submit(self, requests: list[Request]) -> None:
         for request in requests:
@@ -65,8 +65,8 @@ class Episodes(Relay):
             self._nursery.start_soon(self._run, self._episodes[request.id])
 
     def abort(self, ids: list[int]) -> None:
-        for work in ids:
-            if episode := self._episodes.get(work):
+        for rollout_id in ids:
+            if episode := self._episodes.get(rollout_id):
                 episode.aborted.set()
         self._engine.abort(ids)
 
@@ -84,7 +84,7 @@ class Episodes(Relay):
         transcripts = [episode.transcripts[speaker] for speaker in speakers or tuple(episode.transcripts)]
         tokens, logprobs, spans = joined(transcripts)
         if not finish:
-            finish = "length" if episode.cut else "stop"
+            finish = "length" if episode.truncated else "stop"
         whole = Completion(
             id=request.id,
             tokens=tokens,
@@ -98,53 +98,61 @@ class Episodes(Relay):
         self._out.send_nowait(Completed([whole]))
 
     async def _play(
-        self, episode: Episode, process: EnvironmentProcess, inbox: trio.MemoryReceiveChannel[Told], rollout: int
+        self,
+        episode: Episode,
+        process: EnvironmentProcess,
+        inbox: trio.MemoryReceiveChannel[EnvironmentEvent],
+        rollout: int,
     ) -> tuple[str, str, Verdict | None, tuple[str, ...]]:
         """Return how the rollout ended as `Completion.finish`, its error, its verdict, and the conversations to train
         on. The first of them is empty if the rollout has a verdict."""
         while True:
-            told = await self._hear(episode, inbox)
-            match told:
+            event = await self._hear(episode, inbox)
+            match event:
                 case m.Turn():
-                    said = await self._speak(episode, told)
-                    if isinstance(said, Completion):
-                        return said.finish, said.error, None, ()
-                    process.send(said)
-                case m.Ended(problem="") if not episode.transcripts:
+                    completion = await self._speak(episode, event)
+                    if isinstance(completion, Completion):
+                        return completion.finish, completion.error, None, ()
+                    process.send(completion)
+                case m.EpisodeEnded(problem="") if not episode.transcripts:
                     reason = (
                         "environment: it ended before the model could speak; its first prompt may be longer than "
                         f"data.max_prompt_tokens = {self._max_prompt_tokens}"
                     )
                     return "", "", VerdictUnscorable(reason, "environment"), ()
-                case m.Ended(problem=""):
-                    verdict = VerdictScored(told.reward, rule=_shown(told.parts), parts=told.scores)
-                    return "", "", with_success(self._verifier, verdict), told.speakers
-                case m.Ended():
-                    return "", "", VerdictUnscorable(f"environment: {told.problem}", "environment"), ()
+                case m.EpisodeEnded(problem=""):
+                    verdict = VerdictScored(event.reward, rule=_shown(event.parts), parts=event.scores)
+                    return "", "", with_success(self._verifier, verdict), event.speakers
+                case m.EpisodeEnded():
+                    return "", "", VerdictUnscorable(f"environment: {event.problem}", "environment"), ()
                 case ProcessEnded():
                     return "error", "the environment's process has ended", None, ()
                 case None if episode.aborted.is_set():
                     return "abort", "", None, ()
                 case None:
                     await self._end(process, inbox, rollout)
-                    reason = f"environment: no reply within {self._patience_s:g} s"
+                    reason = f"environment: no reply within {self._timeout_s:g} s"
                     return "", "", VerdictUnscorable(reason, "timeout"), ()
 
-    async def _end(self, process: EnvironmentProcess, inbox: trio.MemoryReceiveChannel[Told], rollout: int) -> None:
+    async def _end(
+        self, process: EnvironmentProcess, inbox: trio.MemoryReceiveChannel[EnvironmentEvent], rollout: int
+    ) -> None:
         """End a rollout that takes too long. If its process does not even answer this, end the process: the environment
         has blocked it, and no other rollout goes on."""
-        process.send(m.End(rollout=rollout))
-        with trio.move_on_after(ANSWER_S) as patience:
+        process.send(m.EndEpisode(rollout=rollout))
+        with trio.move_on_after(ANSWER_S) as timeout:
             while isinstance(await inbox.receive(), m.Turn):
                 pass
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             process.kill()
 
-    async def _hear(self, episode: Episode, inbox: trio.MemoryReceiveChannel[Told]) -> Told | None:
+    async def _hear(
+        self, episode: Episode, inbox: trio.MemoryReceiveChannel[EnvironmentEvent]
+    ) -> EnvironmentEvent | None:
         """Wait for the environment. Return None if the rollout is aborted, or if the environment takes too long."""
-        found: Told | None = None
+        found: EnvironmentEvent | None = None
         since = trio.current_time()
-        with trio.move_on_after(self._patience_s):
+        with trio.move_on_after(self._timeout_s):
             async with trio.open_nursery() as nursery:
 
                 async def watch() -> None:
@@ -157,15 +165,17 @@ class Episodes(Relay):
         episode.extra_cost += self._second_cost * (trio.current_time() - since)
         return found
 
-    async def _speak(self, episode: Episode, turn: m.Turn) -> m.Said | Completion:
+    async def _speak(self, episode: Episode, turn: m.Turn) -> m.TurnCompletion | Completion:
         """Have the engine generate a turn. Return its completion if it has no end that the rollout could go on from."""
         known = episode.transcripts.get(turn.speaker)
         first = known.first_prompt if known else len(turn.prompt)
         # What was sampled counts even if the template has taken it out of the prompt, as many do with reasoning.
         room = self._max_tokens - max(len(turn.prompt) - first, episode.tokens)
         if room < 1 or first > self._max_prompt_tokens:
-            episode.cut = True
-            return m.Said(turn=turn.turn, tokens=(), logprobs=(), cut=True, problem="the context length is used up")
+            episode.truncated = True
+            return m.TurnCompletion(
+                turn=turn.turn, tokens=(), logprobs=(), truncated=True, problem="the context length is used up"
+            )
         request = msgspec.structs.replace(
             episode.request,
             prompt_tokens=np.array(turn.prompt, np.int32),
@@ -181,9 +191,11 @@ class Episodes(Relay):
             return completion
         episode.tokens += completion.tokens.size
         episode.extra_cost += self._turn_cost
-        episode.cut = completion.finish == "length"
+        episode.truncated = completion.finish == "length"
         logprobs = tuple(completion.logprobs.tolist())
-        return m.Said(turn=turn.turn, tokens=tuple(completion.tokens.tolist()), logprobs=logprobs, cut=episode.cut)
+        return m.TurnCompletion(
+            turn=turn.turn, tokens=tuple(completion.tokens.tolist()), logprobs=logprobs, truncated=episode.truncated
+        )
 
 
 def _shown(parts: dict[str, float]) -> str:

@@ -14,8 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.methods import ExtraRequest, RequestMethod
-from gvm_stream.producers.engine import Completion, Int32, Request
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
+from gvm_stream.producers.engines.base import Completion, Int32, Request
 from gvm_stream.producers.relay import Relay
 from gvm_stream.sample import SampleKind
 from gvm_stream.verify.pool import VerifierPool
@@ -87,10 +87,10 @@ class WithExtraRequests(Relay):
     def progress(self) -> dict[int, int]:
         """Tokens of a rollout so far, with those of its extra responses."""
         return {
-            work: rollout.tokens
-            + self._tokens(work)
+            rollout_id: rollout.tokens
+            + self._tokens(rollout_id)
             + sum(answers.tokens or sum(map(self._tokens, answers.ids)) for answers in rollout.answers)
-            for work, rollout in self._rollouts.items()
+            for rollout_id, rollout in self._rollouts.items()
         }
 
     def submit(self, requests: list[Request]) -> None:

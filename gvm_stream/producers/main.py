@@ -15,14 +15,14 @@ from pathlib import Path
 import trio
 
 from gvm_stream.config import Config, VerifierSection
-from gvm_stream.config.file import agreed_values
+from gvm_stream.config.file import shared_config_of
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
 from gvm_stream.process import meanwhile, run_process, set_on_signal
-from gvm_stream.producers.engine import Engine, own_engine
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
+from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.episodes import run_environments
 from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.relay import Relay
@@ -41,7 +41,7 @@ def main(config: Config, name: str = "") -> None:
 async def produce(config: Config, name: str) -> None:
     to_session, events = trio.open_memory_channel[Event](math.inf)
     metrics, health = Metrics("producer"), Health(config.stream.silence_s)
-    agreed = agreed_values(config)  # before there are tasks that it could hold up
+    shared_config = shared_config_of(config)  # before there are tasks that it could hold up
     health.waiting_for = "the allocator"
     with metrics.serve(config.metrics, health):
         async with (
@@ -51,8 +51,8 @@ async def produce(config: Config, name: str) -> None:
                 config.stream,
                 role="producer",
                 name=name,
-                agreed=agreed,
-                patience_s=config.stream.progress_s,
+                shared_config=shared_config,
+                timeout_s=config.stream.progress_s,
             ) as link,
             trio.open_nursery() as nursery,
         ):

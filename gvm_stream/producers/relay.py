@@ -8,8 +8,8 @@ from pathlib import Path
 
 import trio
 
-from gvm_stream.producers.engine import Completion, EngineLoad, Request
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
+from gvm_stream.producers.engines.base import Completion, EngineLoad, Request
 from gvm_stream.wire.messages import Canary
 
 

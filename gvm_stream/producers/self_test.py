@@ -21,7 +21,7 @@ from gvm_stream.errors import ModelError
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.loading import model_config
 from gvm_stream.models.packing import micro_batch
-from gvm_stream.producers.engine import Completion, Engine, Float32, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Float32, Request
 from gvm_stream.producers.reference import reference_logits
 from gvm_stream.sample import Sample
 from gvm_stream.weights.canary import canary_tokens

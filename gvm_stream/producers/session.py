@@ -22,9 +22,9 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S, Health
 from gvm_stream.producers.credits import Credits
 from gvm_stream.producers.delivery import Delivery
-from gvm_stream.producers.energy import energy_proxy
-from gvm_stream.producers.engine import Completion, Request
 from gvm_stream.producers.engine_thread import Completed, EngineDied, EngineThread, Event, WeightsFailed, WeightsLoaded
+from gvm_stream.producers.engines.base import Completion, Request
+from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.weight_updates import WeightUpdates
 from gvm_stream.sample import kind_of
@@ -56,9 +56,9 @@ class Session:
         self._config, self._link, self._engine, self._events = config, link, engine, events
         self._pool, self._decode, self._metrics, self._health = pool, decode, metrics, health
         self._requests: dict[int, Request] = {}
-        """Requests in the engine, by work id."""
+        """Requests in the engine, by rollout id."""
         self._next: dict[int, m.WorkOrder] = {}
-        """Orders whose work id is still in the engine with an earlier attempt, which the allocator has given up as
+        """Orders whose rollout id is still in the engine with an earlier attempt, which the allocator has given up as
         lost."""
         self._delivery = Delivery(link, config.stream.silence_s / 3)
         self._credits = Credits(config.producer.slots)
@@ -74,15 +74,15 @@ class Session:
         self._updates.want(link.welcome.weights)
         self._quarantined = ""
         """Why the producer takes no work because of its weights; empty if it does."""
-        self._spoilt: dict[int, tuple[int, str]] = {}
-        """Work id -> (version, reason) for work that must not contain tokens of this version, because its weights were
-        wrong."""
+        self._invalidated: dict[int, tuple[int, str]] = {}
+        """Rollout id -> (version, reason) for work that must not contain tokens of this version, because its weights
+        were wrong."""
         self._leaving = ""
         """Why the producer leaves and returns its work; empty while it stays."""
         self._shown_tokens = 0
         self._began_at = trio.current_time()
         metrics.set("gvm_engine_cache_recomputed", config.producer.kv_policy == "recompute")
-        link.heartbeat, link.in_hand = self._heartbeat, lambda: dict(self._delivery.in_hand)
+        link.heartbeat, link.in_flight = self._heartbeat, lambda: dict(self._delivery.in_flight)
 
     async def run(self, leave: trio.Event) -> str:
         """Work until the allocator stops the run or `leave` is set, and return the reason. By then all work has been
@@ -107,7 +107,7 @@ class Session:
                 case m.Work():
                     self._submit(message.orders)
                 case m.Cancel():
-                    self._engine.abort([work for work in message.works if work in self._requests])
+                    self._engine.abort([rollout_id for rollout_id in message.works if rollout_id in self._requests])
                 case m.Received():
                     self._delivery.received(message.seq)
                 case m.Welcome():
@@ -135,7 +135,7 @@ class Session:
         take long."""
         judged = []
         for request, completion in finished:
-            if completion.finish not in ("stop", "length") or self._is_spoilt(request, completion):
+            if completion.finish not in ("stop", "length") or self._is_invalidated(request, completion):
                 self._delivery.put(self._ended(request, completion))
             elif completion.verdict is not None:
                 self._delivery.put(self._judged(request, completion, completion.verdict))
@@ -168,10 +168,10 @@ class Session:
 
     def _submit(self, orders: Sequence[m.WorkOrder]) -> None:
         self._delivery.take(orders)
-        again = {order.work: order for order in orders if order.work in self._requests}
+        again = {order.rollout_id: order for order in orders if order.rollout_id in self._requests}
         self._next |= again
         self._engine.abort(list(again))
-        self._start([order for order in orders if order.work not in again])
+        self._start([order for order in orders if order.rollout_id not in again])
 
     def _start(self, orders: Sequence[m.WorkOrder]) -> None:
         if not orders:
@@ -193,12 +193,12 @@ class Session:
             )
             requests.append(
                 Request(
-                    id=order.work,
+                    id=order.rollout_id,
                     prompt_tokens=np.frombuffer(order.prompt_tokens, "<i4"),
                     max_tokens=sampling.max_tokens,
                     temperature=sampling.temperature,
                     judged=judged,
-                    kind=kind_of(order.work),
+                    kind=kind_of(order.rollout_id),
                     attempt=order.attempt,
                     submitted_at=now,
                 )
@@ -220,7 +220,7 @@ class Session:
         """Return the running work and take no more. The running work may have tokens that were sampled with the wrong
         weights."""
         self._quarantined = reason
-        self._spoilt.update((work, (version, reason)) for work in self._requests)
+        self._invalidated.update((rollout_id, (version, reason)) for rollout_id in self._requests)
         self._engine.abort(list(self._requests))
         await self._link.send(m.Ask(slots=0, version=version))
 
@@ -232,7 +232,7 @@ class Session:
         await self._ask()
 
     def _hand_back(self, reason: str, end: type[Cancelled] | type[Failed], nursery: trio.Nursery) -> None:
-        """End everything in hand as `end`, and then the session. Only the first call has an effect."""
+        """End everything in flight as `end`, and then the session. Only the first call has an effect."""
         if not self._leaving:
             self._leaving, self._end = reason, end
             self._engine.abort(list(self._requests))
@@ -240,10 +240,10 @@ class Session:
 
     async def _say_goodbye(self, scope: trio.CancelScope) -> None:
         """Wait until the returned work has been confirmed, say goodbye and end the session."""
-        with trio.move_on_after(self._config.stream.silence_s) as patience:
+        with trio.move_on_after(self._config.stream.silence_s) as timeout:
             await self._delivery.wait_until_empty()
-        if patience.cancelled_caught:
-            left = len(self._delivery.in_hand)
+        if timeout.cancelled_caught:
+            left = len(self._delivery.in_flight)
             log.warning("the allocator has not said that it has %d rollouts; they count as lost", left)
         await self._link.send(m.Goodbye(reason=self._leaving, generated_tokens=self._engine.generated_tokens))
         scope.cancel()
@@ -271,12 +271,12 @@ class Session:
     def _judged(self, request: Request, completion: Completion, verdict: Verdict) -> m.Rollout:
         seconds = trio.current_time() - request.submitted_at
         self._metrics.observe("gvm_rollout_seconds", seconds)
-        tokens, cut = completion.sampled.size, completion.finish == "length"
+        tokens, truncated = completion.sampled.size, completion.finish == "length"
         payload = pack(
             completion.tokens.astype("<i4").tobytes(),
             completion.logprobs.astype("<f4").tobytes(),
             completion.spans,
-            truncated=cut,
+            truncated=truncated,
             answers=completion.answers,
         )
         extra = completion.extra_tokens
@@ -289,7 +289,7 @@ class Session:
             )
         versions = [version for version, _, _ in sampled_spans(completion.spans)] or [self._updates.version]
         self._metrics.observe("gvm_response_tokens", tokens)
-        self._metrics.count("gvm_rollouts_truncated", cut)
+        self._metrics.count("gvm_rollouts_truncated", truncated)
         self._metrics.count("gvm_verdicts", label="right" if verdict.accepted else "wrong")
         return m.Rollout(
             work=request.id,
@@ -301,8 +301,8 @@ class Session:
                 seconds=seconds,
                 oldest_version=min(versions),
                 newest_version=max(versions),
-                truncated=cut,
-                energy=energy_proxy(completion.sampled),
+                truncated=truncated,
+                energy=grad_sq_norm_proxy(completion.sampled),
                 extra_cost=completion.extra_cost + extra,
             ),
             payload=payload,
@@ -318,8 +318,8 @@ class Session:
         outcome: Cancelled | Failed
         if completion.finish == "error":
             outcome = Failed(reason=completion.error, tokens=tokens)
-        elif spoilt := self._spoilt.pop(request.id, None):
-            outcome = Failed(reason=spoilt[1], tokens=tokens)
+        elif invalidated := self._invalidated.pop(request.id, None):
+            outcome = Failed(reason=invalidated[1], tokens=tokens)
         elif self._leaving:
             outcome = self._end(reason=self._leaving, tokens=tokens)
         elif self._quarantined:
@@ -330,15 +330,15 @@ class Session:
             work=request.id, attempt=request.attempt, outcome=outcome, extra_tokens=completion.extra_tokens
         )
 
-    def _is_spoilt(self, request: Request, completion: Completion) -> bool:
+    def _is_invalidated(self, request: Request, completion: Completion) -> bool:
         """Return True if the request was running when wrong weights were loaded, and has tokens that were sampled with
         them."""
-        if request.id not in self._spoilt:
+        if request.id not in self._invalidated:
             return False
-        version, _ = self._spoilt[request.id]
+        version, _ = self._invalidated[request.id]
         if any(version == found for found, _, _ in completion.spans):
             return True
-        del self._spoilt[request.id]
+        del self._invalidated[request.id]
         return False
 
     def _heartbeat(self) -> m.Heartbeat:
@@ -359,7 +359,7 @@ class Session:
             waiting = "weights that give the learner's log-probs"
         elif self._updates.version < 0:
             waiting = "weights" if self._updates.wanted else "the learner's first weights"
-        elif not self._delivery.in_hand:
+        elif not self._delivery.in_flight:
             waiting = "work"
         elif not self._requests and self._pool.stats.waiting + self._pool.stats.running:
             waiting = "verdicts"
@@ -371,8 +371,8 @@ class Session:
         return m.Heartbeat(
             waiting_for=waiting,
             busy=waiting == "weights" and trio.current_time() - self._began_at < PATIENCE_S,
-            running={work: tokens.get(work, 0) for work in self._delivery.in_hand},
+            running={rollout_id: tokens.get(rollout_id, 0) for rollout_id in self._delivery.in_flight},
         )
 
-    def _tokens_of(self, work: int) -> int:
-        return min(self._engine.progress.get(work, 0), self._config.sampling.max_tokens)
+    def _tokens_of(self, rollout_id: int) -> int:
+        return min(self._engine.progress.get(rollout_id, 0), self._config.sampling.max_tokens)

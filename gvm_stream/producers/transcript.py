@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from gvm_stream.producers.engine import Completion, Float32, Int32
+from gvm_stream.producers.engines.base import Completion, Float32, Int32
 from gvm_stream.wire.payload import CONTEXT, OBSERVED, Span
 
 
@@ -27,7 +27,7 @@ class Transcript:
         self.first_prompt = 0
         """Length of the first prompt."""
 
-    def add(self, prompt: Sequence[int], said: Completion) -> None:
+    def add(self, prompt: Sequence[int], completion: Completion) -> None:
         if not self._spans:
             self.first_prompt = len(prompt)
         known = len(self._context)
@@ -35,11 +35,13 @@ class Transcript:
             self._observe(prompt[known:], OBSERVED)
         else:
             self._observe(prompt, CONTEXT)
-        self._context = [*prompt, *said.tokens.tolist()]
-        self._tokens.append(said.tokens)
-        self._logprobs.append(said.logprobs)
-        self._spans += [(version, self._length + start, self._length + stop) for version, start, stop in said.spans]
-        self._length += said.tokens.size
+        self._context = [*prompt, *completion.tokens.tolist()]
+        self._tokens.append(completion.tokens)
+        self._logprobs.append(completion.logprobs)
+        self._spans += [
+            (version, self._length + start, self._length + stop) for version, start, stop in completion.spans
+        ]
+        self._length += completion.tokens.size
 
     @property
     def parts(self) -> tuple[list[Int32], list[Float32], list[Span]]:

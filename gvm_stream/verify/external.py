@@ -95,13 +95,13 @@ def _pause_s(attempt: int) -> float:
     return min(FIRST_PAUSE_S * 2.0 ** (attempt - 1), LONGEST_PAUSE_S) * random.uniform(0.5, 1.5)
 
 
-def _post(options: HttpSection, body: bytes, most_s: float) -> bytes | tuple[str, bool]:
+def _post(options: HttpSection, body: bytes, max_s: float) -> bytes | tuple[str, bool]:
     """Return the reply, or else what went wrong and whether another attempt makes sense."""
     request = urllib.request.Request(
         options.url, data=body, headers={"Content-Type": "application/json", "Accept": "application/json"}
     )
     try:
-        with urllib.request.urlopen(request, timeout=min(options.timeout_s, most_s)) as reply:
+        with urllib.request.urlopen(request, timeout=min(options.timeout_s, max_s)) as reply:
             read: bytes = reply.read(LONGEST_REPLY)
             return read
     except urllib.error.HTTPError as error:

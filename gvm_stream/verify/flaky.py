@@ -17,7 +17,7 @@ from gvm_stream.allocator.types import PromptId
 
 RESPONSES = 64
 PROMPTS = 4096
-LEAST_ROLLOUTS = 4
+MIN_ROLLOUTS = 4
 """Least number of rollouts of a prompt from which its share of unscorable ones is judged."""
 
 
@@ -43,15 +43,15 @@ class FlakyPrompts:
 
     def __init__(self, share: float, *, prompts: int = PROMPTS, responses: int = RESPONSES) -> None:
         self._share = share
-        self._most_prompts = prompts
-        self._most_responses = responses
-        self._records: OrderedDict[PromptId, _Record] = OrderedDict()
+        self._max_prompts = prompts
+        self._max_responses = responses
+        self._records: OrderedDict[PromptId, _VerdictCounts] = OrderedDict()
 
     def observe(self, prompt_id: PromptId, response_digest: int, reward: float | None) -> None:
         """Count one verdict. `reward` is None for an unscorable rollout."""
         record = self._records.get(prompt_id)
         if record is None:
-            record = self._records[prompt_id] = _Record()
+            record = self._records[prompt_id] = _VerdictCounts()
         else:
             self._records.move_to_end(prompt_id)
         if reward is None:
@@ -60,9 +60,9 @@ class FlakyPrompts:
             record.scored += 1
             record.disagreements += record.rewards.pop(response_digest, reward) != reward
             record.rewards[response_digest] = reward  # moves it to the end
-            if len(record.rewards) > self._most_responses:
+            if len(record.rewards) > self._max_responses:
                 del record.rewards[next(iter(record.rewards))]
-        if len(self._records) > self._most_prompts:
+        if len(self._records) > self._max_prompts:
             self._forget_one()
 
     def is_flaky(self, prompt_id: PromptId) -> bool:
@@ -88,15 +88,15 @@ class FlakyPrompts:
         return [[prompt, msgspec.to_builtins(record)] for prompt, record in self._records.items()]
 
     def load_state_dict(self, state: list[Any]) -> None:
-        self._records = OrderedDict((prompt, msgspec.convert(record, _Record)) for prompt, record in state)
+        self._records = OrderedDict((prompt, msgspec.convert(record, _VerdictCounts)) for prompt, record in state)
 
-    def _reason(self, record: _Record) -> str:
+    def _reason(self, record: _VerdictCounts) -> str:
         reasons = []
         if record.disagreements:
             times = "once" if record.disagreements == 1 else f"{record.disagreements} times"
             reasons.append(f"the same response got a different reward {times}")
         rollouts = record.scored + record.unscorable
-        if rollouts >= LEAST_ROLLOUTS and record.unscorable / rollouts >= self._share:
+        if rollouts >= MIN_ROLLOUTS and record.unscorable / rollouts >= self._share:
             reasons.append(f"{record.unscorable} of {rollouts} rollouts are unscorable")
         return "; ".join(reasons)
 
@@ -105,7 +105,7 @@ class FlakyPrompts:
         del self._records[next(healthy, next(iter(self._records)))]
 
 
-class _Record(msgspec.Struct, array_like=True):
+class _VerdictCounts(msgspec.Struct, array_like=True):
     scored: int = 0
     unscorable: int = 0
     disagreements: int = 0

@@ -56,8 +56,8 @@ def _verdict(right: Fraction, found: Extraction, options: NumericSection) -> Ver
         readings = (got, got / 100) if "%" in answer and abs(right) < 1 else (got,)
         if not (rule := max(near(right, reading, options) for reading in readings)):
             return VerdictScored(0.0, extracted, str(right), f"{found.rule}; different numbers")
-    said = f"{found.rule}; {rule}" if rule and options is not _EXACTLY else found.rule
-    return VerdictScored(float(bool(rule)), extracted, str(right), said)
+    text = f"{found.rule}; {rule}" if rule and options is not _EXACTLY else found.rule
+    return VerdictScored(float(bool(rule)), extracted, str(right), text)
 
 
 def near(right: Fraction, got: Fraction, options: NumericSection) -> str:

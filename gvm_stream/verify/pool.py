@@ -23,14 +23,14 @@ import msgspec
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import functions_of, used_kinds
+from gvm_stream.verify.processes import LOST, Template, WorkerProcess
 from gvm_stream.verify.verdict import Verdict, VerdictUnscorable, VerifyItem
-from gvm_stream.verify.workers import LOST, Template, Worker
 
 CHUNK = 32
 """Largest number of items that are sent to a worker at once."""
 CHUNK_S = 0.005
 """Time that a chunk of items should take, in seconds."""
-PATIENCE_S = 0.03
+TIMEOUT_S = 0.03
 """Shortest time after which an item is slow, in seconds."""
 SLOW_FACTOR = 5.0
 """Multiple of the recent mean time of an item after which an item is slow."""
@@ -83,7 +83,7 @@ class _Turn(msgspec.Struct):
     """A worker with the indices of the items that it judges, oldest first."""
 
     call: _Call
-    worker: Worker
+    worker: WorkerProcess
     indices: deque[int]
     slot: ExitStack
     slow: bool = False
@@ -102,7 +102,7 @@ class VerifierPool:
         self._template = Template(settings)
         self._slots = anyio.Semaphore(settings.workers)
         self._slow = anyio.Semaphore(settings.workers)
-        self._idle: list[Worker] = []
+        self._idle: list[WorkerProcess] = []
         self._mean_s = CHUNK_S
         self._keeps_slow = bool(functions_of(settings)) or ":" in settings.kind
         """Users' functions may load a model or start a process with their first item, so a new worker would be slow
@@ -174,17 +174,17 @@ class VerifierPool:
                     verdicts = await self._next_verdicts(turn)
                 now = anyio.current_time()
                 for verdict in verdicts[: len(turn.indices)]:  # the rest is of items that other workers have
-                    self._settle(turn.call, turn.indices, verdict, (now - started) / len(verdicts))
+                    self._finish(turn.call, turn.indices, verdict, (now - started) / len(verdicts))
                 started = now
         except LOST:
             self.stats.killed += 1
-            self._settle_lost(turn.call, turn.indices, anyio.current_time() - started)
+            self._finish_lost(turn.call, turn.indices, anyio.current_time() - started)
             return False
         return self._keeps_slow or not turn.slow
 
     async def _next_verdicts(self, turn: _Turn) -> list[Verdict]:
         while True:
-            with anyio.move_on_after(max(PATIENCE_S, SLOW_FACTOR * self._mean_s)):
+            with anyio.move_on_after(max(TIMEOUT_S, SLOW_FACTOR * self._mean_s)):
                 return await turn.worker.receive()
             self._set_aside(turn)
 
@@ -204,11 +204,11 @@ class VerifierPool:
                 turn.slot.callback(self._slow.release)
                 turn.call.tasks.start_soon(self._take_turn, turn.call)
 
-    def _take(self, call: _Call, most: int) -> deque[int]:
+    def _take(self, call: _Call, max_items: int) -> deque[int]:
         """Take the next items from the queue. They are few if items take long, so that all workers are busy until the
         end."""
         share = math.ceil(len(call.queue) / (2 * self._settings.workers))
-        size = min(share, 1 if self._keeps_slow else most, max(1, min(CHUNK, int(CHUNK_S / self._mean_s))))
+        size = min(share, 1 if self._keeps_slow else max_items, max(1, min(CHUNK, int(CHUNK_S / self._mean_s))))
         self.stats.waiting -= size
         self.stats.running += size
         return deque(call.queue.popleft() for _ in range(size))
@@ -218,27 +218,27 @@ class VerifierPool:
         self.stats.running -= len(indices)
         call.queue.extendleft(reversed(indices))
 
-    def _settle(self, call: _Call, indices: deque[int], verdict: Verdict, seconds: float) -> None:
+    def _finish(self, call: _Call, indices: deque[int], verdict: Verdict, seconds: float) -> None:
         index = indices.popleft()
         call.verdicts[index] = verdict
         call.on_verdict(index, verdict)
         self.stats.running -= 1
         self.stats.seconds.append(seconds)
-        self._mean_s += MEAN_WEIGHT * (min(seconds, PATIENCE_S + self._mean_s) - self._mean_s)
+        self._mean_s += MEAN_WEIGHT * (min(seconds, TIMEOUT_S + self._mean_s) - self._mean_s)
 
-    def _settle_lost(self, call: _Call, indices: deque[int], seconds: float) -> None:
+    def _finish_lost(self, call: _Call, indices: deque[int], seconds: float) -> None:
         """Handle a worker that has ended while it judged the first item. Another worker tries this item again, unless
         its time was up or a worker has ended with it before."""
         first = indices[0]
         if seconds >= self._settings.timeout_s:
-            self._settle(call, indices, TIMEOUT, seconds)
+            self._finish(call, indices, TIMEOUT, seconds)
         elif first in call.lost:
-            self._settle(call, indices, CRASHED, seconds)
+            self._finish(call, indices, CRASHED, seconds)
         call.lost.add(first)
         self._put_back(call, [*indices])
         indices.clear()
 
-    async def _worker(self) -> Worker:
+    async def _worker(self) -> WorkerProcess:
         while self._idle:
             worker = self._idle.pop()
             if not worker.has_ended():
@@ -247,7 +247,7 @@ class VerifierPool:
             await worker.kill()
         return await self._template.fork()
 
-    async def _give_back(self, worker: Worker, *, keep: bool) -> None:
+    async def _give_back(self, worker: WorkerProcess, *, keep: bool) -> None:
         room = self._settings.workers * (2 if self._keeps_slow else 1)
         if keep and worker.judged < self._settings.recycle_after and len(self._idle) < room:
             self._idle.append(worker)

@@ -29,7 +29,7 @@ from vllm.distributed.weight_transfer.nccl_engine import NCCLTrainerInitInfo
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError, WireError
-from gvm_stream.weights.beside import run_beside
+from gvm_stream.weights.sidecar import run_sidecar
 from gvm_stream.weights.vllm_transfer import mapped
 from gvm_stream.wire.codec import decode_to_nccl_sender, encode
 from gvm_stream.wire.sockets import parse_address
@@ -73,8 +73,8 @@ class Receiver:
     """Stands for a producer's vLLM towards vLLM's trainer side, as a `VLLMWeightSyncClient`. The methods of that
     interface are called from threads outside the event loop."""
 
-    def __init__(self, identity: bytes, socket: ZmqSocket, device: torch.device, patience_s: float) -> None:
-        self._identity, self._socket, self._patience_s = identity, socket, patience_s
+    def __init__(self, identity: bytes, socket: ZmqSocket, device: torch.device, timeout_s: float) -> None:
+        self._identity, self._socket, self._timeout_s = identity, socket, timeout_s
         self._token = trio.lowlevel.current_trio_token()
         self._number = self.version = 0
         self._tell: trio.MemorySendChannel[WorkerAnswer]
@@ -114,7 +114,7 @@ class Receiver:
         call = WorkerCall(number=self._number, name=name, info=info)
         if not self._socket.try_send([self._identity, encode(call)]):
             raise WeightsError(f"the producer has gone before {name}")
-        with trio.move_on_after(self._patience_s):
+        with trio.move_on_after(self._timeout_s):
             while True:
                 answer = await self._answers.receive()
                 if answer.number == call.number:
@@ -122,20 +122,18 @@ class Receiver:
             if answer.problem:
                 raise WeightsError(answer.problem)
             return
-        raise WeightsError(f"the producer has not answered {name} for {self._patience_s:g} s")
+        raise WeightsError(f"the producer has not answered {name} for {self._timeout_s:g} s")
 
 
 class NcclSender:
     """Sends published weights to every producer that asks for them."""
 
-    def __init__(
-        self, folder: Path, host: str, device: torch.device, patience_s: float, *, packed: bool = True
-    ) -> None:
+    def __init__(self, folder: Path, host: str, device: torch.device, timeout_s: float, *, packed: bool = True) -> None:
         """`host` is the address at which the producers' workers reach this process. `packed` is vLLM's option to send
         tensors packed into buffers, which needs the streams of a GPU."""
         if device == torch.device("cuda"):  # a thread can only be set to a GPU with a number
             device = torch.device("cuda", 0)
-        self._folder, self._host, self._device, self._patience_s = folder, host, device, patience_s
+        self._folder, self._host, self._device, self._timeout_s = folder, host, device, timeout_s
         self._packed = packed
         self._receivers: dict[bytes, Receiver] = {}
 
@@ -154,7 +152,7 @@ class NcclSender:
 
     async def _pull(self, socket: ZmqSocket, identity: bytes, pull: Pull) -> None:
         if identity not in self._receivers:
-            self._receivers[identity] = Receiver(identity, socket, self._device, self._patience_s)
+            self._receivers[identity] = Receiver(identity, socket, self._device, self._timeout_s)
         receiver = self._receivers[identity]
         reply: Pulled | PullRefused
         if receiver.busy:
@@ -214,7 +212,7 @@ def main() -> int:
     stream = msgspec.json.decode(section, type=StreamSection)
     host, _ = parse_address(stream.nccl_address, "stream.nccl_address")
     sender = partial(NcclSender, Path(folder), host, torch.device(device), stream.progress_s)
-    return run_beside(
+    return run_sidecar(
         "nccl-sender", stream.nccl_address, "stream.nccl_address", stream, lambda socket: sender().serve(socket)
     )
 

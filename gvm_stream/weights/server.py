@@ -16,7 +16,7 @@ import trio
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WireError
-from gvm_stream.weights.beside import run_beside
+from gvm_stream.weights.sidecar import run_sidecar
 from gvm_stream.wire.codec import decode_to_weight_server, encode
 from gvm_stream.wire.messages import Message
 from gvm_stream.wire.weight_messages import Chunk, ChunkRefused, ChunkRequest
@@ -49,7 +49,9 @@ async def serve(folder: Path, socket: ZmqSocket) -> None:
 def main() -> int:
     folder, section = sys.argv[1:]
     stream = msgspec.json.decode(section, type=StreamSection)
-    return run_beside("weights", stream.weights_address, "stream.weights_address", stream, partial(serve, Path(folder)))
+    return run_sidecar(
+        "weights", stream.weights_address, "stream.weights_address", stream, partial(serve, Path(folder))
+    )
 
 
 if __name__ == "__main__":

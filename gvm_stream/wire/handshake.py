@@ -27,7 +27,7 @@ _WATCHED = FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CLOSED
 _HUNG_UP = (errno.EPIPE, errno.ECONNRESET)
 
 
-class Explanation(NamedTuple):
+class HandshakeFailure(NamedTuple):
     """Error messages for a failed handshake, one for each cause."""
 
     key: str
@@ -42,12 +42,12 @@ class Explanation(NamedTuple):
 class HandshakeWatch:
     """Watches whether the server refuses a client. It is not thread-safe, and must be closed before the context."""
 
-    def __init__(self, socket: zmq.Socket[bytes], explanation: Explanation, patience_s: float) -> None:
+    def __init__(self, socket: zmq.Socket[bytes], explanation: HandshakeFailure, timeout_s: float) -> None:
         """Create the watch before `socket` connects. A server that closes connections may just be ending, so this
-        counts as a refusal only after `patience_s`."""
+        counts as a refusal only after `timeout_s`."""
         self._monitor = socket.get_monitor_socket(_WATCHED)
         self._monitor.linger = 0
-        self._explanation, self._patience_s = explanation, patience_s
+        self._explanation, self._timeout_s = explanation, timeout_s
         self._problem = ""
         self._hung_up_since: float | None = None
 
@@ -100,5 +100,5 @@ class HandshakeWatch:
         elif value in _HUNG_UP:
             now = time.monotonic()
             self._hung_up_since = self._hung_up_since or now
-            if now - self._hung_up_since >= self._patience_s:
+            if now - self._hung_up_since >= self._timeout_s:
                 self._problem = self._explanation.hung_up

@@ -63,8 +63,8 @@ class Link:
         self._received: deque[Frames] = deque()
         self._greeted_at = -math.inf
         """When the last unanswered hello was sent; -inf if there is none."""
-        self.in_hand: Callable[[], dict[int, int]] = dict
-        """Returns the work in hand (work id -> attempt) for the next hello. A producer replaces this function."""
+        self.in_flight: Callable[[], dict[int, int]] = dict
+        """Returns the work in flight (rollout id -> attempt) for the next hello. A producer replaces this function."""
         self.step: Callable[[], int | None] = lambda: None
         """Returns the number of batches behind the learner's model for the next hello. A learner replaces this
         function."""
@@ -126,7 +126,7 @@ class Link:
         now = trio.current_time()
         if now - self._greeted_at > self._stream.silence_s / 3:
             self._greeted_at = now
-            await self.send(structs.replace(self._hello, in_hand=self.in_hand(), step=self.step()))
+            await self.send(structs.replace(self._hello, in_hand=self.in_flight(), step=self.step()))
 
     async def _take_batch(self) -> None:
         """Wait for messages. If the allocator is silent, log a warning and go on waiting, as it may be starting again.
@@ -153,14 +153,14 @@ async def open_link(
     *,
     role: Role,
     name: str,
-    agreed: dict[str, str],
-    patience_s: float,
+    shared_config: dict[str, str],
+    timeout_s: float,
     checkpoints: tuple[int, ...] = (),
 ) -> AsyncIterator[Link]:
-    """Connect to the allocator. Raise StreamError if it does not answer within `patience_s` or refuses this process."""
+    """Connect to the allocator. Raise StreamError if it does not answer within `timeout_s` or refuses this process."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     epoch = new_epoch()
-    hello = Hello(protocol=PROTOCOL, role=role, name=name, epoch=epoch, agreed=agreed, checkpoints=checkpoints)
+    hello = Hello(protocol=PROTOCOL, role=role, name=name, epoch=epoch, agreed=shared_config, checkpoints=checkpoints)
     try:
         raw, watch = connect_dealer(
             context,
@@ -172,10 +172,10 @@ async def open_link(
         )
         raw.linger = 0  # an unread hello must not delay the end of this process
         with watch, ZmqSocket(raw) as socket:
-            with trio.move_on_after(patience_s) as scope:
+            with trio.move_on_after(timeout_s) as scope:
                 welcome = await watch.unless_refused(partial(_join, socket, hello, stream))
             if scope.cancelled_caught:
-                raise StreamError(f"no allocator has answered at {stream.address} within {patience_s:g} s")
+                raise StreamError(f"no allocator has answered at {stream.address} within {timeout_s:g} s")
             raw.linger = LINGER_MS
             yield Link(socket, watch, hello, welcome, stream)
     finally:

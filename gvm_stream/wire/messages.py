@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from gvm_stream.allocator.selection.census import Census
-from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
+from gvm_stream.allocator.types import Cancelled, Failed, HasRolloutId, Scored, Unscorable
 from gvm_stream.rewards import is_success
 
 PROTOCOL = 4
@@ -44,7 +44,7 @@ class Hello(Message, tag="hello", frozen=True, kw_only=True):
     step: int | None = None
     """Learner: number of batches that the model in its memory was trained on; None if it has yet to load a model."""
     in_hand: dict[int, int] = {}
-    """Producer: maps the work id of every item in hand to its attempt."""
+    """Producer: maps the rollout id of every item in flight to its attempt."""
 
 
 class Goodbye(Message, tag="goodbye", frozen=True, kw_only=True):
@@ -63,8 +63,8 @@ class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     busy: bool = False
     """True while the process loads a model or writes files, which is progress however long it takes."""
     running: dict[int, int] = {}
-    """Producers: maps the work id of every item in hand to its number of tokens so far. Rollouts that the allocator has
-    not yet acknowledged with `Received` are included. New tokens renew the lease of an item."""
+    """Producers: maps the rollout id of every item in flight to its number of tokens so far. Rollouts that the
+    allocator has not yet acknowledged with `Received` are included. New tokens renew the lease of an item."""
 
 
 class StatusRequest(Message, tag="status?", frozen=True, kw_only=True):
@@ -78,7 +78,7 @@ class Ask(Message, tag="ask", frozen=True, kw_only=True):
     """The producer takes work. It sends this after every hello, and when the number of its slots changes."""
 
     slots: int
-    """Greatest number of items that the producer takes at once. Its credit is this number minus the items in hand."""
+    """Greatest number of items that the producer takes at once. Its credit is this number minus the items in flight."""
     version: int
     """Policy version that the engine samples with."""
 
@@ -89,7 +89,7 @@ class Loaded(Message, tag="loaded", frozen=True, kw_only=True):
     version: int
 
 
-class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
+class Rollout(Message, HasRolloutId, tag="rollout", frozen=True, kw_only=True):
     """The outcome of one work item at a producer."""
 
     work: int
@@ -107,7 +107,7 @@ class Rollout(Message, tag="rollout", frozen=True, kw_only=True):
     """Both as in `VerdictScored`."""
 
 
-class Rollouts(Message, tag="rollouts", frozen=True, kw_only=True):
+class RolloutReport(Message, tag="rollouts", frozen=True, kw_only=True):
     """Finished work items. The producer keeps them until the allocator acknowledges them with `Received`."""
 
     seq: int
@@ -244,9 +244,10 @@ class StepDone(Message, tag="step", frozen=True, kw_only=True):
     reason: str
     """Why the batch was skipped; empty if it was not."""
     fates: dict[str, tuple[int, ...]]
-    """Maps each fate (trained, zero_signal or stale) to work ids. Every rollout of the batch appears exactly once."""
+    """Maps each disposition (trained, zero_signal or stale) to rollout ids. Every rollout of the batch appears exactly
+    once."""
     energies: dict[int, float] = {}
-    """Maps work ids to squared gradient norms, for the rollouts for which the learner measures them."""
+    """Maps rollout ids to squared gradient norms, for the rollouts for which the learner measures them."""
     stats: StepStats
 
 
@@ -268,8 +269,8 @@ class Welcome(Message, tag="welcome", frozen=True, kw_only=True):
     """Learner: the training batch that it gets next. It starts from the checkpoint that was saved after so many
     batches."""
     settled: int
-    """Number of settled batches. A learner that died has already trained on those from `next_step` on. They are handed
-    out again, and the learner publishes nothing before it has trained on them."""
+    """Number of committed batches. A learner that died has already trained on those from `next_step` on. They are
+    handed out again, and the learner publishes nothing before it has trained on them."""
     weights: WeightsInfo | None
     """Newest published weights; None if the learner has not published any."""
 
@@ -280,12 +281,12 @@ class Unknown(Message, tag="unknown", frozen=True, kw_only=True):
 
 
 class Received(Message, tag="received", frozen=True, kw_only=True):
-    """The allocator has stored all `Rollouts` messages of this producer up to number `seq`."""
+    """The allocator has stored all `RolloutReport` messages of this producer up to number `seq`."""
 
     seq: int
 
 
-class Settled(Message, tag="settled", frozen=True, kw_only=True):
+class StepAck(Message, tag="settled", frozen=True, kw_only=True):
     """The allocator has stored the `StepDone` of this batch."""
 
     step: int
@@ -301,7 +302,7 @@ class Alive(Message, tag="alive", frozen=True, kw_only=True):
     """The allocator's heartbeat."""
 
 
-class WorkOrder(Message, frozen=True, kw_only=True):
+class WorkOrder(Message, HasRolloutId, frozen=True, kw_only=True):
     """A work item with everything that a producer needs for it."""
 
     work: int
@@ -339,7 +340,7 @@ class NewWeights(Message, tag="weights", frozen=True, kw_only=True):
     weights: WeightsInfo
 
 
-class TrainRollout(Message, frozen=True, kw_only=True):
+class TrainRollout(Message, HasRolloutId, frozen=True, kw_only=True):
     """One rollout of a training batch."""
 
     work: int
@@ -427,7 +428,7 @@ class PeerStatus(Message, frozen=True, kw_only=True):
     """Policy version that a producer samples with; -1 if it has not loaded any."""
     versions_behind: int
     in_flight: int
-    """Number of rollouts that it has in hand."""
+    """Number of rollouts that it has in flight."""
     credits: int
     """Number of further rollouts that it could take."""
     oldest_s: float
@@ -446,7 +447,7 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     run: str
     phase: str
     step: int
-    """Number of settled training batches."""
+    """Number of committed training batches."""
     steps: int
     version: int
     seconds: float
@@ -454,14 +455,14 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     rollouts: int
     """Number of training rollouts that the learner has finished with."""
     tokens: dict[str, int]
-    """Maps each fate to its number of tokens, and `generated` to the sum over all fates."""
+    """Maps each disposition to its number of tokens, and `generated` to the sum over all dispositions."""
     running: int
-    """Number of rollouts that producers have in hand."""
+    """Number of rollouts that producers have in flight."""
     scored: int
     """Number of scored rollouts that wait to be trained on."""
     max_lag: int
     conserved: bool
-    """True if attempts issued = running + ended, and tokens reported = the sum of the fates."""
+    """True if attempts issued = running + ended, and tokens reported = the sum of the dispositions."""
     refused: int
     """Number of messages that could not be used."""
     duplicates: int
@@ -493,7 +494,7 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     diagnosis: str = ""
     """What is likely wrong with the last batches, and which key to change; empty if nothing is."""
     census: Census | None = None
-    """After the newest settled batch."""
+    """After the newest committed batch."""
 
 
 ToAllocator = (
@@ -503,10 +504,10 @@ ToAllocator = (
     | StatusRequest
     | Ask
     | Loaded
-    | Rollouts
+    | RolloutReport
     | Published
     | BatchRequest
     | StepDone
     | Checkpointed
 )
-ToPeer = Welcome | Unknown | Refused | Alive | Work | Received | Cancel | NewWeights | Batch | Settled | Stop | Status
+ToPeer = Welcome | Unknown | Refused | Alive | Work | Received | Cancel | NewWeights | Batch | StepAck | Stop | Status

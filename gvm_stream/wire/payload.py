@@ -69,9 +69,9 @@ def unpack(payload: bytes | memoryview) -> Payload:
     return _decoder.decode(payload)
 
 
-def works_of(batch: Batch) -> list[int]:
-    """Return the work ids of a batch, in the order of their payloads."""
-    return [rollout.work for group in batch.groups for rollout in group.rollouts]
+def rollout_ids_of(batch: Batch) -> list[int]:
+    """Return the rollout ids of a batch, in the order of their payloads."""
+    return [rollout.rollout_id for group in batch.groups for rollout in group.rollouts]
 
 
 def frames_of(payloads: Iterable[bytes | memoryview]) -> Iterator[bytes]:
@@ -95,7 +95,7 @@ def fill(batch: Batch, frames: Sequence[bytes]) -> Batch:
         payloads = [payload for frame in frames for payload in _frame_decoder.decode(frame)]
     except msgspec.MsgspecError as error:
         raise WireError(f"the payloads of batch {batch.step} cannot be read: {error}") from error
-    if len(payloads) != (expected := len(works_of(batch))):
+    if len(payloads) != (expected := len(rollout_ids_of(batch))):
         raise WireError(f"batch {batch.step} came with {len(payloads)} payloads, expected {expected}")
     rest, replace = iter(payloads), msgspec.structs.replace
 
@@ -103,7 +103,7 @@ def fill(batch: Batch, frames: Sequence[bytes]) -> Batch:
         try:
             p = unpack(next(rest))
         except msgspec.MsgspecError as error:
-            raise WireError(f"the payload of work {rollout.work} cannot be read: {error}") from error
+            raise WireError(f"the payload of work {rollout.rollout_id} cannot be read: {error}") from error
         return replace(
             rollout,
             tokens=bytes(p.tokens),

@@ -14,7 +14,7 @@ import zmq
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.wire.handshake import Explanation, HandshakeWatch
+from gvm_stream.wire.handshake import HandshakeFailure, HandshakeWatch
 from gvm_stream.wire.keys import Server, fingerprint, load_pair, secret_path, server_key
 from gvm_stream.wire.messages import Role
 
@@ -137,17 +137,17 @@ def connect_dealer(
     return socket, watch
 
 
-def _explanation(address: str, keys: str, role: Role, server: Server) -> Explanation:
+def _explanation(address: str, keys: str, role: Role, server: Server) -> HandshakeFailure:
     there = f"the {server} at {address}"
     if not keys:  # a closed connection may then come from a tunnel whose other end does not listen yet
-        return Explanation(
+        return HandshakeFailure(
             key=f"{there} refuses this process",
             mechanism=f"{there} demands a key, and this process has none: name their folder as stream.keys",
             hung_up="",
         )
     path = secret_path(Path(keys), role)
     ours = fingerprint(load_pair(Path(keys), role).public)
-    return Explanation(
+    return HandshakeFailure(
         key=f"{there} does not accept the key of this process ({ours}, in {path}): see gvm-stream keys list there",
         mechanism=f'{there} does without keys, and stream.keys = "{keys}" here: all processes of a run, or none',
         hung_up=f"{there} closes every connection at once: its key is not the one in {keys}, or a tunnel ends nowhere",

@@ -24,7 +24,7 @@ def play(allocator: BatchAllocator, prompts: list[str], rng: np.random.Generator
     sizes = allocator.sizes(prompts)
     ids = np.repeat(prompts, sizes).tolist()
     rewards = (rng.random(len(ids)) < [RATE[name] for name in ids]).astype(np.float64)
-    allocator.settle(ids, rewards, np.full(len(ids), 100))
+    allocator.commit(ids, rewards, np.full(len(ids), 100))
     return float(sizes.mean())
 
 
@@ -81,7 +81,7 @@ def test_the_advantages_of_all_prompts_have_the_same_mean_gradient_as_with_equal
         p = np.array(list(RATE.values()))[of]
         rewards = (rng.random(len(of)) < p).astype(np.float64)
         frozen = BatchAllocator(EIGHT, seed=0)  # so that the sizes stay as unequal as they are
-        advantages, _ = frozen.settle(np.array(prompts)[of].tolist(), rewards, np.ones(len(of), np.int64))
+        advantages, _ = frozen.commit(np.array(prompts)[of].tolist(), rewards, np.ones(len(of), np.int64))
         total += np.bincount(of, advantages * (rewards - p), len(prompts))
         rollouts += len(of)
     p = np.array(list(RATE.values()))
@@ -90,19 +90,19 @@ def test_the_advantages_of_all_prompts_have_the_same_mean_gradient_as_with_equal
 
 def test_weights_make_groups_of_different_size_count_alike() -> None:
     allocator = BatchAllocator(EIGHT, seed=0)
-    _, weights = allocator.settle(["a"] * 2 + ["b"] * 16, [1, 0] * 9, [5] * 18)
+    _, weights = allocator.commit(["a"] * 2 + ["b"] * 16, [1, 0] * 9, [5] * 18)
     assert weights.tolist() == [4.0] * 2 + [0.5] * 16
     favoured = BatchAllocator(replace(EIGHT, objective=Log()), seed=0)
-    _, weights = favoured.settle(["a"] * 8, [1.0] * 8, [5] * 8)
+    _, weights = favoured.commit(["a"] * 8, [1.0] * 8, [5] * 8)
     assert weights == pytest.approx(2.0)  # 1/p with p = 1/2, which is all that was known before
 
 
 def test_a_rollout_without_a_verdict_counts_for_its_tokens_only() -> None:
     allocator = BatchAllocator(EIGHT, seed=0)
-    advantages, weights = allocator.settle(["a"] * 3, [1.0, np.nan, 0.0], [5, 5, 5])
+    advantages, weights = allocator.commit(["a"] * 3, [1.0, np.nan, 0.0], [5, 5, 5])
     assert advantages.tolist() == [4.0, 0.0, -4.0]
     assert weights.tolist() == [4.0, 0.0, 4.0]
-    assert allocator.settle([], [], []).advantages.shape == (0,)
+    assert allocator.commit([], [], []).advantages.shape == (0,)
 
 
 def test_the_state_goes_into_the_checkpoint_of_the_loop_and_back() -> None:
@@ -112,7 +112,7 @@ def test_the_state_goes_into_the_checkpoint_of_the_loop_and_back() -> None:
     other.load_state_dict(saved)
     assert (other.sizes(list(RATE)) == allocator.sizes(list(RATE))).all()
     results = ["prompt-3"] * 4, [1, 0, 1, 0], [9] * 4
-    assert (other.settle(*results).advantages == allocator.settle(*results).advantages).all()
+    assert (other.commit(*results).advantages == allocator.commit(*results).advantages).all()
     assert (other.sizes(list(RATE)) == allocator.sizes(list(RATE))).all()
 
 
@@ -130,13 +130,13 @@ def test_results_may_be_told_from_several_threads() -> None:
 
     def tell(number: int) -> None:
         allocator.sizes([f"p{number}", f"q{number}"])
-        allocator.settle([f"p{number}"] * 4, [1, 0, 0, 0], [10] * 4, version=0)
+        allocator.commit([f"p{number}"] * 4, [1, 0, 0, 0], [10] * 4, version=0)
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(tell, range(400)))
     alone = BatchAllocator(EIGHT, seed=0)
     for number in range(400):
-        alone.settle([f"p{number}"] * 4, [1, 0, 0, 0], [10] * 4, version=0)
+        alone.commit([f"p{number}"] * 4, [1, 0, 0, 0], [10] * 4, version=0)
     names = [f"p{i}" for i in range(400)]
     assert allocator.sizes(names).tolist() == alone.sizes(names).tolist()
 
@@ -159,7 +159,7 @@ def test_bad_results_are_refused_and_change_nothing(
     allocator = BatchAllocator(replace(EIGHT, reward_range=(0.0, 1.0)), seed=0)
     before = pickle.dumps(allocator.state_dict())
     with pytest.raises(ValueError, match=message):
-        allocator.settle(prompts, rewards, tokens)
+        allocator.commit(prompts, rewards, tokens)
     assert pickle.dumps(allocator.state_dict()) == before
 
 
@@ -178,6 +178,6 @@ def test_what_it_cannot_do_is_said_at_once() -> None:
 def test_a_budget_in_tokens_gives_long_responses_fewer_rollouts() -> None:
     allocator = BatchAllocator(Settings(budget=Tokens(rollouts=8, tokens=800)), seed=0)
     for _ in range(10):
-        allocator.settle(["short"] * 8 + ["long"] * 8, [1, 0] * 8, [20] * 8 + [180] * 8)
+        allocator.commit(["short"] * 8 + ["long"] * 8, [1, 0] * 8, [20] * 8 + [180] * 8)
     short, long = allocator.sizes(["short", "long"])
     assert short > long

@@ -94,7 +94,7 @@ def test_the_python_of_the_documentation_runs(policies: None, capsys: pytest.Cap
     allocator, restored = names["allocator"], names["restored"]
     assert isinstance(allocator, OnlineAllocator)
     assert isinstance(restored, OnlineAllocator)
-    assert allocator.settled_steps == restored.settled_steps == 30
+    assert allocator.committed_steps == restored.committed_steps == 30
     assert allocator.ledger.conserved()
     settings = names["settings"]
     assert isinstance(settings, Settings)

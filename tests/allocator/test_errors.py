@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from gvm_stream.allocator import Fate, OnlineAllocator, Reception, Scored, Told, Unscorable
+from gvm_stream.allocator import Disposition, OnlineAllocator, Reception, Scored, TellResult, Unscorable
 from gvm_stream.allocator.types import Cancelled, Expired, Failed, Outcome
 from tests.support.allocator_host import allocator, scored, state, tell, tell_all, train
 
@@ -70,16 +70,16 @@ def test_a_late_energy_that_is_none_changes_nothing(energy: float) -> None:
     a = in_the_middle()
     before = state(a)
     with pytest.raises(ValueError, match=f"work 7: energy {energy}, expected a finite number of at least 0"):
-        a.observe_energy(7, energy)
+        a.observe_grad_sq_norm(7, energy)
     assert state(a) == before
-    assert a.observe_energy(7, 0.0)
+    assert a.observe_grad_sq_norm(7, 0.0)
 
 
 @pytest.mark.parametrize(("work", "attempt"), [(0, 0), (-1, 0), (999, 0)])
 def test_work_that_was_never_issued_is_counted_and_ignored(work: int, attempt: int) -> None:
     a = in_the_middle()
-    assert a.tell(work, attempt, scored()) == Told(Reception.UNKNOWN)
-    assert not a.observe_energy(work, 1.0)
+    assert a.tell(work, attempt, scored()) == TellResult(Reception.UNKNOWN)
+    assert not a.observe_grad_sq_norm(work, 1.0)
     other = in_the_middle()
     other.ledger.unknown += 1
     assert state(a) == state(other)
@@ -88,7 +88,7 @@ def test_work_that_was_never_issued_is_counted_and_ignored(work: int, attempt: i
 @pytest.mark.parametrize(("work", "attempt"), [(1, 0), (13, 0), (15, 0), (16, 7)])
 def test_attempts_that_have_ended_or_not_begun_are_counted_and_ignored(work: int, attempt: int) -> None:
     a = in_the_middle()
-    assert a.tell(work, attempt, scored(0.0)) == Told(Reception.DUPLICATE)
+    assert a.tell(work, attempt, scored(0.0)) == TellResult(Reception.DUPLICATE)
     other = in_the_middle()
     other.ledger.duplicates += 1
     assert state(a) == state(other)
@@ -104,18 +104,18 @@ WRONG: list[tuple[Callable[[OnlineAllocator], object], type[Exception], str]] = 
     (lambda a: a.explain("nobody"), KeyError, "nobody"),
     (lambda a: a.drop(2, "closed"), KeyError, "group 2 is not open"),
     (lambda a: a.drop(99, "unknown"), KeyError, "group 99 is not open"),
-    (lambda a: a.settle(2, 2, {}), ValueError, "batch 2 cannot be settled: the next complete one would be 1"),
-    (lambda a: a.settle(7, 2, {}), ValueError, "batch 7 cannot be settled"),
-    (lambda a: a.settle(1, 0, {Fate.TRAINED: range(7, 13)}), ValueError, "version 0 is older than 1"),
-    (lambda a: a.settle(1, 2, {}), ValueError, "name 0 rollouts, the batch has 6; 6 are not in both"),
-    (lambda a: a.settle(1, 2, {Fate.TRAINED: range(7, 12)}), ValueError, "name 5 rollouts, the batch has 6; 1"),
-    (lambda a: a.settle(1, 2, {Fate.TRAINED: range(8, 14)}), ValueError, "name 6 rollouts, the batch has 6; 2"),
+    (lambda a: a.commit(2, 2, {}), ValueError, "batch 2 cannot be settled: the next complete one would be 1"),
+    (lambda a: a.commit(7, 2, {}), ValueError, "batch 7 cannot be settled"),
+    (lambda a: a.commit(1, 0, {Disposition.TRAINED: range(7, 13)}), ValueError, "version 0 is older than 1"),
+    (lambda a: a.commit(1, 2, {}), ValueError, "name 0 rollouts, the batch has 6; 6 are not in both"),
+    (lambda a: a.commit(1, 2, {Disposition.TRAINED: range(7, 12)}), ValueError, "name 5 rollouts, the batch has 6; 1"),
+    (lambda a: a.commit(1, 2, {Disposition.TRAINED: range(8, 14)}), ValueError, "name 6 rollouts, the batch has 6; 2"),
     (
-        lambda a: a.settle(1, 2, {Fate.TRAINED: range(7, 13), Fate.STALE: [7]}),
+        lambda a: a.commit(1, 2, {Disposition.TRAINED: range(7, 13), Disposition.STALE: [7]}),
         ValueError,
         "name 7 rollouts, the batch has 6; 0",
     ),
-    (lambda a: a.settle(1, 2, {Fate.PENDING: range(7, 13)}), ValueError, "pending is not the fate of a settled"),
+    (lambda a: a.commit(1, 2, {Disposition.PENDING: range(7, 13)}), ValueError, "pending is not the fate of a settled"),
     (lambda a: a.load_state_dict({**a.state_dict(), "format": 9}), ValueError, "format 9, expected 4"),
     (lambda a: a.load_state_dict({}), ValueError, "format None, expected 4"),
     (lambda a: a.load_state_dict(allocator(3).state_dict()), ValueError, "other ones than the 5 of this allocator"),
@@ -131,7 +131,15 @@ def test_a_call_that_makes_no_sense_changes_nothing(
     with pytest.raises(error, match=sentence):
         call(a)
     assert state(a) == before
-    a.settle(1, 2, {Fate.TRAINED: iter(range(7, 9)), Fate.ZERO_SIGNAL: iter(range(9, 12)), Fate.STALE: iter([12])})
+    a.commit(
+        1,
+        2,
+        {
+            Disposition.TRAINED: iter(range(7, 9)),
+            Disposition.ZERO_SIGNAL: iter(range(9, 12)),
+            Disposition.STALE: iter([12]),
+        },
+    )
     assert {fate.value: n for fate, n in a.account.tokens.items() if n} == {
         "trained": 80,
         "zero_signal": 30,

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from gvm_stream.allocator import Log
-from gvm_stream.allocator.explain import OpenVisit
+from gvm_stream.allocator.explain import GroupProgress
 from tests.support.allocator_host import allocator, run_steps, scored, sequential, tell, tell_all, train
 
 
@@ -36,9 +36,9 @@ def test_open_visits_are_named_until_their_batch_is_settled() -> None:
     items = a.ask(6, 0)
     tell(a, items[0], scored())
     prompt = items[0].prompt
-    assert a.explain(prompt).open_visits == (OpenVisit(step=0, rollouts=3, ended=1, shadow=False, closed=False),)
+    assert a.explain(prompt).open_visits == (GroupProgress(step=0, rollouts=3, ended=1, shadow=False, closed=False),)
     tell_all(a, items[1:], scored())
-    assert a.explain(prompt).open_visits == (OpenVisit(step=0, rollouts=3, ended=3, shadow=False, closed=True),)
+    assert a.explain(prompt).open_visits == (GroupProgress(step=0, rollouts=3, ended=3, shadow=False, closed=True),)
     train(a, 1)
     assert a.explain(prompt).open_visits == ()
 

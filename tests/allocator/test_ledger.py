@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule, run_state_machine_as_test
 
-from gvm_stream.allocator import Cancelled, Failed, Fate, Reception, Scored, Unscorable, WorkItem
+from gvm_stream.allocator import Cancelled, Disposition, Failed, Reception, Scored, Unscorable, WorkItem
 from gvm_stream.allocator.account import TokenAccount
-from gvm_stream.allocator.ledger import Ledger, Settlement
+from gvm_stream.allocator.ledger import Ledger, Receipt
 from gvm_stream.allocator.types import Expired, Outcome
 
 
@@ -61,11 +61,11 @@ class Reports(RuleBasedStateMachine):
     @rule(item=items, outcome=outcomes)
     def report(self, item: WorkItem, outcome: Outcome) -> None:
         attempt = (item.work, item.attempt)
-        settlement = self.ledger.settle(*attempt, outcome)
+        settlement = self.ledger.finish(*attempt, outcome)
         self.counted += settlement.tokens
         before = self.ended.get(attempt)
         if before is None:
-            assert settlement == Settlement(Reception.ACCEPTED, item, outcome.tokens)
+            assert settlement == Receipt(Reception.ACCEPTED, item, outcome.tokens)
             self.ended[attempt], self.spent[attempt] = outcome, outcome.tokens
             return
         assert (settlement.reception, settlement.item) == (Reception.DUPLICATE, None)
@@ -76,13 +76,13 @@ class Reports(RuleBasedStateMachine):
 
     @rule(outcome=outcomes, ahead=st.integers(0, 3))
     def report_what_was_never_issued(self, outcome: Outcome, ahead: int) -> None:
-        assert self.ledger.settle(len(self.latest) + 1 + ahead, 0, outcome) == Settlement(Reception.UNKNOWN, None, 0)
-        assert self.ledger.settle(-1 - ahead, 0, outcome) == Settlement(Reception.UNKNOWN, None, 0)
+        assert self.ledger.finish(len(self.latest) + 1 + ahead, 0, outcome) == Receipt(Reception.UNKNOWN, None, 0)
+        assert self.ledger.finish(-1 - ahead, 0, outcome) == Receipt(Reception.UNKNOWN, None, 0)
 
     @rule(item=items, outcome=outcomes)
     def report_an_attempt_of_the_future(self, item: WorkItem, outcome: Outcome) -> None:
         attempt = self.latest[item.work].attempt + 1
-        assert self.ledger.settle(item.work, attempt, outcome) == Settlement(Reception.DUPLICATE, None, 0)
+        assert self.ledger.finish(item.work, attempt, outcome) == Receipt(Reception.DUPLICATE, None, 0)
 
     @invariant()
     def conserved(self) -> None:
@@ -105,13 +105,13 @@ def test_attempts_and_tokens_are_conserved_whatever_is_reported_when() -> None:
 def test_a_second_attempt_is_not_ended_by_the_report_of_the_first() -> None:
     ledger = Ledger()
     first = issue(ledger)
-    ledger.settle(first.work, 0, Expired(reason="silent", tokens=7))
+    ledger.finish(first.work, 0, Expired(reason="silent", tokens=7))
     second = ledger.reissue(first)
     late = Scored(reward=1.0, tokens=30, seconds=1.0, oldest_version=0)
-    assert ledger.settle(first.work, 0, late) == Settlement(Reception.DUPLICATE, None, 23)
-    assert ledger.settle(first.work, 0, late) == Settlement(Reception.DUPLICATE, None, 0)
+    assert ledger.finish(first.work, 0, late) == Receipt(Reception.DUPLICATE, None, 23)
+    assert ledger.finish(first.work, 0, late) == Receipt(Reception.DUPLICATE, None, 0)
     assert ledger.running() == [second]
-    assert ledger.settle(first.work, 1, late) == Settlement(Reception.ACCEPTED, second, 30)
+    assert ledger.finish(first.work, 1, late) == Receipt(Reception.ACCEPTED, second, 30)
     assert (ledger.issued, ledger.num_running, ledger.duplicates) == (2, 0, 2)
 
 
@@ -120,14 +120,14 @@ def test_two_ledgers_of_opposite_stride_share_no_identity() -> None:
     assert [issue(up).work for _ in range(3)] == [1, 2, 3]
     assert [issue(down).work for _ in range(3)] == [-1, -2, -3]
     end = Failed(reason="error")
-    assert down.settle(1, 0, end).reception is Reception.UNKNOWN
-    assert down.settle(-4, 0, end).reception is Reception.UNKNOWN
-    assert down.settle(-3, 0, end).reception is Reception.ACCEPTED
-    assert up.settle(0, 0, end).reception is down.settle(0, 0, end).reception is Reception.UNKNOWN
+    assert down.commit(1, 0, end).reception is Reception.UNKNOWN
+    assert down.commit(-4, 0, end).reception is Reception.UNKNOWN
+    assert down.commit(-3, 0, end).reception is Reception.ACCEPTED
+    assert up.commit(0, 0, end).reception is down.commit(0, 0, end).reception is Reception.UNKNOWN
 
 
-Move = tuple[str, Fate, Fate, int]
-fates = st.sampled_from(Fate)
+Move = tuple[str, Disposition, Disposition, int]
+fates = st.sampled_from(Disposition)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["add", "extend", "move"]), fates, fates, st.integers(-3, 30)), max_size=40))
@@ -158,24 +158,24 @@ def test_fates_add_up_to_what_was_generated(moves: list[Move]) -> None:
 
 def test_a_loaded_account_is_the_saved_one_until_what_is_pending_is_written_off() -> None:
     account = TokenAccount()
-    account.add(Fate.PENDING, 10)
-    account.add(Fate.PENDING, 5)
-    account.add(Fate.CANCELLED, 1)
-    account.move(Fate.PENDING, Fate.TRAINED, 5)
+    account.add(Disposition.PENDING, 10)
+    account.add(Disposition.PENDING, 5)
+    account.add(Disposition.CANCELLED, 1)
+    account.move(Disposition.PENDING, Disposition.TRAINED, 5)
     loaded = TokenAccount()
     loaded.load_state_dict(account.state_dict())
     assert (loaded.table(), loaded.rollouts) == (account.table(), account.rollouts)
     loaded.close()
     assert loaded.table() == {**account.table(), "pending": 0, "cancelled": 11}
-    assert loaded.rollouts == {Fate.TRAINED: 1, Fate.CANCELLED: 2}
+    assert loaded.rollouts == {Disposition.TRAINED: 1, Disposition.CANCELLED: 2}
 
 
 def test_a_loaded_ledger_goes_on_where_the_saved_one_was() -> None:
     ledger = Ledger()
     first, second, third = (issue(ledger) for _ in range(3))
-    ledger.settle(first.work, 0, Expired(reason="silent", tokens=7))
-    ledger.settle(second.work, 0, Cancelled(reason="stop", tokens=2))
-    ledger.settle(99, 0, Failed(reason="whose?"))
+    ledger.finish(first.work, 0, Expired(reason="silent", tokens=7))
+    ledger.finish(second.work, 0, Cancelled(reason="stop", tokens=2))
+    ledger.finish(99, 0, Failed(reason="whose?"))
     loaded = Ledger()
     loaded.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(ledger.state_dict())))
     assert loaded.state_dict() == ledger.state_dict()
@@ -183,15 +183,15 @@ def test_a_loaded_ledger_goes_on_where_the_saved_one_was() -> None:
     assert loaded.running() == [third]
     assert (loaded.attempt_of(third.work), loaded.attempt_of(first.work)) == (0, None)
     assert (loaded.item(third.work), loaded.item(first.work), loaded.tokens) == (third, None, 9)
-    assert loaded.settle(first.work, 0, Failed(reason="late", tokens=9)) == Settlement(Reception.DUPLICATE, None, 2)
+    assert loaded.commit(first.work, 0, Failed(reason="late", tokens=9)) == Receipt(Reception.DUPLICATE, None, 2)
     assert issue(loaded).work == 4
 
 
 def test_only_so_many_expired_attempts_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gvm_stream.allocator.ledger.MOST_EXPIRED", 2)
+    monkeypatch.setattr("gvm_stream.allocator.ledger.MAX_EXPIRED", 2)
     ledger = Ledger()
     items = [issue(ledger) for _ in range(3)]
     for item in items:
-        ledger.settle(item.work, 0, Expired(reason="silent", tokens=5))
-    late = [ledger.settle(item.work, 0, Cancelled(reason="late", tokens=8)).tokens for item in items]
+        ledger.finish(item.work, 0, Expired(reason="silent", tokens=5))
+    late = [ledger.finish(item.work, 0, Cancelled(reason="late", tokens=8)).tokens for item in items]
     assert late == [0, 3, 3]

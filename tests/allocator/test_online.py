@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from gvm_stream.allocator import (
     Cancelled,
+    Disposition,
     Expired,
     Failed,
-    Fate,
     OnlineAllocator,
     Plan,
     Price,
@@ -25,13 +25,13 @@ from gvm_stream.allocator import (
     Rollouts,
     Scored,
     Settings,
+    TellResult,
     Tokens,
-    Told,
     WorkItem,
 )
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget
-from gvm_stream.allocator.policies import POLICIES, Policy, View, register
+from gvm_stream.allocator.policies import POLICIES, Policy, PromptStats, register
 from tests.support.allocator_host import (
     allocator,
     run_steps,
@@ -79,7 +79,7 @@ def test_a_skipped_batch_leaves_the_version_and_the_work_goes_on() -> None:
     a = allocator(max_lag=0)
     tell_all(a, a.ask(100, 0), Cancelled(reason="stop"))
     assert a.batch(0) == ()
-    a.settle(0, 0, {})
+    a.commit(0, 0, {})
     assert [(item.step, item.min_version) for item in a.ask(1, 0)] == [(1, 0)]
 
 
@@ -116,7 +116,7 @@ def test_work_can_be_issued_exactly_when_asking_for_it_gives_some_or_changes_som
     for _ in range(60):
         world.act()
         before = state(world.allocator)
-        for version in (0, world.allocator.settled_steps - 1, world.allocator.settled_steps):
+        for version in (0, world.allocator.committed_steps - 1, world.allocator.committed_steps):
             could = world.allocator.can_issue(version)
             assert state(world.allocator) == before
             asked = reloaded(world.allocator, seed, source=False)
@@ -169,16 +169,16 @@ def test_a_down_sampled_group_keeps_all_members_but_trains_on_few() -> None:
 def test_an_energy_may_come_after_the_verdict_and_until_the_batch_is_settled() -> None:
     a = allocator(max_lag=0)
     items = a.ask(6, 0)
-    assert not a.observe_energy(items[0].work, 4.0)  # no verdict yet
+    assert not a.observe_grad_sq_norm(items[0].work, 4.0)  # no verdict yet
     tell_all(a, items[:3], scored(energy=None))
     tell_all(a, items[3:], scored(energy=1.0))
     before = a.explain(items[0].prompt).energy_success
-    assert a.observe_energy(items[0].work, 400.0)
+    assert a.observe_grad_sq_norm(items[0].work, 400.0)
     assert a.explain(items[0].prompt).energy_success > before
-    assert not a.observe_energy(items[0].work, 4.0)
-    assert not a.observe_energy(items[3].work, 4.0)
+    assert not a.observe_grad_sq_norm(items[0].work, 4.0)
+    assert not a.observe_grad_sq_norm(items[3].work, 4.0)
     train(a, 1)
-    assert not a.observe_energy(items[1].work, 4.0)
+    assert not a.observe_grad_sq_norm(items[1].work, 4.0)
 
 
 # --- the end, and after it ---
@@ -205,10 +205,10 @@ def test_what_was_lost_is_made_again_by_the_same_plan() -> None:
     again = resumed.ask(100, 2)
     assert [(item.step, item.prompt, item.index, item.min_version) for item in again] == planned
     assert {item.work for item in again}.isdisjoint(item.work for item in items)
-    assert resumed.account.tokens[Fate.CANCELLED] == a.account.tokens[Fate.PENDING] == 40
+    assert resumed.account.tokens[Disposition.CANCELLED] == a.account.tokens[Disposition.PENDING] == 40
     # A sampler that outlived the allocator reports what it made: its tokens count, its verdict does not.
-    assert tell(resumed, items[5], scored(tokens=9)) == Told(Reception.DUPLICATE)
-    assert tell(resumed, items[0], scored(tokens=9)) == Told(Reception.DUPLICATE)
+    assert tell(resumed, items[5], scored(tokens=9)) == TellResult(Reception.DUPLICATE)
+    assert tell(resumed, items[0], scored(tokens=9)) == TellResult(Reception.DUPLICATE)
     assert resumed.account.generated == a.account.generated + 9
     tell_all(resumed, again, scored(version=2))
     assert len(train(resumed, 3)) == 2
@@ -218,14 +218,14 @@ def test_late_reports_of_an_expired_attempt_count_only_what_came_after_it() -> N
     a = allocator()
     (item,) = a.ask(1, 0)
     tell(a, item, Expired(reason="silent", tokens=7))
-    assert tell(a, item, scored(tokens=30)) == Told(Reception.DUPLICATE)
-    assert a.account.tokens[Fate.FAILED] == 30
+    assert tell(a, item, scored(tokens=30)) == TellResult(Reception.DUPLICATE)
+    assert a.account.tokens[Disposition.FAILED] == 30
     assert a.ask(1, 0)[0].attempt == 1
 
 
 def test_a_policy_that_plans_less_than_nothing_is_refused() -> None:
     class Debtor(Policy, frozen=True, kw_only=True):
-        def plan(self, view: View, budget: AnyBudget) -> Plan:
+        def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
             return Plan(np.full(len(view.prompts), -1), math.nan)
 
     a = OnlineAllocator(Settings(), seed=0, policy=Debtor())
@@ -237,7 +237,7 @@ def test_a_policy_that_plans_less_than_nothing_is_refused() -> None:
 def test_a_registered_policy_is_planned_by() -> None:
     @register("by name")
     class ByName(Policy, frozen=True, kw_only=True):
-        def values(self, view: View) -> Floats:
+        def values(self, view: PromptStats) -> Floats:
             return np.where(view.prompts == 0, 1.0, 0.0)
 
     try:

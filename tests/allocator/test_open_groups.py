@@ -8,13 +8,13 @@ import pytest
 
 from gvm_stream.allocator import (
     Cancelled,
+    Disposition,
     Failed,
-    Fate,
     Log,
     Reception,
     Rollouts,
     Scored,
-    Told,
+    TellResult,
     Unscorable,
     WorkItem,
 )
@@ -57,7 +57,7 @@ def test_a_failed_rollout_is_tried_again_and_then_counts_as_failed() -> None:
     (group,) = told.closed
     assert [m.index for m in group.members] == [1, 2]
     assert a.tell(items[0].work, 2, scored()).reception is Reception.DUPLICATE
-    assert (a.account.tokens[Fate.FAILED], a.account.rollouts[Fate.FAILED]) == (12, 3)
+    assert (a.account.tokens[Disposition.FAILED], a.account.rollouts[Disposition.FAILED]) == (12, 3)
     assert a.quarantined == []
 
 
@@ -97,7 +97,7 @@ def test_rounds_launched_ahead_are_cancelled_or_drained_and_never_trained_on(on_
     train(a, 1)
     position = a.prompts.position[items[0].prompt]
     assert a.estimates.evidence(position) == ((1, 1) if on_close == "cancel" else (0, 0))
-    assert tell(a, items[2], scored(1.0, tokens=5)) == Told(Reception.ACCEPTED)
+    assert tell(a, items[2], scored(1.0, tokens=5)) == TellResult(Reception.ACCEPTED)
     tell(a, items[3], Cancelled(reason="not needed", tokens=3))
     tell(a, items[5], Failed(reason="crash", tokens=2))
     assert a.ask(9, 0) == []  # not made again
@@ -116,7 +116,7 @@ def test_a_dropped_visit_is_not_trained_on_and_what_runs_of_it_is_cancelled() ->
     (group,) = told.closed
     assert (group.members, group.unused, group.reason) == ((), (items[0].work,), "too late")
     assert told.cancel == ((items[2].work, 0),)
-    assert a.account.tokens[Fate.ZERO_SIGNAL] == 10
+    assert a.account.tokens[Disposition.ZERO_SIGNAL] == 10
     assert a.ask(9, 0) == []
     assert tell(a, items[2], scored()).kept is False
     tell_all(a, items[3:], scored())
@@ -162,16 +162,16 @@ def test_a_group_without_signal_gives_its_place_to_another_prompt_with_a_weight_
         return scored(float(item.index == 0 or item.prompt == "train-1"))
 
     run_steps(a, 2, mixed)
-    while (items := a.ask(9, a.settled_steps))[0].prompt != "train-1":
+    while (items := a.ask(9, a.committed_steps))[0].prompt != "train-1":
         tell_all(a, items[:2], scored(0.0))
         tell(a, items[2], scored(1.0))
-        train(a, a.settled_steps + 1)
+        train(a, a.committed_steps + 1)
     weights = {prompt: a.explain(prompt).weight for prompt in a.prompts.ids}
     assert weights["train-0"] > 1.5 * weights["train-1"]
     (left_out,) = tell_all(a, items, scored(1.0))
     assert (left_out.members, left_out.unused) == ((), tuple(item.work for item in items))
-    others = a.ask(9, a.settled_steps)
+    others = a.ask(9, a.committed_steps)
     tell_all(a, others[:2], scored(0.0))
     (group,) = tell(a, others[2], scored(1.0)).closed
     assert (group.prompt, group.weight) == ("train-0", weights["train-0"])
-    assert a.batch(a.settled_steps) == (group,)
+    assert a.batch(a.committed_steps) == (group,)

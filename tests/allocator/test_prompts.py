@@ -18,8 +18,8 @@ from gvm_stream.allocator import (
     WorkItem,
 )
 from gvm_stream.allocator.arrays import Ints
-from gvm_stream.allocator.policies import POLICIES, View, register
-from gvm_stream.allocator.policies.planned import Uniform
+from gvm_stream.allocator.policies import POLICIES, PromptStats, register
+from gvm_stream.allocator.policies.upfront import Uniform
 from tests.support.allocator_host import (
     allocator,
     prompts_of,
@@ -147,7 +147,7 @@ def test_a_curriculum_follows_the_entropies_that_the_rollouts_had() -> None:
 def test_a_policy_may_leave_the_selection_to_the_epochs() -> None:
     @register("now and then")
     class NowAndThen(Uniform, frozen=True, kw_only=True):
-        def select(self, view: View, count: int) -> Ints | None:
+        def select(self, view: PromptStats, count: int) -> Ints | None:
             return None
 
     try:
@@ -250,16 +250,16 @@ def test_when_every_prompt_is_retired_the_one_that_has_been_for_longest_comes_ba
 def test_retired_prompts_come_back_whoever_selects(policy: str) -> None:
     a = allocator(1, policy=policy, prompts_per_step=1, max_lag=0, steps=None, shadow_uniform=0.0, **RETIRING)
     run_steps(a, 30, lambda item: scored(0.0))
-    assert a.settled_steps == 30
+    assert a.committed_steps == 30
 
 
 def test_a_quarantined_prompt_is_not_retired_on_top_of_it() -> None:
     a = allocator(2, prompts_per_step=1, max_lag=0, steps=None, **RETIRING)
     while not a.retired:
-        items = a.ask(9, a.settled_steps)
+        items = a.ask(9, a.committed_steps)
         if not a.quarantined:
             a.quarantine(items[0].prompt)
         tell_all(a, items, scored(0.0))
-        train(a, a.settled_steps + 1)
+        train(a, a.committed_steps + 1)
     assert set(a.retired).isdisjoint(a.quarantined)
     assert a.prompts.num_usable == 0

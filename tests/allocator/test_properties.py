@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.allocator import (
     ClosedGroup,
-    Fate,
+    Disposition,
     OnlineAllocator,
     Rollouts,
     Scored,
@@ -38,7 +38,7 @@ def test_everything_is_accounted_for_and_every_run_ends(plan: dict[str, Any], se
     assert a.ledger.num_running == 0
     assert len({group.group for group in world.groups}) == len(world.groups)
     # Nothing is left behind by what is over.
-    left = a._visits.state_dict()
+    left = a._scheduler.state_dict()
     assert a.exhausted or (left["steps"], left["visits"], left["closed"], left["pending"]) == ([], [], [], [])
 
 
@@ -73,7 +73,7 @@ def test_what_was_not_settled_can_be_made_again(plan: dict[str, Any], seed: int)
     a = reloaded(world.allocator, seed, False)
     a.redo_unsettled()
     assert a.account.generated == world.allocator.account.generated
-    assert a.account.tokens[Fate.PENDING] == a.ledger.num_running == 0
+    assert a.account.tokens[Disposition.PENDING] == a.ledger.num_running == 0
     redone = World(a, chance)
     redone.spent, redone.added = world.spent, world.added
     redone.gone = world.gone | dict.fromkeys(world.running, 0)
@@ -82,7 +82,7 @@ def test_what_was_not_settled_can_be_made_again(plan: dict[str, Any], seed: int)
     for _ in range(30):
         redone.act()
     redone.finish()
-    assert a.exhausted or a.settled_steps == 5
+    assert a.exhausted or a.committed_steps == 5
 
 
 def in_order(a: OnlineAllocator, chance: random.Random | None) -> list[ClosedGroup]:

@@ -127,12 +127,12 @@ def test_rollouts_of_an_older_epoch_are_not_taken() -> None:
     stage.deliver()
     Producer(stage, "p", epoch=2)
     stage.deliver()
-    before = stage.broker.work.state.state_dict()
+    before = stage.broker.dispatcher.state.state_dict()
     old.finish()
     stage.receive(old)
     stage.broker.advance(stage.now)
     assert stage.broker.outbox.pop() == (old.identity, m.Unknown())
-    assert stage.broker.work.state.state_dict() == before
+    assert stage.broker.dispatcher.state.state_dict() == before
 
 
 @pytest.mark.parametrize("how", ["silent", "unreachable"])
@@ -166,7 +166,7 @@ def test_who_was_cut_off_says_hello_again_keeps_its_work_and_hears_what_it_has_m
     assert (producer.version, len(producer.all(m.Work))) == (7, 1)
     peer = stage.broker.peers.get(producer.identity)
     assert peer is not None
-    assert sorted(peer.leases) == sorted(producer.in_hand)
+    assert sorted(peer.leases) == sorted(producer.in_flight)
 
 
 @pytest.mark.parametrize("how", ["goodbye", "unreachable", "silent"])
@@ -244,11 +244,11 @@ def test_an_order_that_never_arrived_is_given_again() -> None:
     stage, _, (producer,) = ready(config(steps=1), p=2)
     stage.deliver()
     producer.orders.clear()
-    producer.in_hand.clear()
+    producer.in_flight.clear()
     stage.wait(10)
     assert not producer.orders
     stage.wait(1)
-    assert producer.in_hand == {-1: 1, -2: 1}
+    assert producer.in_flight == {-1: 1, -2: 1}
     stage.play()
     assert stage.report()["outcome"] == "finished"
 
@@ -260,7 +260,7 @@ def test_the_first_reason_to_stop_wins() -> None:
     stage.broker.stop("again", stage.now)
     stage.broker.fail("too late", stage.now)
     stage.deliver()
-    stops = [message for peer in (learner, producer) for message in peer.heard if isinstance(message, m.Stop)]
+    stops = [message for peer in (learner, producer) for message in peer.last_seq if isinstance(message, m.Stop)]
     assert stops == [m.Stop(reason="interrupted", final=False)] * 2
     assert stage.broker.done(stage.now)
     assert (stage.report()["outcome"], stage.report()["reason"]) == ("interrupted", "interrupted")
@@ -305,4 +305,4 @@ def test_a_run_none_of_whose_prompts_can_be_sampled_says_so_and_fails() -> None:
         producer.finish("failed", tokens=0)
         stage.deliver()
     assert "all prompts are quarantined" in stage.broker.failure
-    assert len(stage.broker.work.state.allocator.quarantined) == 40
+    assert len(stage.broker.dispatcher.state.allocator.quarantined) == 40

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import Cancelled, Failed, Fate, Unscorable
+from gvm_stream.allocator import Cancelled, Disposition, Failed, Unscorable
 from gvm_stream.broker.dispatcher import ORDER_CHUNK, Dispatcher
 from gvm_stream.broker.peers import Peer
 from gvm_stream.broker.spool import Changes, MemorySpool
@@ -19,7 +19,7 @@ from gvm_stream.config import Config, DataSection, LearnerSection, VerifierSecti
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import fill, frames_of, pack, unpack, works_of
+from gvm_stream.wire.payload import fill, frames_of, pack, rollout_ids_of, unpack
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
 
@@ -28,12 +28,12 @@ class Desk:
 
     def __init__(self, config: Config, *, durable: bool = True, prompts: PromptSet | None = None) -> None:
         self.metrics = Metrics("allocator")
-        self.work = Dispatcher(config, prompts or prompt_set(), self.metrics, durable=durable)
-        self.work.published(0, 0)
-        self.state, self.spool = self.work.state, MemorySpool()
+        self.dispatcher = Dispatcher(config, prompts or prompt_set(), self.metrics, durable=durable)
+        self.dispatcher.published(0, 0)
+        self.state, self.spool = self.dispatcher.state, MemorySpool()
 
     def orders(self, *peers: Peer, now: float = 0.0) -> list[m.WorkOrder]:
-        return [order for _, work in self.work.dispatch(peers, now) for order in work.orders]
+        return [order for _, work in self.dispatcher.dispatch(peers, now) for order in work.orders]
 
     def training(self, peer: Peer) -> list[m.WorkOrder]:
         """Orders to train on, after the evaluation that comes first."""
@@ -46,19 +46,19 @@ class Desk:
         return rest + self.orders(peer)
 
     def tell(self, peer: Peer, *rollouts: m.Rollout, stopping: bool = False) -> list[str]:
-        return self.work.receive(peer, rollouts, 1.0, stopping=stopping)
+        return self.dispatcher.receive(peer, rollouts, 1.0, stopping=stopping)
 
     def commit(self) -> Changes:
-        changes = self.work.take_changes() or Changes()
+        changes = self.dispatcher.take_changes() or Changes()
         self.spool.prepare([changes])
         return changes
 
     def batch(self, step: int = 0) -> m.Batch:
         """With payloads, as a learner gets it."""
-        batch = self.work.batch(step)
+        batch = self.dispatcher.batch(step)
         assert batch is not None
         payloads = self.spool.rollouts(step)
-        return fill(batch, [*frames_of(payloads[work] for work in works_of(batch))])
+        return fill(batch, [*frames_of(payloads[work] for work in rollout_ids_of(batch))])
 
     def counted(self, name: str) -> float:
         return self.metrics.registry.get_sample_value(name) or 0.0
@@ -66,11 +66,18 @@ class Desk:
 
 def producer(name: str = "p0", slots: int = 100, version: int = 0) -> Peer:
     return Peer(
-        f"producer/{name}/1".encode(), "producer", name, 1, heard_at=0.0, joined_at=0.0, slots=slots, version=version
+        f"producer/{name}/1".encode(),
+        "producer",
+        name,
+        1,
+        last_seen_at=0.0,
+        joined_at=0.0,
+        slots=slots,
+        version=version,
     )
 
 
-def of_tokens(d: Desk) -> dict[Fate, int]:
+def of_tokens(d: Desk) -> dict[Disposition, int]:
     return {fate: n for fate, n in d.state.allocator.account.tokens.items() if n}
 
 
@@ -158,15 +165,17 @@ def test_payloads_stay_until_a_checkpoint_covers_their_batch() -> None:
     batch = d.work.batch(0)
     assert batch is not None
     with pytest.raises(ValueError, match="'eaten' is not a valid Fate"):
-        d.work.settle(msgspec.structs.replace(done(batch, 1), fates={"eaten": (1,)}), 1.0)
-    d.work.settle(done(batch, 1), 1.0)
-    assert [step for step, _ in d.commit().settled] == [0]
+        d.work.commit(msgspec.structs.replace(done(batch, 1), fates={"eaten": (1,)}), 1.0)
+    d.work.commit(done(batch, 1), 1.0)
+    assert [step for step, _ in d.commit().committed] == [0]
     assert (len(d.spool.rollouts(0)), d.state.rollouts_trained) == (6, 6)
-    assert d.state.allocator.account.rollouts == Counter({Fate.EVALUATION: 4, Fate.TRAINED: 5, Fate.ZERO_SIGNAL: 1})
+    assert d.state.allocator.account.rollouts == Counter(
+        {Disposition.EVALUATION: 4, Disposition.TRAINED: 5, Disposition.ZERO_SIGNAL: 1}
+    )
     d.work.cover([1, 3])
     d.work.cover([0])  # older news changes nothing
     d.commit()
-    assert (d.spool.rollouts(0), d.spool.batch(0), d.state.covered) == ({}, None, 1)
+    assert (d.spool.rollouts(0), d.spool.batch(0), d.state.oldest_checkpoint_step) == ({}, None, 1)
 
 
 def test_rollouts_whose_visit_is_over_are_to_be_cancelled_and_their_results_are_not_kept() -> None:
@@ -195,7 +204,7 @@ def test_rollouts_whose_visit_is_over_are_to_be_cancelled_and_their_results_are_
         d.tell(peer, m.Rollout(work=order.work, attempt=0, outcome=Cancelled(reason="over", tokens=1)))
     d.commit()
     assert len(d.spool.rollouts(0)) == 8
-    assert of_tokens(d)[Fate.CANCELLED] == 3 + 7
+    assert of_tokens(d)[Disposition.CANCELLED] == 3 + 7
     assert d.state.conserved
 
 
@@ -224,9 +233,9 @@ def test_energies_come_from_the_learner_or_from_producers_never_from_both() -> N
             d.tell(peer, with_outcome(energy=1e6)(rollout_of(order)))
         batch = d.work.batch(0)
         assert batch is not None
-        works = works_of(batch)
+        works = rollout_ids_of(batch)
         told = dict.fromkeys(works, 7.0) | {works[0]: math.nan}
-        d.work.settle(msgspec.structs.replace(done(batch, 1), energies=told), 1.0)
+        d.work.commit(msgspec.structs.replace(done(batch, 1), energies=told), 1.0)
         assert d.counted("gvm_messages_refused_total") == 1
         seen[energies] = d.state.allocator.explain(batch.groups[0].prompt).energy_success
     assert seen["off"] > 1e5
@@ -258,7 +267,7 @@ def test_a_malformed_rollout_counts_as_failed_and_is_tried_again(
     (said,) = d.tell(peer, spoil(rollout_of(order)))
     assert said.startswith("work 1 of producer p0: ")
     assert problem in said
-    assert d.state.allocator.account.rollouts[Fate.FAILED] == 1
+    assert d.state.allocator.account.rollouts[Disposition.FAILED] == 1
     assert d.commit().rollouts == {}
     (again,) = d.orders(peer)
     assert (again.work, again.attempt, again.prompt) == (order.work, 1, order.prompt)
@@ -272,7 +281,7 @@ def test_of_several_reports_of_one_work_the_payload_is_that_of_the_one_that_coun
     d.tell(peer, rollout_of(late, tokens=9), rollout_of(order, tokens=4), rollout_of(order, tokens=7))
     d.commit()
     assert len(d.batch().groups[0].rollouts[0].tokens) == 16
-    assert of_tokens(d) == {Fate.EVALUATION: 12, Fate.PENDING: 5 * 3 + 4}
+    assert of_tokens(d) == {Disposition.EVALUATION: 12, Disposition.PENDING: 5 * 3 + 4}
     assert d.state.allocator.ledger.duplicates == 2
 
 
@@ -294,7 +303,7 @@ def test_expired_work_goes_to_another_producer_and_the_late_result_is_not_used()
     d.commit()
     first = d.batch().groups[0].rollouts[0]
     assert (first.reward, len(first.tokens)) == (1.0, 16)
-    assert of_tokens(d) == {Fate.EVALUATION: 12, Fate.PENDING: 5 * 3 + 4, Fate.FAILED: 9}
+    assert of_tokens(d) == {Disposition.EVALUATION: 12, Disposition.PENDING: 5 * 3 + 4, Disposition.FAILED: 9}
     assert d.state.conserved
 
 
@@ -315,7 +324,7 @@ def test_released_work_keeps_the_tokens_last_heard_of() -> None:
     dead.hear({-1: 5, -2: 7}, 1.0)
     d.work.release(dead, "silent for 10 s", 9.0)
     assert (dead.leases, d.state.num_running, d.state.owners) == ({}, 0, {})
-    assert of_tokens(d) == {Fate.FAILED: 12}
+    assert of_tokens(d) == {Disposition.FAILED: 12}
     assert [(order.work, order.attempt) for order in d.orders(other)] == [(-1, 1), (-2, 1), (-3, 1)]
 
 
@@ -325,7 +334,7 @@ def test_evaluation_results_carry_no_payload() -> None:
         d.tell(peer, rollout_of(order, reward=float(order.prompt == "heldout-2")))
     (row,) = d.state.record.evaluations
     assert (row.accuracy, row.samples, row.seconds) == (0.25, 4, 1.0)
-    assert (d.commit().rollouts, of_tokens(d)) == ({}, {Fate.EVALUATION: 12})
+    assert (d.commit().rollouts, of_tokens(d)) == ({}, {Disposition.EVALUATION: 12})
     assert d.counted("gvm_heldout_accuracy") == 0.25
 
 

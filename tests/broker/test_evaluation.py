@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gvm_stream.allocator import Cancelled, Failed, Fate, Reception, Scored, Unscorable, WorkItem
+from gvm_stream.allocator import Cancelled, Disposition, Failed, Reception, Scored, Unscorable, WorkItem
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.types import Expired, Outcome
 from gvm_stream.broker.evaluation import EvalRound, Evaluation, pass_at_k
@@ -109,7 +109,7 @@ def test_failures_are_tried_again_and_what_cannot_be_scored_does_not_count_as_wr
     (result,) = tell_all(e, again, Failed(reason="error", tokens=4), Unscorable(reason="?", tokens=8, seconds=1.0))
     assert (result.accuracy, len(result.rewards), result.planned) == (1.0, 2, 4)
     spent = {fate: n for fate, n in e._account.tokens.items() if n}
-    assert spent == {Fate.FAILED: 7, Fate.EVALUATION: 10, Fate.UNSCORABLE: 8}
+    assert spent == {Disposition.FAILED: 7, Disposition.EVALUATION: 10, Disposition.UNSCORABLE: 8}
 
 
 def test_a_late_result_is_not_used_but_its_tokens_are_counted() -> None:
@@ -122,7 +122,7 @@ def test_a_late_result_is_not_used_but_its_tokens_are_counted() -> None:
     assert e.tell(-77, 0, scored(1.0)) == (Reception.UNKNOWN, None)
     (result,) = tell_all(e, [again, second], scored(0.0), scored(0.0))
     assert result.rewards == [0.0, 0.0]
-    assert e._account.tokens == {Fate.FAILED: 9, Fate.EVALUATION: 10}
+    assert e._account.tokens == {Disposition.FAILED: 9, Disposition.EVALUATION: 10}
     assert e.ledger.conserved()
 
 
@@ -138,7 +138,7 @@ def test_cancelled_work_is_not_tried_again() -> None:
     e = evaluation((0, 0, 1), max_attempts=5)
     (result,) = tell_all(e, e.ask(9, 0), scored(1.0), Cancelled(reason="stop", tokens=2))
     assert (result.rewards, e.ask(9, 0)) == ([1.0], [])
-    assert e._account.tokens == {Fate.EVALUATION: 5, Fate.CANCELLED: 2}
+    assert e._account.tokens == {Disposition.EVALUATION: 5, Disposition.CANCELLED: 2}
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 2), st.sampled_from("sfcx")), max_size=40))

@@ -10,11 +10,11 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.run_state import RunState, recover
 from gvm_stream.config import Config
 from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import works_of
+from gvm_stream.wire.payload import rollout_ids_of
 from tests.support.scripted_peers import Learner, Peer, Producer, Stage, config, prompt_set, rollout_of
 
 CONFIGS: dict[str, dict[str, Any]] = {
@@ -31,7 +31,7 @@ CONFIGS: dict[str, dict[str, Any]] = {
     },
 }
 
-LOSABLE = (m.Work, m.Received, m.Cancel, m.Settled, m.Batch, m.Rollouts, m.Heartbeat, m.BatchRequest, m.StepDone)
+LOSABLE = (m.Work, m.Received, m.Cancel, m.StepAck, m.Batch, m.RolloutReport, m.Heartbeat, m.BatchRequest, m.StepDone)
 """What its sender, or the clock, mends without the connection being lost."""
 names = st.sampled_from(["p", "q"])
 
@@ -54,7 +54,7 @@ class Faults(RuleBasedStateMachine):
 
     @property
     def state(self) -> RunState:
-        return self.stage.broker.work.state
+        return self.stage.broker.dispatcher.state
 
     @property
     def live(self) -> list[Peer]:
@@ -123,7 +123,7 @@ class Faults(RuleBasedStateMachine):
     @rule(number=st.integers(0, 2), swap=st.integers(0, 5))
     def reorder(self, number: int, swap: int) -> None:
         queue = self.live[number].to_allocator
-        if swap + 1 < len(queue) and isinstance(queue[swap], m.Rollouts):
+        if swap + 1 < len(queue) and isinstance(queue[swap], m.RolloutReport):
             queue[swap], queue[swap + 1] = queue[swap + 1], queue[swap]
 
     @rule(number=st.integers(0, 2))
@@ -166,7 +166,7 @@ class Faults(RuleBasedStateMachine):
     @rule(name=names, works=st.dictionaries(st.integers(-9, 40), st.integers(0, 2), max_size=3), honest=st.booleans())
     def lie_about_what_is_in_hand(self, name: str, works: dict[int, int], honest: bool) -> None:
         producer = self.producers[name]
-        said = (producer.in_hand if honest else {}) | works
+        said = (producer.in_flight if honest else {}) | works
         producer.say(msgspec.structs.replace(producer.hello, in_hand=said))
 
     @rule(name=names, work=st.integers(-9, 40), attempt=st.integers(0, 2))
@@ -208,7 +208,7 @@ class Faults(RuleBasedStateMachine):
     @invariant()
     def no_rollout_is_trained_on_twice(self) -> None:
         for model in (self.learner.model, *self.stage.checkpoints.values()):
-            works = [work for batch in model for work in works_of(batch)]
+            works = [work for batch in model for work in rollout_ids_of(batch)]
             assert len(works) == len(set(works))
             assert [batch.step for batch in model] == list(range(len(model)))
 
@@ -235,7 +235,7 @@ class Faults(RuleBasedStateMachine):
             for r in rollouts:
                 assert len(r.tokens) == len(r.logprobs)
                 assert set(memoryview(r.tokens).cast("i")) <= {r.work}
-        assert report["rollouts_by_fate"].get(Fate.TRAINED, 0) == trained
+        assert report["rollouts_by_fate"].get(Disposition.TRAINED, 0) == trained
 
 
 @pytest.mark.parametrize("name", CONFIGS)

@@ -52,7 +52,7 @@ def test_nobody_says_hello_for_somebody_else(identity: bytes) -> None:
 
 def state(*, settled: int, covered: int) -> RunState:
     made = RunState(config(), ["train-1"], [])
-    made.allocator.settled_steps, made.covered = settled, covered
+    made.allocator.committed_steps, made.oldest_checkpoint_step = settled, covered
     return made
 
 

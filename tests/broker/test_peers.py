@@ -18,7 +18,7 @@ STREAM = StreamSection(heartbeat_s=1, silence_s=10, progress_s=60)
 
 def peer(role: Role = "producer", name: str = "p", epoch: int = 1, *, joined_at: float | None = 0.0) -> Peer:
     return Peer(
-        identity_of(role, name, epoch), role, name, epoch, heard_at=0.0, joined_at=joined_at, slots=8, version=0
+        identity_of(role, name, epoch), role, name, epoch, last_seen_at=0.0, joined_at=joined_at, slots=8, version=0
     )
 
 
@@ -36,7 +36,7 @@ def with_work(*works: int) -> Peer:
 
 
 def works(leases: list[Lease]) -> list[int]:
-    return [lease.work for lease in leases]
+    return [lease.rollout_id for lease in leases]
 
 
 # --- leases ---
@@ -93,7 +93,7 @@ def test_after_a_hello_leases_and_work_in_hand_agree(leased: dict[int, int], in_
         p.take(item(work, attempt), 0.0)
     lost, foreign = p.reconcile(in_hand, 5.0)
     agreed = leased.items() & in_hand.items()
-    assert {(lease.work, lease.attempt) for lease in lost} == leased.items() - agreed
+    assert {(lease.rollout_id, lease.attempt) for lease in lost} == leased.items() - agreed
     assert p.owed == in_hand.items() - agreed
     assert set(foreign) == {work for work, _ in p.owed}
     assert all(lease.progress_at == lease.listed_at == 5.0 for lease in p.leases.values())

@@ -11,7 +11,7 @@ from tests.support.scripted_peers import Stage, config, done, ready, weights
 
 
 def state_of(stage: Stage) -> bytes:
-    return msgspec.msgpack.encode(stage.broker.work.state.state_dict())
+    return msgspec.msgpack.encode(stage.broker.dispatcher.state.state_dict())
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_messages_of_the_wrong_role_are_counted_and_change_nothing() -> None:
     stats = done(m.Batch(step=0, groups=()), 1)
     published = m.Published(weights=weights(9), step=0)
     producer.to_allocator.extend([m.BatchRequest(step=0), stats, m.Checkpointed(steps=(0,)), published])
-    learner.to_allocator.extend([m.Ask(slots=5, version=0), m.Loaded(version=0), m.Rollouts(seq=1, rollouts=())])
+    learner.to_allocator.extend([m.Ask(slots=5, version=0), m.Loaded(version=0), m.RolloutReport(seq=1, rollouts=())])
     stage.deliver()
     assert stage.broker.refused == 7
     assert stage.metrics.registry.get_sample_value("gvm_messages_refused_total") == 7
@@ -58,9 +58,9 @@ def test_rollouts_of_work_that_was_never_issued_are_counted_and_cost_nothing() -
     ended = [
         m.Rollout(work=work, attempt=-1, outcome=Failed(reason="?", tokens=9)) for work in (0, 99, 2**63, -(2**63))
     ]
-    stage.broker.receive(producer.identity, m.Rollouts(seq=1, rollouts=tuple(ended)), stage.now)
+    stage.broker.receive(producer.identity, m.RolloutReport(seq=1, rollouts=tuple(ended)), stage.now)
     stage.turn(snapshot=True)
-    state = stage.broker.work.state
+    state = stage.broker.dispatcher.state
     assert state.allocator.ledger.unknown + state.evaluation.ledger.unknown == 4
     assert (state.allocator.account.generated, state.conserved) == (0, True)
 
@@ -70,15 +70,15 @@ def test_numbers_of_tokens_beyond_reason_are_refused() -> None:
     stage, _, (producer,) = ready(config(max_attempts=9), p=4)
     stage.deliver()
     most = stage.config.sampling.max_tokens
-    producer.say(m.Heartbeat(running=dict.fromkeys(producer.in_hand, 2**63)))
+    producer.say(m.Heartbeat(running=dict.fromkeys(producer.in_flight, 2**63)))
     producer.finish("failed", tokens=2**63)
     stage.deliver()
     stage.commit(snapshot=True)
-    assert (stage.broker.refused, stage.broker.work.state.allocator.account.generated) == (1, most)
+    assert (stage.broker.refused, stage.broker.dispatcher.state.allocator.account.generated) == (1, most)
     producer.silent = producer.gone = True
     stage.wait(11)
     stage.commit(snapshot=True)
-    assert stage.broker.work.state.allocator.account.generated == 4 * most
+    assert stage.broker.dispatcher.state.allocator.account.generated == 4 * most
 
 
 def test_a_message_that_comes_twice_or_after_a_gap_is_taken_once_and_in_order() -> None:
@@ -92,18 +92,18 @@ def test_a_message_that_comes_twice_or_after_a_gap_is_taken_once_and_in_order() 
         producer.say(message)
         stage.deliver()
         assert producer.last(m.Received) == m.Received(seq=heard)
-    state = stage.broker.work.state
+    state = stage.broker.dispatcher.state
     assert (state.evaluation.ledger.duplicates, state.reported[producer.identity.decode()]) == (0, 9)
 
 
 def test_a_batch_that_is_in_every_checkpoint_is_not_handed_out_again() -> None:
     stage, learner, _ = ready(config(steps=4), p=4)
     stage.play(lambda: len(learner.model) == 3)
-    heard = len(learner.heard)
+    heard = len(learner.last_seq)
     for step in (1, -1):
         learner.say(m.BatchRequest(step=step))
     stage.deliver()
-    assert (stage.broker.refused, len(learner.heard)) == (2, heard)
+    assert (stage.broker.refused, len(learner.last_seq)) == (2, heard)
 
 
 def test_an_empty_report_counts_too() -> None:
@@ -111,7 +111,7 @@ def test_an_empty_report_counts_too() -> None:
     stage, _, (producer,) = ready(config(steps=1), p=4)
     stage.deliver()
     producer.seq += 1
-    producer.say(m.Rollouts(seq=1, rollouts=()))
+    producer.say(m.RolloutReport(seq=1, rollouts=()))
     stage.deliver()
     stage.restart()
     stage.wait(2)
@@ -145,7 +145,7 @@ def test_a_batch_that_is_settled_twice_counts_once() -> None:
     stage.play(lambda: bool(learner.model))
     learner.say(done(learner.model[0], 1))
     stage.play()
-    assert learner.all(m.Settled).count(m.Settled(step=0)) == 2
+    assert learner.all(m.StepAck).count(m.StepAck(step=0)) == 2
     assert stage.metrics.registry.get_sample_value("gvm_batches_repeated_total") == 1
     assert stage.report()["rollouts_by_fate"]["trained"] == 10
 

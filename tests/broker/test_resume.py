@@ -14,13 +14,13 @@ from gvm_stream.broker.spool import Changes
 from gvm_stream.config import Config
 from gvm_stream.errors import StreamError
 from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import works_of
+from gvm_stream.wire.payload import rollout_ids_of
 from tests.support.allocator_world import NAMES, PLANS
 from tests.support.scripted_peers import AGREED, Disk, Learner, Producer, Stage, config, prompt_set, ready
 
 
 def state_of(stage: Stage) -> bytes:
-    return msgspec.msgpack.encode(stage.broker.work.state.state_dict())
+    return msgspec.msgpack.encode(stage.broker.dispatcher.state.state_dict())
 
 
 def has_trained(learner: Learner, batches: int) -> bool:
@@ -28,7 +28,7 @@ def has_trained(learner: Learner, batches: int) -> bool:
 
 
 def history(learner: Learner) -> list[int]:
-    return [work for batch in learner.model for work in works_of(batch)]
+    return [work for batch in learner.model for work in rollout_ids_of(batch)]
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
@@ -37,11 +37,11 @@ def test_peers_that_outlive_an_allocator_go_on_with_the_next_one(batches: int, s
     stage, learner, producers = ready(config(steps=4), p=4, q=3)
     stage.play(lambda: len(learner.model) == batches)
     stage.commit(snapshot=snapshot)
-    in_hand = {producer.name: dict(producer.in_hand) for producer in producers}
+    in_hand = {producer.name: dict(producer.in_flight) for producer in producers}
     stage.restart()
     stage.wait(1)
-    assert {producer.name: producer.in_hand for producer in producers} == in_hand
-    assert stage.broker.work.state.record.restarts == 1
+    assert {producer.name: producer.in_flight for producer in producers} == in_hand
+    assert stage.broker.dispatcher.state.record.restarts == 1
     stage.play()
     assert max(Counter(history(learner)).values()) == 1
     report = stage.report()
@@ -75,9 +75,9 @@ def test_a_report_that_was_written_down_but_never_confirmed_is_taken_once() -> N
     stage.turn(send=False)
     stage.restart()
     stage.wait(3)
-    assert stage.broker.work.state.evaluation.ledger.duplicates == 0
+    assert stage.broker.dispatcher.state.evaluation.ledger.duplicates == 0
     assert producer.all(m.Received)[-1] == m.Received(seq=1)
-    assert len(producer.in_hand) == 2  # it got more
+    assert len(producer.in_flight) == 2  # it got more
     stage.play()
     assert stage.report()["engine_tokens_unaccounted"] == 0
 
@@ -89,10 +89,10 @@ def test_orders_that_were_written_down_but_never_sent_are_given_again() -> None:
         producer.finish()
         stage.receive(producer)
     stage.turn(send=False)
-    assert stage.broker.work.state.num_running == 4
+    assert stage.broker.dispatcher.state.num_running == 4
     stage.restart()
     stage.wait(2)
-    assert set(producer.in_hand.values()) == {1}
+    assert set(producer.in_flight.values()) == {1}
     stage.play()
     assert stage.report()["outcome"] == "finished"
 
@@ -122,7 +122,7 @@ def test_an_allocator_knows_what_it_had_written_down_and_nothing_else() -> None:
     stage.broker.advance(stage.now)
     assert state_of(stage) != written
     stage.restart()
-    record = stage.broker.work.state.record
+    record = stage.broker.dispatcher.state.record
     record.restarts, record.before_restart = 0, (0, 0)  # what a restart itself changes
     assert state_of(stage) == written
 
@@ -247,7 +247,7 @@ def test_any_policy_may_follow_any_other(until_now: str, now: dict[str, Any], sn
         stage.deliver()
     stage.commit(snapshot=snapshot)
     resume(stage, config(**common, **now))
-    stage.play(lambda: stage.broker.work.state.allocator.settled_steps == 4)
+    stage.play(lambda: stage.broker.dispatcher.state.allocator.committed_steps == 4)
     stage.restart()  # what has been written down since then goes with the new configuration
     stage.wait(2)
     stage.play()

@@ -23,7 +23,10 @@ def run(tmp_path):
     (tmp_path / "allocator").mkdir()
     with closing(SqliteSpool(tmp_path / SPOOL)) as spool:
         settled = [(step, b"batch") for step in range(SETTLED)]
-        commit(spool, Changes(journal=[b"entry"], rollouts={3: {1: b"payload"}}, settled=settled, covered=2))
+        commit(
+            spool,
+            Changes(journal=[b"entry"], rollouts={3: {1: b"payload"}}, committed=settled, oldest_checkpoint_step=2),
+        )
     for step in (2, 4):
         (tmp_path / "checkpoints" / f"step-{step:06d}").mkdir(parents=True)
     (tmp_path / "config.json").write_bytes(written(changed()))

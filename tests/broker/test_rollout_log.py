@@ -12,7 +12,7 @@ from transformers import AutoTokenizer
 
 from gvm_stream.allocator.types import Unscorable
 from gvm_stream.broker.main import keep_samples
-from gvm_stream.broker.samples import EACH, Round, Sample, SampleFiles, read_samples
+from gvm_stream.broker.rollout_log import EACH, LoggedRollout, LoggedRound, RolloutLog, read_samples
 from gvm_stream.commands.rollouts import add_command
 from gvm_stream.config import Config, DataSection, ModelSection
 from gvm_stream.config.file import written
@@ -28,7 +28,7 @@ MODEL = ROOT / "examples" / "arithmetic" / "model"
 
 def sample(**changes):
     plain = {"work": 1, "prompt": "train-1", "reward": 1.0, "reason": "", "length": 2, "cut": False, "version": 3}
-    return Sample(**{**plain, "tokens": np.array([5, 6], "<i4").tobytes(), **changes})
+    return LoggedRollout(**{**plain, "tokens": np.array([5, 6], "<i4").tobytes(), **changes})
 
 
 # --- choosing and keeping ---
@@ -37,8 +37,8 @@ def sample(**changes):
 def test_some_rollouts_of_every_batch_and_evaluation_are_kept(tmp_path):
     stage, _, _ = ready(config(steps=2, per_step=3), p=4)
     stage.play()
-    files = SampleFiles(tmp_path, 1 << 20)
-    files.write(stage.broker.samples.take(stage.broker.work.state))
+    files = RolloutLog(tmp_path, 1 << 20)
+    files.write(stage.broker.samples.take(stage.broker.dispatcher.state))
     rounds = read_samples(tmp_path)
     assert [(found.step, found.evaluation) for found in rounds] == [(0, True), (0, False), (1, False), (2, True)]
     assert [len(found.samples) for found in rounds] == [EACH] * 4
@@ -46,13 +46,13 @@ def test_some_rollouts_of_every_batch_and_evaluation_are_kept(tmp_path):
         for kept in found.samples:
             assert kept.prompt.startswith("heldout" if found.evaluation else "train")
             assert kept.tokens == np.full(3, kept.work, "<i4").tobytes()
-    assert stage.broker.samples.take(stage.broker.work.state) == []
+    assert stage.broker.samples.take(stage.broker.dispatcher.state) == []
 
 
 def test_cut_responses_and_those_without_a_verdict_are_kept_beside_the_others():
     stage, _, (producer,) = ready(config(steps=1, per_step=20), p=60)
-    stage.play(until=lambda: stage.broker.work.state.evaluation.current is None)
-    stage.broker.samples.take(stage.broker.work.state)
+    stage.play(until=lambda: stage.broker.dispatcher.state.evaluation.current is None)
+    stage.broker.samples.take(stage.broker.dispatcher.state)
     for number in range(30):
         producer.finish("unscorable" if number in (7, 8) else "scored")
     report = producer.to_allocator.pop()
@@ -61,8 +61,8 @@ def test_cut_responses_and_those_without_a_verdict_are_kept_beside_the_others():
     rollout = msgspec.structs.replace(report.rollouts[0], outcome=cut, payload=memoryview(payload))
     producer.say(msgspec.structs.replace(report, rollouts=(rollout,)))
     stage.deliver()
-    (found,) = stage.broker.samples.take(stage.broker.work.state)
-    assert sum(kept.cut for kept in found.samples) == 1
+    (found,) = stage.broker.samples.take(stage.broker.dispatcher.state)
+    assert sum(kept.truncated for kept in found.samples) == 1
     assert [kept.reason for kept in found.samples if kept.reward is None] == ["no verdict"] * 2
     assert len(found.samples) == EACH + 3
 
@@ -73,7 +73,9 @@ def test_the_choice_depends_on_the_seed_alone():
         run = msgspec.structs.replace(settings.run, seed=seed)
         stage, _, _ = ready(msgspec.structs.replace(settings, run=run), p=4)
         stage.play()
-        return [[kept.work for kept in found.samples] for found in stage.broker.samples.take(stage.broker.work.state)]
+        return [
+            [kept.work for kept in found.samples] for found in stage.broker.samples.take(stage.broker.dispatcher.state)
+        ]
 
     assert works(1) == works(1) != works(2)
 
@@ -85,7 +87,7 @@ def test_the_response_of_a_rollout_without_a_verdict_is_kept_if_it_was_sent():
     outcome = Unscorable(reason="no verdict", tokens=3, seconds=1.0)
     producer.report([msgspec.structs.replace(rollout_of(order), outcome=outcome)])
     stage.deliver()
-    (found,) = stage.broker.samples.take(stage.broker.work.state)
+    (found,) = stage.broker.samples.take(stage.broker.dispatcher.state)
     assert [len(kept.tokens) for kept in found.samples] == [4 * 3]
 
 
@@ -96,14 +98,14 @@ def test_an_unusable_rollout_is_not_kept():
     spoilt = m.Rollout(work=order.work, attempt=order.attempt, outcome=Unscorable(reason="", tokens=-1, seconds=0.0))
     producer.report([spoilt])
     stage.deliver()
-    assert stage.broker.samples.take(stage.broker.work.state) == []
+    assert stage.broker.samples.take(stage.broker.dispatcher.state) == []
 
 
 def test_the_oldest_batches_make_room_and_evaluations_stay(tmp_path):
-    rounds = [Round(step=step, evaluation=step == 0, samples=(sample(),)) for step in range(9)]
+    rounds = [LoggedRound(step=step, evaluation=step == 0, samples=(sample(),)) for step in range(9)]
     size = len(msgspec.msgpack.encode(rounds[1]))
-    SampleFiles(tmp_path, 4 * size).write(rounds[:5])
-    SampleFiles(tmp_path, 4 * size).write(rounds[5:])
+    RolloutLog(tmp_path, 4 * size).write(rounds[:5])
+    RolloutLog(tmp_path, 4 * size).write(rounds[5:])
     assert [found.step for found in read_samples(tmp_path)] == [0, 6, 7, 8]
 
 
@@ -144,8 +146,8 @@ def shown(run, capsys, *arguments):
 
 
 def keep(run, *rounds):
-    SampleFiles(run, 1 << 20).write(
-        [Round(step=step, evaluation=False, samples=samples) for step, samples in enumerate(rounds)]
+    RolloutLog(run, 1 << 20).write(
+        [LoggedRound(step=step, evaluation=False, samples=samples) for step, samples in enumerate(rounds)]
     )
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.dispatcher import initial_state
-from gvm_stream.broker.journal import Published, Trained, decode_entry
+from gvm_stream.broker.journal import Trained, WeightsPublished, decode_entry
 from gvm_stream.broker.run_state import RunState, recover
 from gvm_stream.config import Config
 from gvm_stream.wire.messages import StepDone, ToAllocator
@@ -65,7 +65,7 @@ def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> N
             replayed.apply(decode_entry(entry))
         applied = len(journal)
         if moment % 10 == 0:
-            assert encoded(replayed) == encoded(stage.broker.work.state)
+            assert encoded(replayed) == encoded(stage.broker.dispatcher.state)
         if moment % 25 == 0:  # from here on, another one that has been saved and loaded
             state = encoded(replayed)
             replayed = fresh(made)
@@ -74,7 +74,7 @@ def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> N
         if stage.broker.stopping:
             break
     assert applied > 50
-    assert encoded(replayed) == encoded(stage.broker.work.state)
+    assert encoded(replayed) == encoded(stage.broker.dispatcher.state)
     assert stage.report()["outcome"] == "finished"
 
 
@@ -87,23 +87,23 @@ def test_a_journal_alone_and_a_snapshot_with_the_rest_lead_to_the_same_state() -
         before, after = fresh(stage.config), fresh(stage.config)
         recover(before, None, journal[:cut])
         recover(after, encoded(before), journal[cut:])
-        assert encoded(after) == encoded(stage.broker.work.state)
+        assert encoded(after) == encoded(stage.broker.dispatcher.state)
 
 
 def test_a_state_of_before_pass_at_k_and_entropy_were_kept_goes_on() -> None:
     """Its evaluation is half done: of the rewards so far nobody knows which prompts they are of."""
     stage, _, _ = ready(config(steps=2), p=2)
-    rounds = stage.broker.work.state.evaluation
+    rounds = stage.broker.dispatcher.state.evaluation
     stage.play(lambda: rounds.current is not None and rounds.current.step == 2 and len(rounds.current.rewards) == 2)
     stage.commit()
-    old, cut = stage.broker.work.state.state_dict(), len(stage.disk.load().journal)
+    old, cut = stage.broker.dispatcher.state.state_dict(), len(stage.disk.load().journal)
     del old["evaluation"]["rounds"][0]["prompts"], old["record"]["collapsed"]
     for row in old["record"]["evaluations"]:
         del row["pass_at_k"], row["pass_at_k_errors"]
     stage.play()
     state = fresh(stage.config)
     recover(state, msgspec.msgpack.encode(old), stage.disk.load().journal[cut:])
-    expected = stage.broker.work.state.record
+    expected = stage.broker.dispatcher.state.record
     assert [row.pass_at_k for row in expected.evaluations] == [{"1": 0.25}, {"1": 0.5}]
     assert state.record.evaluations == [
         msgspec.structs.replace(row, pass_at_k={}, pass_at_k_errors={}) for row in expected.evaluations
@@ -146,7 +146,7 @@ def test_a_question_changes_nothing() -> None:
         producer.finish()
         stage.receive(producer)
         stage.broker.advance(stage.now)
-        state = stage.broker.work.state
+        state = stage.broker.dispatcher.state
         before = encoded(state)
         for version in range(-1, 3):
             state.can_issue(version)
@@ -160,7 +160,7 @@ def test_an_account_that_does_not_fit_changes_nothing() -> None:
     while producer.orders:
         producer.finish()
     stage.deliver()
-    state, batch = stage.broker.work.state, stage.broker.work.batch(0)
+    state, batch = stage.broker.dispatcher.state, stage.broker.dispatcher.batch(0)
     assert batch is not None
     right, before = done(batch, 1), encoded(state)
     works = right.fates["trained"]
@@ -170,13 +170,13 @@ def test_an_account_that_does_not_fit_changes_nothing() -> None:
             state.apply_trained(Trained(wrong, 9.0))
         assert encoded(state) == before
     state.apply_trained(Trained(right, 9.0))
-    assert (state.allocator.account.rollouts[Fate.TRAINED], state.rollouts_trained) == (5, 6)
+    assert (state.allocator.account.rollouts[Disposition.TRAINED], state.rollouts_trained) == (5, 6)
 
 
 def test_the_lag_is_counted_in_batches_however_often_weights_were_published() -> None:
     state = fresh(config(max_lag=2))
     for version, step in ((4, 0), (5, 0), (9, 1)):
-        state.apply_published(Published(version, step))
+        state.apply_published(WeightsPublished(version, step))
     assert [state.lag(version, 3) for version in (9, 5, 4)] == [2, 3, 3]
     assert state.lag(8, 3) == 3  # one that nobody has heard of is as old as can be
     assert state.lag(9, 0) == 0

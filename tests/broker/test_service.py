@@ -16,10 +16,10 @@ import trio
 import zmq
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.journal import Published, Restarted, decode_entry
+from gvm_stream.broker.journal import Restarted, WeightsPublished, decode_entry
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.service import serve
-from gvm_stream.broker.spool import Commit, Spool
+from gvm_stream.broker.spool import Spool, SpoolWrite
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.errors import StreamError
 from gvm_stream.metrics import Metrics
@@ -91,7 +91,7 @@ class Client:
 class FullDisk(SqliteSpool):
     full = False
 
-    def write(self, commit: Commit) -> None:
+    def write(self, commit: SpoolWrite) -> None:
         if self.full:
             raise StreamError("the spool cannot be written: the disk is full")
         super().write(commit)
@@ -168,7 +168,7 @@ async def test_messages_that_are_not_for_a_role_or_about_unknown_work_are_counte
     async with service(tmp_path) as running, running.peer("producer") as producer:
         await producer.say(TO_ALLOCATOR["batch_request"], TO_ALLOCATOR["published"])
         order = m.WorkOrder(work=77, attempt=0, prompt="train-1", prompt_tokens=b"", answer="")
-        assert await producer.ask(m.Rollouts(seq=1, rollouts=(rollout_of(order),))) == m.Received(seq=1)
+        assert await producer.ask(m.RolloutReport(seq=1, rollouts=(rollout_of(order),))) == m.Received(seq=1)
         assert running.refused == 2
         status = await producer.ask(m.StatusRequest())
         assert isinstance(status, m.Status)
@@ -197,7 +197,7 @@ async def test_what_was_answered_is_written_down_and_a_stop_ends_the_service_aft
                 work = await producer.answer()
                 assert isinstance(work, m.Work)
                 (order,) = work.orders
-                assert await producer.ask(m.Rollouts(seq=1, rollouts=(rollout_of(order),))) == m.Received(seq=1)
+                assert await producer.ask(m.RolloutReport(seq=1, rollouts=(rollout_of(order),))) == m.Received(seq=1)
                 running.stop.set()
                 while not isinstance(await producer.answer(), m.Stop):
                     pass
@@ -220,13 +220,13 @@ async def test_a_killed_service_goes_on_where_it_was(tmp_path: Path) -> None:
             assert isinstance(await learner.ask(m.StatusRequest()), m.Status)
         await running.assert_alive()
         saved = running.spool.load()  # what a kill would leave
-    assert [type(decode_entry(entry)) for entry in saved.journal] == [Published]
+    assert [type(decode_entry(entry)) for entry in saved.journal] == [WeightsPublished]
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     again = Service(FullDisk(tmp_path / "spool.sqlite"), context)
-    changes = again.broker.work.take_changes()
+    changes = again.broker.dispatcher.take_changes()
     assert changes is not None
     assert [type(decode_entry(entry)) for entry in changes.journal] == [Restarted]
-    assert again.broker.work.state.started
+    assert again.broker.dispatcher.state.started
     again.spool.close()
     context.term()
 
@@ -240,7 +240,7 @@ async def test_a_full_disk_ends_the_run_and_says_so_to_everybody(tmp_path: Path,
                 assert isinstance(await learner.ask(m.StatusRequest()), m.Status)
             running.spool.full = True
             async with running.peer("producer") as producer:
-                await producer.say(m.Rollouts(seq=1, rollouts=()))
+                await producer.say(m.RolloutReport(seq=1, rollouts=()))
                 stop = m.Stop(reason="the spool cannot be written: the disk is full", final=False)
                 assert await producer.answer() == stop  # and nothing before it
                 assert await learner.answer() == stop

@@ -37,7 +37,7 @@ def disk_use(path: Path) -> int:
 
 
 def test_payloads_and_batches_are_kept(spool: Spool) -> None:
-    commit(spool, Changes(rollouts={0: {1: b"one"}, 1: {2: b"two"}}), Changes(settled=[(0, b"batch")]))
+    commit(spool, Changes(rollouts={0: {1: b"one"}, 1: {2: b"two"}}), Changes(committed=[(0, b"batch")]))
     commit(spool, Changes(rollouts={0: {3: b"three"}}))
     assert (spool.rollouts(0), spool.rollouts(1), spool.rollouts(2)) == ({1: b"one", 3: b"three"}, {2: b"two"}, {})
     assert (spool.batch(0), spool.batch(1)) == (b"batch", None)
@@ -53,9 +53,9 @@ def test_a_covered_batch_goes_with_its_rollouts_and_no_others(spool: Spool) -> N
     commit(
         spool,
         Changes(rollouts={step: {step: b"%d" % step} for step in range(4)}),
-        Changes(settled=[(0, b"first"), (1, b"second"), (2, b"third")]),
+        Changes(committed=[(0, b"first"), (1, b"second"), (2, b"third")]),
     )
-    commit(spool, Changes(covered=2), Changes(covered=1))
+    commit(spool, Changes(oldest_checkpoint_step=2), Changes(oldest_checkpoint_step=1))
     assert [spool.rollouts(step) for step in range(4)] == [{}, {}, {2: b"2"}, {3: b"3"}]
     assert (spool.batch(0), spool.batch(1), spool.batch(2)) == (None, None, b"third")
 
@@ -65,8 +65,8 @@ def test_what_comes_and_goes_in_one_commit_leaves_nothing(spool: Spool) -> None:
     commit(
         spool,
         Changes(rollouts={0: {2: b"new"}, 1: {3: b"unused"}}),
-        Changes(settled=[(0, b"batch")]),
-        Changes(forget=[(1, 3)], covered=1),
+        Changes(committed=[(0, b"batch")]),
+        Changes(forget=[(1, 3)], oldest_checkpoint_step=1),
     )
     assert (spool.rollouts(0), spool.rollouts(1), spool.batch(0)) == ({}, {}, None)
 
@@ -119,7 +119,7 @@ def test_size_falls_with_what_is_covered(spool: Spool) -> None:
     commit(spool, *(turn(number) for number in range(10)))
     full = spool.size()
     assert full - empty >= 10 * 100_000
-    commit(spool, Changes(covered=9))
+    commit(spool, Changes(oldest_checkpoint_step=9))
     assert spool.size() - empty < 0.2 * (full - empty)
 
 
@@ -128,7 +128,7 @@ def test_the_database_uses_freed_room_again(path: Path) -> None:
     for start in range(0, 50, 10):
         with opened(path) as spool:
             commit(spool, *(turn(number) for number in range(start, start + 10)))
-            commit(spool, Changes(covered=start + 10, snapshot=b""))
+            commit(spool, Changes(oldest_checkpoint_step=start + 10, snapshot=b""))
         sizes.append(disk_use(path))
     assert sizes[-1] < 1.2 * sizes[0]
 
@@ -140,7 +140,7 @@ def test_files_of_payloads_are_written_again_when_nothing_in_them_is_needed(
     with opened(path) as spool:
         for number in range(40):
             commit(spool, turn(number, MIB))
-            commit(spool, Changes(covered=number - 3))
+            commit(spool, Changes(oldest_checkpoint_step=number - 3))
             assert disk_use(path) < 12 * MIB
         assert turns_in(spool, first=36) == 40
     with opened(path) as spool:
@@ -181,7 +181,7 @@ def test_the_log_beside_the_file_stays_small(path: Path) -> None:
     log = path.with_name(f"{path.name}-wal")
 
     def settled(numbers: Sequence[int]) -> list[Changes]:
-        return [Changes(settled=[(number, bytes(MIB // 2))]) for number in numbers]
+        return [Changes(committed=[(number, bytes(MIB // 2))]) for number in numbers]
 
     with opened(path) as spool:
         for number in range(64):
@@ -211,7 +211,7 @@ class Model(RuleBasedStateMachine):
         self.folder = tempfile.TemporaryDirectory() if self.durable else None
         self.spool: Spool = self.open()
         self.turn, self.turns = Changes(), list[Changes]()
-        self.works = self.steps = self.covered = self.entries = 0
+        self.works = self.steps = self.oldest_checkpoint_step = self.entries = 0
         self.journal: list[bytes] = []
         self.snapshot: bytes | None = None
         self.payloads: dict[int, dict[int, PayloadBytes]] = {}
@@ -232,19 +232,19 @@ class Model(RuleBasedStateMachine):
         self.turn.rollouts.setdefault(self.steps + ahead, {})[self.works] = memoryview(payload)
 
     @rule()
-    def settle(self) -> None:
-        self.turn.settled.append((self.steps, b"batch %d" % self.steps))
+    def train(self) -> None:
+        self.turn.committed.append((self.steps, b"batch %d" % self.steps))
         self.steps += 1
 
     @rule(data=st.data())
     def forget(self, data: st.DataObject) -> None:
-        step = data.draw(st.integers(self.covered, self.steps + 3))
+        step = data.draw(st.integers(self.oldest_checkpoint_step, self.steps + 3))
         known = [*self.payloads.get(step, {}), *self.turn.rollouts.get(step, {}), 0]
         self.turn.forget.append((step, data.draw(st.sampled_from(known))))
 
     @rule(data=st.data())
     def cover(self, data: st.DataObject) -> None:
-        self.turn.covered = data.draw(st.integers(0, self.steps))
+        self.turn.oldest_checkpoint_step = data.draw(st.integers(0, self.steps))
 
     @rule()
     def take_snapshot(self) -> None:
@@ -258,10 +258,10 @@ class Model(RuleBasedStateMachine):
         for step, payloads in turn.rollouts.items():
             self.payloads.setdefault(step, {}).update(payloads)
         self.forgotten |= {work for _, work in turn.forget}
-        self.batches |= dict(turn.settled)
-        self.covered = max(self.covered, turn.covered)
+        self.batches |= dict(turn.committed)
+        self.oldest_checkpoint_step = max(self.oldest_checkpoint_step, turn.oldest_checkpoint_step)
         for found in (self.payloads, self.batches):
-            for step in [step for step in found if step < turn.covered]:
+            for step in [step for step in found if step < turn.oldest_checkpoint_step]:
                 del found[step]
         if turn.snapshot is not None:
             self.snapshot, self.journal = turn.snapshot, []

@@ -83,7 +83,7 @@ def test_a_commit_that_fails_leaves_nothing_of_its_turns(path: Path) -> None:
     with opened(path) as spool:
         commit(spool, turn(0))
         with pytest.raises(OverflowError):
-            commit(spool, turn(1), Changes(settled=[(2**63, b"")]))
+            commit(spool, turn(1), Changes(committed=[(2**63, b"")]))
         assert turns_in(spool) == 1
         commit(spool, turn(1))
         assert turns_in(spool) == 2
@@ -164,7 +164,7 @@ def overwrite(path: Path, offset: int, content: bytes) -> None:
 )
 def test_a_damaged_file_is_refused_at_the_start(path: Path, damage: Callable[[Path], object], cause: str) -> None:
     with opened(path) as spool:
-        commit(spool, *(Changes(journal=[bytes(5000)], settled=[(n, bytes(100_000))]) for n in range(20)))
+        commit(spool, *(Changes(journal=[bytes(5000)], committed=[(n, bytes(100_000))]) for n in range(20)))
     damage(path)
     for _ in range(2):  # the first attempt leaves nothing open
         with pytest.raises(StreamError, match=rf"^spool {path} cannot be opened: .*({cause})"):
@@ -222,7 +222,7 @@ def test_a_damaged_file_of_payloads_is_refused_at_the_start(
 def test_a_byte_that_has_changed_within_a_row_is_noticed_when_it_is_read(path: Path) -> None:
     snapshot, payload, entry, batch = (letter * 5000 for letter in (b"s", b"p", b"j", b"b"))
     with opened(path) as spool:
-        commit(spool, Changes(snapshot=snapshot), Changes(rollouts={0: {1: payload}}, settled=[(0, batch)]))
+        commit(spool, Changes(snapshot=snapshot), Changes(rollouts={0: {1: payload}}, committed=[(0, batch)]))
         commit(spool, Changes(journal=[entry]))
     (payloads,) = payloads_of(path).iterdir()
     reads: list[tuple[bytes, Callable[[Spool], object]]] = [

@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from gvm_stream.broker.record import MOST_REASONS, OTHER_REASONS, Record
+from gvm_stream.broker.record import MAX_REASONS, OTHER_REASONS, Record
 from gvm_stream.broker.status import Reason
 from gvm_stream.commands.terminal import gain
 from gvm_stream.wire import messages as m
@@ -58,7 +58,7 @@ def test_a_gain_is_shown_only_where_it_compares_like_with_like() -> None:
     for policy, biased in (("neyman", False), ("reinforce_ada_est", True)):
         stage, _, _ = ready(config(steps=12, shadow_uniform=0.5, policy=policy, per_step=6), p=4)
         stage.play()
-        assert stage.broker.work.state.allocator.gain.gain is not None
+        assert stage.broker.dispatcher.state.allocator.gain.gain is not None
         status = stage.broker.status(stage.now)
         assert (status.gain is None) == (status.gain_interval is None) == status.biased == biased
         assert ("not comparable" in gain(status)) == biased
@@ -80,8 +80,8 @@ def test_the_reason_for_missing_verdicts_reaches_status_and_report_and_ends_the_
 def test_a_few_missing_verdicts_are_counted_and_do_no_harm() -> None:
     record = Record()
     new = [record.judge(f"reason {i}" if i % 2 else None) for i in range(200)]
-    assert sum(new) == MOST_REASONS
-    assert record.without_verdict[OTHER_REASONS] == 100 - MOST_REASONS
+    assert sum(new) == MAX_REASONS
+    assert record.without_verdict[OTHER_REASONS] == 100 - MAX_REASONS
     assert record.hopeless() == ""
 
 

@@ -11,12 +11,12 @@ import trio
 import trio.testing
 
 from gvm_stream.broker import writer as writer_module
-from gvm_stream.broker.spool import Commit, MemorySpool, Spool
+from gvm_stream.broker.spool import MemorySpool, Spool, SpoolWrite
 from gvm_stream.broker.writer import Writer
 from gvm_stream.errors import StreamError
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer
-from gvm_stream.wire.payload import works_of
+from gvm_stream.wire.payload import rollout_ids_of
 from tests.support.scripted_peers import Disk, Learner, Producer, Stage, config
 
 P, L, WATCHER = b"producer/p/1", b"learner/l/1", b"observer/o/1"
@@ -52,7 +52,7 @@ class SlowDisk(Disk):
         """Journal entries in each."""
         self.fails = ""
 
-    def write(self, commit: Commit) -> None:
+    def write(self, commit: SpoolWrite) -> None:
         assert self.permits.acquire(timeout=10)
         if self.fails:
             raise StreamError(self.fails)
@@ -70,7 +70,7 @@ class Desk:
 
     def change(self, number: int = 1, nbytes: int = 0) -> None:
         """Something that must be written down."""
-        changes = self.stage.broker.work._changes
+        changes = self.stage.broker.dispatcher._changes
         changes.journal.append(b"%d" % number)
         changes.rollouts[0] = {number: bytes(nbytes)}
 
@@ -155,7 +155,7 @@ async def test_a_disk_that_fails_ends_the_run_and_no_promise_is_made() -> None:
         disk.permits.release(9)
         d.change()
         d.say(P, m.Received(seq=1))
-        d.say(L, m.Settled(step=0))
+        d.say(L, m.StepAck(step=0))
         d.writer.put()
         await d.writer.drain()
         assert d.socket.sent == []
@@ -190,7 +190,7 @@ async def test_a_disk_that_cannot_be_read_ends_the_run_too() -> None:
 
 
 async def test_too_much_that_waits_to_be_written_holds_the_reader_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer_module, "MOST_WAITING_BYTES", 100)
+    monkeypatch.setattr(writer_module, "MAX_WAITING_BYTES", 100)
     disk = SlowDisk()
     async with desk(disk) as d:
         put: list[int] = []
@@ -228,7 +228,7 @@ async def test_what_has_gathered_goes_to_the_disk_in_portions(monkeypatch: pytes
 async def test_without_a_spool_payloads_are_kept_and_no_thread_is_waited_for() -> None:
     memory = MemorySpool()
     async with desk(memory, durable=False) as d:
-        d.stage.broker.work._changes.rollouts[0] = {1: b"payload"}
+        d.stage.broker.dispatcher._changes.rollouts[0] = {1: b"payload"}
         d.say(P, m.Received(seq=1))
         d.writer.put()
         await d.writer.drain()
@@ -265,7 +265,7 @@ async def test_batches_and_those_handed_out_again_come_with_their_payloads(durab
                 producer.finish()
                 await deliver()
             (batch,) = learner.model
-            assert len(works_of(batch)) == 6
+            assert len(rollout_ids_of(batch)) == 6
             assert all(r.tokens and r.logprobs and r.spans for g in batch.groups for r in g.rollouts)
             stage.broker.replays += [(learner.identity, 0), (learner.identity, -1)]
             w.put()

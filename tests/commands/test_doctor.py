@@ -126,7 +126,7 @@ def test_another_host_is_well_when_it_answers_or_refuses(taken: int) -> None:
 
 
 def test_another_host_that_does_not_answer_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(network, "TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server, ExitStack() as stack:
         for _ in range(2):  # more than its queue holds: the system says nothing to the next
             waiting = stack.enter_context(socket.socket())

@@ -10,7 +10,7 @@ from transformers import Qwen2Config, Qwen2ForCausalLM
 
 from gvm_stream.commands import placement
 from gvm_stream.commands.memory_needs import Shape, layer_bytes, learner_memory, shape_of
-from gvm_stream.commands.placement import Gpu, Place, described, place, visible_gpus
+from gvm_stream.commands.placement import Gpu, Placement, described, place, visible_gpus
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
@@ -31,7 +31,7 @@ def qwen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placement, "shape_of", lambda path: QWEN)
 
 
-def numbers(places: dict[str, Place]) -> dict[str, str]:
+def numbers(places: dict[str, Placement]) -> dict[str, str]:
     return {name: place.environment["CUDA_VISIBLE_DEVICES"] for name, place in places.items()}
 
 

@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from gvm_stream.broker.record import Record
-from gvm_stream.commands.progress import MOST_ROWS, Progress, picture
-from gvm_stream.commands.watch.top_view import View
+from gvm_stream.commands.progress import MAX_ROWS, Progress, picture
+from gvm_stream.commands.watch.top_view import TopView
 from tests.support.report_samples import CONFIG, TOKENS, report, step_row
 from tests.support.status_samples import STATS, new_run, peer, status
 
@@ -57,14 +57,14 @@ def test_a_run_in_which_nothing_has_happened_has_a_line(capsys: pytest.CaptureFi
     "sample", [new_run(), status(), status(peers=tuple(peer("producer", f"p{i}") for i in range(99)))]
 )
 def test_the_live_picture_fits_a_small_terminal(sample: Any) -> None:
-    view = View("tcp://h:1")
+    view = TopView("tcp://h:1")
     view.saw(sample, 0.0)
     console = Console(width=80, highlight=False, color_system=None)
     with console.capture() as capture:
         console.print(picture(view, sample, 80))
     lines = capture.get().splitlines()
     assert max(map(len, lines)) <= 80
-    assert len(lines) <= 14 + 2 * MOST_ROWS
+    assert len(lines) <= 14 + 2 * MAX_ROWS
     assert f"batch {sample.step} of 120" in lines[1]
 
 

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
 from gvm_stream.broker.record import Record
-from gvm_stream.broker.samples import Round, Sample, SampleFiles
+from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound, RolloutLog
 from gvm_stream.cli import main
 from gvm_stream.commands.report import charts
 from gvm_stream.commands.report.charts import Series
@@ -186,14 +186,14 @@ floats = st.floats(allow_nan=True, allow_infinity=False, width=32)
 def test_any_numbers_make_a_chart_within_its_frame(pairs: list[tuple[float, float]], errors: bool) -> None:
     y, error = [a for a, _ in pairs], [abs(b) for _, b in pairs]
     chart = charts.line_chart("t", "x", list(range(len(y))), [Series("y", y, error if errors else ())])
-    assert len(chart.rows) <= charts.MOST_ROWS
+    assert len(chart.rows) <= charts.MAX_ROWS
     if not any(map(math.isfinite, y)):
         assert (chart.svg, chart.note) == ("", "Nothing was measured.")
         return
     assert "nan" not in chart.svg
     svg = ElementTree.fromstring(chart.svg)
     dots = svg.findall("circle")
-    assert 0 < len(dots) <= charts.MOST_POINTS
+    assert 0 < len(dots) <= charts.MAX_POINTS
     assert all(
         0 <= float(dot.attrib["cx"]) <= charts.WIDTH and 0 <= float(dot.attrib["cy"]) <= charts.HEIGHT for dot in dots
     )
@@ -318,12 +318,12 @@ def test_samples_of_the_evaluations_are_on_the_page(tmp_path: Path) -> None:
     save_prompt_set(PromptSet(train=(), heldout=(prompt,), bad_rows=(), end_tokens=()), tmp_path / "prompts.msgpack")
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     ids = tokenizer("1+1=2\n" * 1000)["input_ids"]
-    sample = Sample(
-        work=-1, prompt="heldout-1", reward=0.0, reason="", length=len(ids), cut=True, version=0,
+    sample = LoggedRollout(
+        rollout_id=-1, prompt="heldout-1", reward=0.0, reason="", length=len(ids), truncated=True, version=0,
         tokens=np.array(ids, "<i4").tobytes(),
     )  # fmt: skip
-    rounds = [Round(step=step, evaluation=step != 1, samples=(sample,)) for step in range(3)]
-    SampleFiles(tmp_path, 1 << 20).write(rounds)
+    rounds = [LoggedRound(step=step, evaluation=step != 1, samples=(sample,)) for step in range(3)]
+    RolloutLog(tmp_path, 1 << 20).write(rounds)
     config = msgspec.structs.replace(CONFIG, model=ModelSection(path=str(MODEL)))
     page = render(report(config=msgspec.to_builtins(config)), "a run", tmp_path)
     assert re.findall("<summary>(.*(?:training|batches))</summary>", page) == ["Before training", "After 2 batches"]
@@ -334,7 +334,7 @@ def test_samples_of_the_evaluations_are_on_the_page(tmp_path: Path) -> None:
 
 def test_why_there_are_no_samples_is_said(tmp_path: Path) -> None:
     assert "Not kept: by an earlier version" in render(report(), "a run", tmp_path)
-    SampleFiles(tmp_path, 1 << 20).write([])
+    RolloutLog(tmp_path, 1 << 20).write([])
     assert "There was no evaluation." in render(report(), "a run", tmp_path)
     (tmp_path / "rollouts" / "batch-00000000").write_bytes(b"?")
     assert "batch-00000000 cannot be read" in render(report(), "a run", tmp_path)

@@ -14,12 +14,12 @@ from gvm_stream.allocator.objectives import Own
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.policies import Design
 from gvm_stream.allocator.settings import Settings
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.cli import split_overrides
 from gvm_stream.commands.simulate.commands import add_command
-from gvm_stream.commands.simulate.drive import Step, drive
+from gvm_stream.commands.simulate.drive import SimulatedStep, drive
 from gvm_stream.commands.simulate.measure import measure
-from gvm_stream.commands.simulate.world import Rollout, World, WorldSettings
+from gvm_stream.commands.simulate.world import SimulatedRollout, World, WorldSettings
 from gvm_stream.errors import ConfigError
 
 Capture = pytest.CaptureFixture[str]
@@ -29,16 +29,16 @@ SMALL = ("--prompts=64", "--per-prompt=8", "--steps=4", "--seeds=2", "--slots=32
 class RecordingWorld(World):
     def __init__(self, settings: WorldSettings, seed: int) -> None:
         super().__init__(settings, seed)
-        self.made: list[Rollout] = []
+        self.made: list[SimulatedRollout] = []
 
-    def rollout(self, prompt: int, version: int) -> Rollout:
+    def rollout(self, prompt: int, version: int) -> SimulatedRollout:
         self.made.append(super().rollout(prompt, version))
         return self.made[-1]
 
 
 def run(
     *, slots: int = 16, steps: int = 4, world: WorldSettings | None = None, design: Design | None = None, ahead: int = 0
-) -> tuple[OnlineAllocator, RecordingWorld, list[Step]]:
+) -> tuple[OnlineAllocator, RecordingWorld, list[SimulatedStep]]:
     made = RecordingWorld(world or WorldSettings(prompts=32), seed=1)
     allocator = OnlineAllocator(
         Settings(
@@ -77,7 +77,7 @@ def test_the_same_seeds_give_the_same_run() -> None:
 def test_rollouts_that_a_visit_no_longer_needs_are_cancelled_half_way() -> None:
     allocator, world, _ = run(design="sequential", ahead=2)
     assert allocator.ledger.ended["cancelled"] > 0
-    assert allocator.account.tokens[Fate.CANCELLED] > 0
+    assert allocator.account.tokens[Disposition.CANCELLED] > 0
     assert allocator.account.generated < sum(rollout.tokens for rollout in world.made)
     assert allocator.ledger.num_running == 0
 

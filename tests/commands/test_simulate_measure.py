@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.policies import Coefficient
 from gvm_stream.allocator.types import ClosedGroup, Member
-from gvm_stream.commands.simulate.drive import Step
-from gvm_stream.commands.simulate.measure import BINS, Measured, measure, oracle_over_uniform
+from gvm_stream.commands.simulate.drive import SimulatedStep
+from gvm_stream.commands.simulate.measure import BINS, Measurement, measure, oracle_over_uniform
 from gvm_stream.commands.simulate.world import World, WorldSettings
 
 ROLLOUTS = 6
@@ -30,7 +30,7 @@ def raft(rewards: Floats) -> Floats:
 ESTIMATORS: dict[Coefficient, Callable[[Floats], Floats]] = {"rloo": rloo, "raft": raft}
 
 
-def uniform_steps(world: World, steps: int, rollouts: int = ROLLOUTS, weight: float = 1.0) -> list[Step]:
+def uniform_steps(world: World, steps: int, rollouts: int = ROLLOUTS, weight: float = 1.0) -> list[SimulatedStep]:
     """Batches of the same number of rollouts for every prompt."""
     estimate = ESTIMATORS[world.settings.coefficient]
     made = []
@@ -55,7 +55,7 @@ def uniform_steps(world: World, steps: int, rollouts: int = ROLLOUTS, weight: fl
             )
             groups.append(group(i, members, weight))
         prompts = world.settings.prompts
-        made.append(Step(number, number, tuple(groups), correct, (number + 1) * 100 * prompts, prompts))
+        made.append(SimulatedStep(number, number, tuple(groups), correct, (number + 1) * 100 * prompts, prompts))
     return made
 
 
@@ -89,7 +89,7 @@ def assert_mean(samples: Floats, expected: float) -> None:
     assert error < 0.2 * abs(expected)  # or the test would say nothing
 
 
-def errors_by_step(measured: Measured) -> Floats:
+def errors_by_step(measured: Measurement) -> Floats:
     return np.asarray((measured.noise + measured.deviation**2).mean(1))
 
 
@@ -147,7 +147,7 @@ def test_a_wrong_response_that_the_verifier_took_counts_as_wrong() -> None:
 
 def test_a_prompt_without_a_visit_counts_as_an_estimate_of_0() -> None:
     world = world_of("raft")
-    nothing = Step(0, 0, (), {}, 4000, world.settings.prompts)
+    nothing = SimulatedStep(0, 0, (), {}, 4000, world.settings.prompts)
     measured = measure(world, [nothing, nothing])
     target2 = (world.truth(0).target ** 2).mean()
     assert measured.error == pytest.approx(target2)

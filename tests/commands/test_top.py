@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from gvm_stream.commands.terminal import PlainConsole
-from gvm_stream.commands.watch.top_view import LATE_S, View, picture
+from gvm_stream.commands.watch.top_view import LATE_S, TopView, picture
 from gvm_stream.config import StreamSection
 from gvm_stream.wire.messages import Hello, Status, StatusRequest, Wait, Welcome
 from tests.support.doubles import ScriptedAllocator, local_stream, scripted_allocator
@@ -31,14 +31,14 @@ WELCOME = Welcome(run="arithmetic", next_step=34, settled=34, weights=None)
 PATIENCE_S = 30
 
 
-def view_of(*statuses: Status) -> View:
-    view = View("tcp://127.0.0.1:5710")
+def view_of(*statuses: Status) -> TopView:
+    view = TopView("tcp://127.0.0.1:5710")
     for sample in statuses or (status(),):
         view.saw(sample, NOW)
     return view
 
 
-def drawn(view: View, width: int = 80, height: int = 24, now: float = NOW) -> list[str]:
+def drawn(view: TopView, width: int = 80, height: int = 24, now: float = NOW) -> list[str]:
     console = PlainConsole(width=width, height=height, color_system=None)
     with console.capture() as capture:
         console.print(picture(view, now, width, height))
@@ -102,7 +102,7 @@ def test_a_run_in_which_nothing_has_happened_is_drawn() -> None:
 
 
 def test_before_the_first_answer_it_says_whom_it_asks() -> None:
-    view = View("tcp://h:1")
+    view = TopView("tcp://h:1")
     view.problem = "no allocator has answered"
     lines = drawn(view)
     assert len(lines) == 24

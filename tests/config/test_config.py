@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, ReasoningGymSection, derived
-from gvm_stream.config.file import AGREED, SYNONYMS, agreed_values, documented, load_config, parse_config
+from gvm_stream.config.file import SHARED_KEYS, SYNONYMS, documented, load_config, parse_config, shared_config_of
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
 
@@ -323,8 +323,8 @@ def test_what_a_configuration_implies() -> None:
 
 
 def test_agreed_values_are_texts_and_take_only_the_name_of_the_model() -> None:
-    values = agreed_values(parse_config({"model": {"path": "/some/where/m"}, "data": {"train": "t"}}, "a.toml"))
-    assert set(values) == set(AGREED)
+    values = shared_config_of(parse_config({"model": {"path": "/some/where/m"}, "data": {"train": "t"}}, "a.toml"))
+    assert set(values) == set(SHARED_KEYS)
     assert values["model.path"] == "m"
     assert values["allocation.max_lag"] == "1"
 

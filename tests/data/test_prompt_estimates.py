@@ -87,7 +87,7 @@ def test_report_and_top_show_what_the_policy_does(run) -> None:
     census = msgspec.convert(report["history"]["steps"][-1]["census"], Census)
     assert sum(census.prompts.values()) == 62
 
-    view, console = top_view.View("here"), Console(width=80, height=24, record=True)
+    view, console = top_view.TopView("here"), Console(width=80, height=24, record=True)
     view.saw(msgspec.structs.replace(wire_samples.SAMPLES["status"], census=census), 0)
     console.print(top_view.picture(view, 0, 80, 24))
     screen = console.export_text()

@@ -88,7 +88,7 @@ def test_nor_does_it_in_a_loop_of_the_users_own(scale, shift, shape, seed):
             ids = np.repeat(prompts, allocator.sizes(prompts)).tolist()
             rewards = np.array([SHAPES[shape](rng.random() < RATES[int(prompt)], rng) for prompt in ids])
             sampled += ids
-            gradient += allocator.settle(ids, scale * rewards + shift, [10] * len(ids)).advantages.tolist()
+            gradient += allocator.commit(ids, scale * rewards + shift, [10] * len(ids)).advantages.tolist()
         return sampled, direction(gradient)
 
     (sampled, gradient), (changed_sampled, changed_gradient) = run(1, 0), run(scale, shift)
@@ -137,7 +137,7 @@ def train_on(allocator: BatchAllocator, reward, steps: int = 30) -> list[str]:
     for _ in range(steps):
         prompts = [IDS[i] for i in allocator.select(IDS, 8)]
         ids = np.repeat(prompts, allocator.sizes(prompts)).tolist()
-        allocator.settle(ids, [reward(int(prompt), rng) for prompt in ids], [10] * len(ids))
+        allocator.commit(ids, [reward(int(prompt), rng) for prompt in ids], [10] * len(ids))
         sampled += ids
     return sampled
 
@@ -206,7 +206,7 @@ def test_misshapen_successes_are_refused_and_change_nothing(successes):
     allocator = BatchAllocator(Settings(), seed=0)
     before = allocator.state_dict()
     with pytest.raises(ValueError, match="successes must be true or false"):
-        allocator.settle(["a", "a"], [1.0, 2.0], [5, 5], successes=successes)
+        allocator.commit(["a", "a"], [1.0, 2.0], [5, 5], successes=successes)
     assert allocator.state_dict() == before
 
 

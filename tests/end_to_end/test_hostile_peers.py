@@ -18,7 +18,7 @@ import trio
 import zmq
 
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.config.file import agreed_values
+from gvm_stream.config.file import shared_config_of
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of, open_link
@@ -72,7 +72,7 @@ class Stranger:
 
 
 def hello(config: Config, name: str, epoch: int = 1, **changes: Any) -> m.Hello:
-    right = m.Hello(protocol=m.PROTOCOL, role="producer", name=name, epoch=epoch, agreed=agreed_values(config))
+    right = m.Hello(protocol=m.PROTOCOL, role="producer", name=name, epoch=epoch, agreed=shared_config_of(config))
     return msgspec.structs.replace(right, **changes)
 
 
@@ -129,7 +129,7 @@ def make_believe(config: Config) -> None:
     """A producer that is let in, and reports three rollouts that it was never asked for."""
     with Stranger(config.stream, "braggart") as braggart:
         assert isinstance(braggart.answer_to(hello(config, "braggart")), m.Welcome)
-        rollouts = m.Rollouts(seq=1, rollouts=(msgspec.structs.replace(ROLLOUT, work=10**9),) * 3)
+        rollouts = m.RolloutReport(seq=1, rollouts=(msgspec.structs.replace(ROLLOUT, work=10**9),) * 3)
         braggart.send(encode(TO_ALLOCATOR["step_done"]))
         assert braggart.answer_to(rollouts) == m.Received(seq=1)
         braggart.send(encode(m.Goodbye(reason="enough")))
@@ -152,7 +152,7 @@ async def test_an_allocator_at_work_counts_what_strangers_send_and_goes_on(tmp_p
     with trio.fail_after(120):
         async with (
             chaos.cluster(tmp_path, producers=1) as running,
-            open_link(config.stream, role="observer", name="test", agreed={}, patience_s=60) as link,
+            open_link(config.stream, role="observer", name="test", shared_config={}, timeout_s=60) as link,
         ):
             while not (status := await link.status()).rollouts:  # noqa: ASYNC110 (another process)
                 await trio.sleep(0.05)

@@ -164,7 +164,7 @@ async def train(config: Config, folder: Path, faults: Sequence[tuple[str, int]])
     with trio.fail_after(TIMEOUT_S):
         async with (
             chaos.cluster(folder, producers=2) as running,
-            open_link(config.stream, role="observer", name="test", agreed={}, patience_s=60) as link,
+            open_link(config.stream, role="observer", name="test", shared_config={}, timeout_s=60) as link,
         ):
             for victim, step in faults:
                 while (await link.status()).step < step:  # noqa: ASYNC110 (another process: no event to wait for)

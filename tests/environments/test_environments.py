@@ -17,7 +17,7 @@ from transformers import PreTrainedTokenizerFast
 from gvm_stream.config.file import load_config
 from gvm_stream.environments.start import read_tasks
 from gvm_stream.errors import DataError
-from gvm_stream.producers.engine import Completion
+from gvm_stream.producers.engines.base import Completion
 from gvm_stream.producers.transcript import Transcript, joined
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
 from tests.support.stream_processes import (

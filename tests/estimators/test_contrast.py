@@ -7,10 +7,9 @@ import pytest
 import torch
 from torch.nn.functional import logsigmoid
 
-from gvm_stream.config import LearnerSection
 from gvm_stream.estimators.advantages import Group, Measured
+from gvm_stream.estimators.choice import choose
 from gvm_stream.estimators.contrast import GroupAlignment
-from gvm_stream.learner.objective import make_estimators
 
 
 def advantages(rewards: list[float], ratios: list[list[float]], **options: float) -> list[float]:
@@ -43,5 +42,5 @@ def test_a_pair_that_is_far_apart_counts_no_more_and_does_not_overflow() -> None
 
 
 def test_the_configuration_names_it() -> None:
-    advantage, _ = make_estimators(LearnerSection(advantage="dypo", advantage_options={"beta": 2.0}))
+    advantage, _ = choose("dypo", {"beta": 2.0}, "pg", {})
     assert advantage == GroupAlignment(beta=2.0)

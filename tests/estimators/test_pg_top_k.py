@@ -9,8 +9,8 @@ from torch import Tensor
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.estimators.losses import Lesson, PolicyGradientTopK, Responses
-from gvm_stream.learner.objective import Objective
+from gvm_stream.estimators.losses import PolicyGradientTopK, Responses, TeacherLogprobs
+from gvm_stream.methods import load_methods
 from tests.support import ROOT
 
 CONFIG = ROOT / "examples" / "arithmetic.toml"
@@ -24,7 +24,7 @@ REWARDS = torch.tensor([1.0, 0.0, 0.5, 9.0, -9.0], dtype=torch.float64)
 def gradient(logits: Tensor, token: int, advantage: float = 1.0, cap: float = 2.0) -> Tensor:
     """Of a response with this token alone."""
     policy = logits.log_softmax(-1)
-    lesson = Lesson(BASE[token].view(1, 1), BASE[:KEPT].view(1, 1, KEPT), policy[:KEPT].view(1, 1, KEPT))
+    lesson = TeacherLogprobs(BASE[token].view(1, 1), BASE[:KEPT].view(1, 1, KEPT), policy[:KEPT].view(1, 1, KEPT))
     r = Responses.of(
         policy[token].view(1, 1), SAMPLER[token].view(1, 1), torch.ones(1, 1, dtype=torch.bool),
         torch.full((1, 1), advantage, dtype=torch.float64), torch.zeros(1, 1), lesson,
@@ -65,8 +65,8 @@ def configured(*overrides: str) -> Config:
 
 def test_rollouts_without_advantage_are_left_out_unlike_with_distillation() -> None:
     teacher = "--learner.teacher=model"
-    assert not Objective.of(configured("--learner.loss=pg_top_k", teacher)).every_rollout
-    assert Objective.of(configured("--learner.loss=distill", teacher)).every_rollout
+    assert not load_methods(configured("--learner.loss=pg_top_k", teacher), "all").needs_no_reward
+    assert load_methods(configured("--learner.loss=distill", teacher), "all").needs_no_reward
 
 
 def test_it_needs_a_teacher() -> None:

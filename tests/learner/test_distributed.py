@@ -22,7 +22,6 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import TrainingError
-from gvm_stream.learner.batch import Row
 from gvm_stream.learner.checkpoint import Saver, complete_checkpoints, read_trainer_state
 from gvm_stream.learner.distributed import Ranks, balance, gather_weights, join_ranks, shard, weights_of
 from gvm_stream.learner.model import load_model
@@ -30,6 +29,7 @@ from gvm_stream.learner.publisher import canary_of
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import Canary, TrainGroup
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
+from tests.support.samples import sample
 from tests.support.stream_processes import (
     CONFIG,
     ROOT,
@@ -282,14 +282,11 @@ def test_a_learner_on_two_ranks_is_interrupted_and_resumed(tmp_path: Path) -> No
 
 def test_rows_are_divided_by_tokens_and_each_has_one_place() -> None:
     lengths = [9, 40, 1, 7, 7, 30, 12]
-    rows = [
-        Row(0, i, 1, np.zeros(length, np.int32), np.zeros(length - 1, np.float32), 1.0, 1.0)
-        for i, length in enumerate(lengths)
-    ]
+    rows = [sample([0] * length, 1, i) for i, length in enumerate(lengths)]
     parts = [balance(rows, Ranks(rank, 2)) for rank in range(2)]
-    assert sorted(row.work for part in parts for row in part) == list(range(7))
-    assert [sum(row.tokens.size for row in part) for part in parts] == [56, 50]
-    assert [row.work for row in balance(rows[:1], Ranks(1, 2))] == []
+    assert sorted(row.rollout_id for part in parts for row in part) == list(range(7))
+    assert [sum(row.length for row in part) for part in parts] == [56, 50]
+    assert [row.rollout_id for row in balance(rows[:1], Ranks(1, 2))] == []
 
 
 def environment_of(pid: int) -> list[str]:

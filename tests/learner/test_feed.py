@@ -77,7 +77,7 @@ class Stage:
 @asynccontextmanager
 async def feed_of(stream: StreamSection) -> AsyncIterator[Feed]:
     health = Health(stream.progress_s)
-    make = partial(Feed, stream, name="learner", agreed={"k": "v"}, checkpoints=(0, 4), health=health)
+    make = partial(Feed, stream, name="learner", shared_config={"k": "v"}, checkpoints=(0, 4), health=health)
     feed = await trio.to_thread.run_sync(make)
     try:
         yield feed
@@ -145,10 +145,10 @@ async def test_a_restarted_allocator_is_told_again_what_it_has_not_acknowledged(
 
         async def restart() -> None:
             await stage.next(m.BatchRequest(step=5))
-            stage.allocator.say(m.Settled(step=3))
+            stage.allocator.say(m.StepAck(step=3))
             assert (await stage.restart()).step == 5
             await stage.next(PUBLISHED, DONE, CHECKPOINTED, m.BatchRequest(step=5))
-            stage.allocator.say(m.Settled(step=4))
+            stage.allocator.say(m.StepAck(step=4))
             assert (await stage.restart()).step == 5  # a second time: only what is still open
             await stage.next(PUBLISHED, CHECKPOINTED, m.BatchRequest(step=5))
             stage.allocator.say(batch(5))
@@ -318,7 +318,7 @@ async def test_before_the_end_it_is_waited_for_that_what_was_done_is_safe() -> N
         settled = trio.Event()
 
         async def settle() -> None:
-            await trio.to_thread.run_sync(stage.feed.settle, 10)
+            await trio.to_thread.run_sync(stage.feed.wait_for_acks, 10)
             settled.set()
 
         nursery.start_soon(settle)
@@ -326,7 +326,7 @@ async def test_before_the_end_it_is_waited_for_that_what_was_done_is_safe() -> N
         assert (await stage.restart()).step == 5
         await stage.next(DONE)
         assert not settled.is_set()
-        stage.allocator.say(m.Settled(step=4))
+        stage.allocator.say(m.StepAck(step=4))
         await settled.wait()
 
 
@@ -334,7 +334,7 @@ async def test_what_was_done_is_given_up_after_the_patience() -> None:
     stream = local_stream()
     async with feed_of(stream) as feed:
         feed.send(DONE)
-        await trio.to_thread.run_sync(feed.settle, 0.1)  # nobody is there
+        await trio.to_thread.run_sync(feed.wait_for_acks, 0.1)  # nobody is there
 
 
 async def test_nothing_is_repeated_after_the_goodbye() -> None:

@@ -25,17 +25,21 @@ from gvm_stream.config import (
 from gvm_stream.errors import ConfigError, TrainingError
 from gvm_stream.estimators.advantages import ADVANTAGES, Advantage, Group, Rloo
 from gvm_stream.estimators.losses import LOSSES, Loss, PpoClip, Responses
+from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.main import main
-from gvm_stream.learner.objective import Objective
+from gvm_stream.methods import load_methods
 
 
-def objective(learner: Mapping[str, object], max_tokens: int = 100) -> Objective:
-    return Objective.of(
-        Config(
-            model=ModelSection(path="-"),
-            data=DataSection(train="-"),
-            sampling=SamplingSection(max_tokens=max_tokens),
-            learner=msgspec.convert(learner, LearnerSection),
+def objective(learner: Mapping[str, object], max_tokens: int = 100) -> TrainingObjective:
+    return TrainingObjective.of(
+        load_methods(
+            Config(
+                model=ModelSection(path="-"),
+                data=DataSection(train="-"),
+                sampling=SamplingSection(max_tokens=max_tokens),
+                learner=msgspec.convert(learner, LearnerSection),
+            ),
+            "all",
         )
     )
 
@@ -44,7 +48,7 @@ def coefficients(
     aggregate: str, weights: list[float], lengths: list[list[int]], power: float = 1.0
 ) -> list[list[float]]:
     o = objective({"aggregate": aggregate, "delta_l_power": power}, max_tokens=10)
-    return [c.tolist() for c in o.coefficients(weights, [np.array(row, float) for row in lengths])]
+    return [c.tolist() for c in o.loss_weights(weights, [np.array(row, float) for row in lengths])]
 
 
 def test_coefficients_of_sequence_aggregates_by_hand() -> None:
@@ -86,7 +90,7 @@ def test_allocated_coefficients_come_out_as_the_allocator_made_them() -> None:
     group = Group(np.ones(3), np.ones(3), np.array([0.5, 0.0, -0.25]), size=3, prior=(1.0, 1.0))
     o = objective({})
     (advantages,) = o.advantage.of_batch([group])
-    (share, _) = o.coefficients([1.0, 3.0], [group.lengths, np.ones(7)])
+    (share, _) = o.loss_weights([1.0, 3.0], [group.lengths, np.ones(7)])
     np.testing.assert_allclose(advantages * share, group.coefficients / 4)  # the prompt has a quarter of all weight
 
 
@@ -101,7 +105,7 @@ def test_rloo_with_uneven_groups_estimates_the_policy_gradient_without_bias() ->
     sampled = [rng.choice(5, size=2 + i % 5, p=pi) for i in range(6000)]
     groups = [Group(reward[a], np.ones(len(a)), np.zeros(len(a)), len(a), (1.0, 1.0)) for a in sampled]
     advantages = Rloo().of_batch(groups)
-    shares = objective({}).coefficients([1.0] * len(groups), [g.lengths for g in groups])
+    shares = objective({}).loss_weights([1.0] * len(groups), [g.lengths for g in groups])
 
     def column(values: list[Floats]) -> Tensor:
         return torch.from_numpy(np.concatenate(values))[:, None]
@@ -133,7 +137,7 @@ def test_gvpo_has_the_gradient_of_the_group_variance() -> None:
     a = torch.from_numpy(o.advantage.of_batch([group])[0])[:, None]
     leaf = own.clone().requires_grad_()
     r = Responses.of(leaf, torch.zeros_like(own), torch.ones_like(own, dtype=torch.bool), a, peers)
-    (share,) = o.coefficients([1.0], [group.lengths])
+    (share,) = o.loss_weights([1.0], [group.lengths])
     (found,) = torch.autograd.grad((o.loss.terms(r) * torch.from_numpy(share)[:, None]).sum(), leaf)
     torch.testing.assert_close(found[:, 0], expected)
 

@@ -110,11 +110,11 @@ def saved_after(*steps: int) -> list[Checkpoint]:
 
 def test_a_learner_with_checkpoints_does_not_begin_again_because_the_allocator_has_lost_its_state() -> None:
     with pytest.raises(ModelError, match=r'knows of 0 batches, .* saved after 4: .* with model\.path = "step-8"$'):
-        history(saved_after(8, 4), start=0, settled=0)
+        history(saved_after(8, 4), start=0, committed=0)
     with pytest.raises(ModelError, match="goes on from batch 4, for which there is no checkpoint"):
-        history(saved_after(8, 6), start=4, settled=7)
-    assert history(saved_after(8, 4), start=4, settled=6) == saved_after(4)
-    assert history(saved_after(1), start=0, settled=0) == []  # trained on, and killed before the allocator knew
+        history(saved_after(8, 6), start=4, committed=7)
+    assert history(saved_after(8, 4), start=4, committed=6) == saved_after(4)
+    assert history(saved_after(1), start=0, committed=0) == []  # trained on, and killed before the allocator knew
 
 
 def test_a_version_is_named_only_when_the_one_before_is_announced(uninterrupted: tuple[Path, ScriptedFeed]) -> None:

@@ -15,10 +15,10 @@ from transformers import LlamaForCausalLM
 from gvm_stream.config import Config, LearnerSection, ModelSection
 from gvm_stream.estimators.advantages import Rloo
 from gvm_stream.estimators.losses import PolicyGradient, Responses, kl_terms
-from gvm_stream.learner import logprobs as logprobs_module
+from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import checkpoint_layers
-from gvm_stream.learner.objective import Objective
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models import logprobs as logprobs_module
 from gvm_stream.wire.messages import TrainGroup
 from tests.support.kl_reference import ESTIMATORS, Estimator, moved_model, ragged
 from tests.support.training import first_gradient, good_and_bad, make_config, make_model, score, train
@@ -98,8 +98,8 @@ def test_penalty_and_bonus_add_to_the_terms_of_any_loss_and_leave_the_padding_al
     mask = torch.tensor([[True, True, True], [True, False, False]])
     column = torch.ones(2, 1, dtype=torch.float64)
     r = Responses.of(logp.where(mask, 0), sampled.where(mask, 0), mask, column, column)
-    plain = Objective(Rloo(), PolicyGradient(), "seq_sum", 1.0, 10)
-    both = Objective(Rloo(), PolicyGradient(), "seq_sum", 1.0, 10, 0.3, "k3", 0.2)
+    plain = TrainingObjective(Rloo(), PolicyGradient(), "seq_sum", 1.0, 10)
+    both = TrainingObjective(Rloo(), PolicyGradient(), "seq_sum", 1.0, 10, 0.3, "k3", 0.2)
     expected = plain.terms(r, None, entropies) + 0.3 * kl_terms(r, reference, "k3").where(mask, 0)
     torch.testing.assert_close(both.terms(r, reference, entropies), expected - 0.2 * entropies.where(mask, 0))
     assert not both.terms(r, reference, entropies)[~mask].any()

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -12,9 +11,10 @@ from torch import Tensor
 
 from gvm_stream.config import LearnerSection, ModelSection
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.model import response_logprobs
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models.forward import response_logprobs
+from gvm_stream.models.packing import pack
+from tests.support.samples import sample
 from tests.support.training import (
     PROMPT,
     bits,
@@ -42,11 +42,8 @@ def test_training_raises_the_probability_of_the_rewarded_response() -> None:
 def test_padded_log_probs_equal_those_of_each_row_alone() -> None:
     model = make_model()
     responses = [[4, 5, 6, 7, 8, 9], [10], [11, 4, 11]]
-    rows = [
-        Row(0, w, len(PROMPT), np.array(PROMPT + r, np.int32), np.zeros(len(r), np.float32), 1.0, 1.0)
-        for w, r in enumerate(responses)
-    ]
-    longer_prompt = replace(rows[0], prompt_length=len(PROMPT) + 2, logprobs=rows[0].logprobs[2:])
+    rows = [sample(PROMPT + r, len(PROMPT), w) for w, r in enumerate(responses)]
+    longer_prompt = sample(PROMPT + responses[0], len(PROMPT) + 2)
     (batch,) = pack([*rows, longer_prompt], 1000)
     found = response_logprobs(model, batch, temperature=0.7)
     expected = [score(model, r, 0.7) for r in (responses[0], responses[0], responses[2], responses[1])]

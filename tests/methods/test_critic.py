@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -13,11 +14,11 @@ from gvm_stream.estimators.advantages import Group
 from gvm_stream.estimators.critic import States
 from gvm_stream.estimators.poise import CrossRollout, Poise
 from gvm_stream.estimators.ridge import Ridge
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.hooks import states as hooks
-from gvm_stream.learner.hooks.states import StateReader
-from gvm_stream.learner.model import logprobs_and_entropies, response_states
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.methods import Forward, critic
+from gvm_stream.models.packing import pack
+from gvm_stream.sample import SampleKind
+from tests.support.samples import learner_of, sample, token_ids
 from tests.support.tiny_models import tiny_model
 from tests.support.training import first_gradient, good_and_bad, group, make_config, make_model, rollout, train
 
@@ -122,35 +123,32 @@ def test_the_mean_gradient_is_that_of_the_expected_reward() -> None:
 @pytest.mark.parametrize("numbers", [126, 5])
 def test_states_are_those_of_a_plain_forward_pass(monkeypatch: pytest.MonkeyPatch, numbers: int) -> None:
     """Of the third of three layers, in a ragged batch with a demonstration."""
-    monkeypatch.setattr(hooks, "NUMBERS", numbers)
-    monkeypatch.setattr(hooks, "DEPTH", 0.5)
+    monkeypatch.setattr(critic, "NUMBERS", numbers)
+    monkeypatch.setattr(critic, "DEPTH", 0.5)
     model = tiny_model("qwen2", 0).eval()
-    reader = StateReader(model)
-    rows = []
-    for work, (prompt, length) in enumerate([(3, 14), (5, 2), (1, 1), (4, 10)], start=-1):
-        tokens = RANDOM.integers(4, 60, prompt + length).astype(np.int32)
-        rows.append(Row(0, work, prompt, tokens, np.zeros(length, np.float32), 1.0, 1.0))
-    (batch,) = pack(rows, 1000)
-    with torch.no_grad(), reader.reading() as hidden:
-        states = response_states(model, batch)
-        _, entropies = logprobs_and_entropies(model, batch, states, 1.0)
-    found = dict(zip(batch.works, reader.reduced(hidden[0], batch, entropies), strict=True))
+    passes, reader = learner_of(make_config(LearnerSection(advantage="poise")), model)
+    shapes = enumerate([(3, 14), (5, 2), (1, 1), (4, 10)])
+    rows = [sample(RANDOM.integers(4, 60, prompt + length), prompt, index) for index, (prompt, length) in shapes]
+    rows[0] = msgspec.structs.replace(rows[0], kind=SampleKind.DEMONSTRATION)
+    with torch.no_grad():
+        passes._forward(Forward(pack(rows, 1000)[0], first_pass=True, seed=0), {})
+    found = reader.states
 
     for row in rows:
         with torch.no_grad():
-            out = model(torch.from_numpy(row.tokens.astype(np.int64))[None], output_hidden_states=True)
+            out = model(torch.from_numpy(token_ids(row).astype(np.int64))[None], output_hidden_states=True)
         layer = out.hidden_states[2][0]
         numbers_of = (layer / layer.abs().mean(1, keepdim=True)).clamp(-5, 5) @ reader._projection
-        probabilities = out.logits[0, row.prompt_length - 1 : -1].softmax(-1)
+        probabilities = out.logits[0, row.prompt_ids.size - 1 : -1].softmax(-1)
         uncertain = -(probabilities * probabilities.log()).sum(1)
-        assert_allclose(found[row.work].prompt, numbers_of[row.prompt_length - 1], atol=1e-4)
-        if row.work < 0:
-            assert np.isnan(found[row.work].response).all()
+        assert_allclose(found[row.key].prompt, numbers_of[row.prompt_ids.size - 1], atol=1e-4)
+        if row.kind is SampleKind.DEMONSTRATION:
+            assert np.isnan(found[row.key].response).all()
             continue
-        end = numbers_of[row.prompt_length :][-10:].mean(0)
+        end = numbers_of[row.prompt_ids.size :][-10:].mean(0)
         spread = uncertain.std(correction=0)
         expected = torch.cat([end, torch.stack([uncertain.mean(), spread, uncertain.max()])])
-        assert_allclose(found[row.work].response, expected, atol=2e-3)
+        assert_allclose(found[row.key].response, expected, atol=2e-3)
 
 
 def test_the_first_batch_has_no_baseline_and_later_ones_learn_from_it() -> None:

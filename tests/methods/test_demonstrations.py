@@ -14,13 +14,13 @@ from torch import Tensor
 
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection
 from gvm_stream.estimators.advantages import Allocated, Group, Opob
-from gvm_stream.estimators.demonstrations import DEMONSTRATIONS, Demonstrations, Dypo, Egspo, Hapo
+from gvm_stream.estimators.demonstrations import DEMONSTRATIONS, Demonstrations, Egspo, Hapo
 from gvm_stream.estimators.losses import LOSSES, Gvpo, Responses
 from gvm_stream.estimators.routed import RoutedLoss
-from gvm_stream.learner.batch import plan_batch
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import TrainGroup
-from tests.support.train_groups import RLOO, group, int32, rollout
+from tests.support.samples import token_ids
+from tests.support.train_groups import RLOO, group, int32, planned, rollout
 from tests.support.training import PROMPT, first_gradient, make_config, make_model, score, train
 from tests.support.training import group as scored_group
 from tests.support.training import rollout as scored_rollout
@@ -59,17 +59,17 @@ def test_hapo_leaves_groups_with_enough_successes_alone() -> None:
 
 def test_hapo_makes_a_solution_one_more_rollout_of_a_failed_group() -> None:
     failed = shown(group(3, rollout(1, 0.0), rollout(2, 0.0), prior=(1e-3, 1e3)), 20, 21, 22)
-    plan = plan_batch([failed], replace(RLOO, demonstrations=Hapo()), 1)
-    assert [(r.advantage, r.coefficient) for r in plan.rows] == [(-0.5, 1 / 3), (-0.5, 1 / 3), (1.0, 1 / 3)]
-    assert plan.rows[-1].tokens.tolist() == [1, 2, 3, 20, 21, 22]
+    plan = planned([failed], RLOO, 1, shown="hapo")
+    assert [(r.advantage, r.loss_weight) for r in plan.rows] == [(-0.5, 1 / 3), (-0.5, 1 / 3), (1.0, 1 / 3)]
+    assert token_ids(plan.rows[-1]).tolist() == [1, 2, 3, 20, 21, 22]
     assert plan.fates == {"trained": (1, 2), "zero_signal": (), "stale": ()}
     assert plan.zero_signal_groups == 0
 
 
 def test_a_solution_beside_allocated_coefficients_has_its_reward_as_advantage() -> None:
     failed = shown(group(3, rollout(1, 0.0), rollout(2, 0.0, lag=5), prior=(1e-3, 1e3)), 20)
-    plan = plan_batch([failed], replace(RLOO, advantage=Allocated(), demonstrations=Hapo()), 1)
-    assert [(r.advantage, r.coefficient) for r in plan.rows] == [(1.0, 0.5)]
+    plan = planned([failed], replace(RLOO, advantage=Allocated()), 1, shown="hapo")
+    assert [(r.advantage, r.loss_weight) for r in plan.rows] == [(1.0, 0.5)]
     assert plan.fates == {"trained": (), "zero_signal": (1,), "stale": (2,)}
 
 
@@ -77,21 +77,20 @@ def test_dypo_is_supervised_without_success_and_reinforcement_otherwise() -> Non
     failed, mixed = (
         shown(group(g, rollout(2 * g, reward), rollout(2 * g + 1, 0.0)), 20, 21) for g, reward in ((1, 0.0), (2, 1.0))
     )
-    plan = plan_batch([failed, mixed], replace(RLOO, demonstrations=Dypo(strength=0.5)), 1)
-    assert [(r.group, r.advantage) for r in plan.rows] == [(1, 0.5), (2, 1.0), (2, -1.0)]
+    plan = planned([failed, mixed], RLOO, 1, shown="dypo", strength=0.5)
+    assert [(r.group_id, r.advantage) for r in plan.rows] == [(1, 0.5), (2, 1.0), (2, -1.0)]
     assert plan.fates["zero_signal"] == (2, 3)
 
 
 def test_a_solution_beside_a_group_without_signal_does_not_make_its_rollouts_comparable() -> None:
     failed = shown(group(1, rollout(1, 0.0)), 20)
-    plan = plan_batch([failed], replace(RLOO, advantage=Opob(), demonstrations=Dypo()), 1)
-    assert ([r.advantage for r in plan.rows], plan.compared) == ([1.0], {})
+    plan = planned([failed], replace(RLOO, advantage=Opob()), 1, shown="dypo")
+    assert ([r.advantage for r in plan.rows], plan.compared) == ([1.0], ())
 
 
 def test_egspo_shows_solutions_in_its_first_batches_only() -> None:
     solved = shown(group(1, rollout(1, 1.0)), 20)
-    objective = replace(RLOO, demonstrations=Egspo(warm_up=2))
-    assert [len(plan_batch([solved], objective, 1, step).rows) for step in range(4)] == [1, 1, 0, 0]
+    assert [len(planned([solved], RLOO, 1, step, "egspo", warm_up=2).rows) for step in range(4)] == [1, 1, 0, 0]
 
 
 def test_egspo_damps_all_tokens_but_those_with_the_highest_entropy_of_each_response() -> None:
@@ -107,7 +106,7 @@ def test_egspo_damps_all_tokens_but_those_with_the_highest_entropy_of_each_respo
 @pytest.mark.parametrize("solution", [(), (20,) * 101])
 def test_a_prompt_without_a_solution_that_fits_has_no_demonstration(solution: tuple[int, ...]) -> None:
     failed = shown(group(1, rollout(1, 0.0)), *solution)
-    assert plan_batch([failed], replace(RLOO, demonstrations=Dypo()), 1).rows == ()
+    assert planned([failed], RLOO, 1, shown="dypo").rows == ()
 
 
 def supervised_gradient(solution: list[int]) -> Tensor:
@@ -213,5 +212,7 @@ class Always(Demonstrations, frozen=True):
 
 def test_without_a_method_solutions_change_nothing() -> None:
     mixed = group(1, rollout(1, 1.0), rollout(2, 0.0))
-    plans = [plan_batch([g], RLOO, 1) for g in (mixed, shown(mixed, 20))]
-    assert [[(r.work, r.advantage, r.coefficient) for r in p.rows] for p in plans] == [[(1, 1, 0.5), (2, -1, 0.5)]] * 2
+    plans = [planned([g], RLOO, 1) for g in (mixed, shown(mixed, 20))]
+    assert [[(r.rollout_id, r.advantage, r.loss_weight) for r in p.rows] for p in plans] == [
+        [(1, 1, 0.5), (2, -1, 0.5)]
+    ] * 2

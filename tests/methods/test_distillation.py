@@ -5,7 +5,6 @@ import math
 import shutil
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -15,15 +14,15 @@ from transformers import PreTrainedModel
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.estimators.losses import Distill, DistillTopK, Lesson, Responses, reverse_kl
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.distributed import Ranks
-from gvm_stream.learner.logprobs import likeliest_tokens, token_logprobs
-from gvm_stream.learner.model import load_model, response_logprobs
-from gvm_stream.learner.teachers import find_teacher
+from gvm_stream.estimators.losses import Distill, DistillTopK, Responses, TeacherLogprobs, reverse_kl
+from gvm_stream.learner.model import load_model
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models.forward import response_logprobs
+from gvm_stream.models.logprobs import likeliest_tokens, token_logprobs
+from gvm_stream.models.packing import pack
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
 from tests.support import ROOT
+from tests.support.samples import sample, teacher_of
 
 ARITHMETIC = ROOT / "examples" / "arithmetic" / "model"
 
@@ -44,7 +43,7 @@ def lesson(learner: Tensor, teacher: Tensor, sampled: Tensor, top_k: int) -> Res
     """One response with a token at every place, sampled by the learner itself."""
     best = teacher.topk(top_k).indices
     chosen = learner.gather(1, sampled[:, None]).T
-    taught = Lesson(
+    taught = TeacherLogprobs(
         sampled=teacher.gather(1, sampled[:, None]).T, teacher=teacher.gather(1, best)[None],
         learner=learner.gather(1, best)[None],
     )  # fmt: skip
@@ -97,7 +96,7 @@ def test_the_truncated_divergences_of_a_worked_example() -> None:
     # The learner gives 1/2, 1/4, 1/4 and the teacher 1/4, 1/4, 1/2; its two likeliest tokens are the last and another.
     learner = torch.tensor([[[1 / 4, 1 / 2]]]).log()
     teacher = torch.tensor([[[1 / 2, 1 / 4]]]).log()
-    taught = Lesson(torch.zeros(1, 1), teacher, learner)
+    taught = TeacherLogprobs(torch.zeros(1, 1), teacher, learner)
     # 1/4 log 1/2 + 1/2 log 2, and for the rest 1/4 log 1.
     assert float(reverse_kl(taught, rest=True)) == pytest.approx(math.log(2) / 4, abs=1e-6)
     # Normalised: 1/3 and 2/3 against 2/3 and 1/3.
@@ -183,11 +182,10 @@ def test_the_learner_comes_closer_to_its_teacher_although_nothing_was_rewarded(l
 def test_a_teacher_scores_as_a_plain_forward_pass_does(tmp_path: Path) -> None:
     folder = teacher_in(tmp_path / "teacher")
     given = config("--learner.loss=distill", f"--learner.teacher={folder}", "--sampling.temperature=0.7")
-    teacher = find_teacher(given, Ranks())
-    assert teacher is not None
+    teacher = teacher_of(given)
     rows = [
-        Row(0, 0, 3, np.arange(9, dtype=np.int32), np.zeros(6, np.float32), 0.0, 1.0),
-        Row(1, 1, 2, np.arange(5, dtype=np.int32), np.zeros(3, np.float32), 0.0, 1.0),
+        sample(range(9), 3),
+        sample(range(5), 2, 1),
     ]
     (batch,) = pack(rows, 1000)
     (scores,) = teacher.scores([batch])
@@ -210,7 +208,7 @@ def test_a_teacher_with_other_tokens_is_refused(tmp_path: Path) -> None:
     with pytest.raises(
         ModelError, match=r"has other tokens than model.path = .*: '1' is \d+ for the model and \d+ for"
     ):
-        find_teacher(config("--learner.loss=distill", f"--learner.teacher={folder}"), Ranks())
+        teacher_of(config("--learner.loss=distill", f"--learner.teacher={folder}"))
 
 
 @pytest.mark.parametrize(

@@ -17,16 +17,17 @@ from transformers import AutoTokenizer
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored
 from gvm_stream.config import Config, DataSection, EnvironmentSection, LearnerSection, ModelSection, VerifierSection
-from gvm_stream.config.file import agreed_values, load_config
+from gvm_stream.config.file import load_config, shared_config_of
 from gvm_stream.config.verifier import OverlongSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Group
 from gvm_stream.estimators.losses import PolicyGradient
 from gvm_stream.estimators.with_answers import Brpo, Remax
-from gvm_stream.learner.batch import pack, plan_batch
-from gvm_stream.learner.objective import Objective
-from gvm_stream.producers import extra_answers
-from gvm_stream.producers.engine import Request
+from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.methods import load_methods
+from gvm_stream.methods.extra_answers import ExtraAnswersMethod
+from gvm_stream.models.packing import pack
+from gvm_stream.producers.engines.base import Request
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.messages import ToAllocator
@@ -35,6 +36,7 @@ from gvm_stream.wire.payload import unpack
 from tests.support import ROOT, train_groups
 from tests.support.doubles import ENDLESS
 from tests.support.sessions import FOR_EVER, Stage, order, staged
+from tests.support.train_groups import planned
 
 NAN = math.nan
 
@@ -139,20 +141,20 @@ def test_the_gradient_of_the_budgets_is_unbiased(prior: Any) -> None:
 
 def test_tokens_get_their_own_advantages_in_a_batch() -> None:
     brpo = Brpo(budgets=(2,), samples=1, prior="uniform")
-    objective = Objective(brpo, PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=8)
+    objective = TrainingObjective(brpo, PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=8)
     long = replace(train_groups.rollout(1, 1.0, length=4), answers=(0.0,))
-    plan = plan_batch([train_groups.group(1, long, train_groups.rollout(2, 0.0, length=1))], objective, 1)
+    plan = planned([train_groups.group(1, long, train_groups.rollout(2, 0.0, length=1))], objective, 1)
     (batch,) = pack(plan.rows, 1000)
-    assert batch.works == (1, 2)
+    assert [one.rollout_id for one in batch.samples] == [1, 2]
     # Returns of the first: 0.5 and 0.5; of the second: 0 and 0.
     assert batch.advantages.tolist() == [[0.5, 0.5, 0.5, 0.5], [-0.5, 0.0, 0.0, 0.0]]
     # A batch from before the advantage was chosen has no extra answers.
-    old = plan_batch([train_groups.group(1, train_groups.rollout(1, 1.0))], _with(Remax()), 1)
+    old = planned([train_groups.group(1, train_groups.rollout(1, 1.0))], _with(Remax()), 1)
     assert (old.rows, old.zero_signal_groups) == ((), 1)
 
 
-def _with(advantage: Remax) -> Objective:
-    return Objective(advantage, PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=8)
+def _with(advantage: Remax) -> TrainingObjective:
+    return TrainingObjective(advantage, PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=8)
 
 
 # --- configuration ---
@@ -178,30 +180,36 @@ def test_what_does_not_go_with_extra_answers_is_refused(sections: dict[str, Any]
         Config(**{"model": ModelSection(path="m"), "data": DataSection(train="t"), "learner": learner, **sections})
 
 
-def test_a_class_of_the_user_cannot_have_extra_answers() -> None:
-    learner = LearnerSection(advantage=f"{__name__}:Own")
-    config = Config(model=ModelSection(path="m"), data=DataSection(train="t"), learner=learner)
-    with pytest.raises(ConfigError, match="which producers make only for the advantages of gvm-stream itself"):
-        Objective.of(config)
+def test_a_class_of_the_user_has_extra_answers_where_it_is_imported() -> None:
+    def requests(advantage: str, user_code: str) -> int:
+        config = Config(
+            model=ModelSection(path="m"), data=DataSection(train="t"), learner=LearnerSection(advantage=advantage)
+        )
+        return load_methods(config, user_code).num_extra_requests
+
+    assert [requests(f"{__name__}:Own", user_code) for user_code in ("none", "shared", "all")] == [0, 1, 1]
+    assert requests("on_the_learner_only:Own", "shared") == 0
 
 
 def test_all_processes_must_know_an_advantage_with_extra_answers() -> None:
     def agreed(advantage: str) -> str | None:
         learner = LearnerSection(advantage=advantage)
         config = Config(model=ModelSection(path="m"), data=DataSection(train="t"), learner=learner)
-        return agreed_values(config).get("learner.advantage")
+        return shared_config_of(config).get("learner.advantage")
 
     assert [agreed("remax"), agreed("grpo")] == ["remax", None]
 
 
 def test_the_cost_of_a_rollout_includes_its_extra_answers() -> None:
-    def most_cost(**learner: Any) -> int | None:
+    def max_cost(**learner: Any) -> int | None:
         section = LearnerSection(**learner)
-        return Config(model=ModelSection(path="m"), data=DataSection(train="t"), learner=section).most_cost
+        return load_methods(
+            Config(model=ModelSection(path="m"), data=DataSection(train="t"), learner=section), "none"
+        ).max_cost
 
-    assert most_cost() == 512
-    assert most_cost(advantage="remax") == 1024
-    assert most_cost(advantage="brpo", advantage_options={"samples": 2, "answer_tokens": 10}) == 512 + 3 * 2 * 10
+    assert max_cost() == 512
+    assert max_cost(advantage="remax") == 1024
+    assert max_cost(advantage="brpo", advantage_options={"samples": 2, "answer_tokens": 10}) == 512 + 3 * 2 * 10
 
 
 # --- producer ---
@@ -226,7 +234,7 @@ async def rollouts(stage: Stage, count: int) -> list[m.Rollout]:
     found: list[m.Rollout] = []
     while len(found) < count:
         message = await told(stage)
-        assert isinstance(message, m.Rollouts)
+        assert isinstance(message, m.RolloutReport)
         stage.allocator.say(m.Received(seq=message.seq))
         found += message.rollouts
     return sorted(found, key=lambda rollout: rollout.work)
@@ -269,8 +277,9 @@ def test_the_text_that_forces_an_answer_is_the_marker_and_leaves_room_for_one() 
     def forcing(*options: str) -> str:
         given = ["learner.advantage=brpo", "allocation.coefficient=reinforce", *options]
         config = load_config(ROOT / "examples" / "arithmetic.toml", given)
-        tokens = extra_answers._forcing(config)
-        return str(AutoTokenizer.from_pretrained(config.model.path).decode(tokens.tolist()))
+        method = load_methods(config, "shared").requests
+        method.setup_producer()
+        return str(AutoTokenizer.from_pretrained(config.model.path).decode(method.forcing_ids.tolist()))
 
     assert forcing() == "\n####"
     assert forcing('learner.advantage_options={text="=", budgets=[78]}') == "="
@@ -282,7 +291,8 @@ async def test_answers_are_forced_after_a_part_of_the_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The scripted engine repeats its prompt, and the verifier takes the response for the reward."""
-    monkeypatch.setattr(extra_answers, "_forcing", lambda config: np.array([ord(".")], np.int32))
+    monkeypatch.setattr(ExtraAnswersMethod, "setup_producer", lambda self: None)
+    monkeypatch.setattr(ExtraAnswersMethod, "forcing_ids", np.array([ord(".")], np.int32), raising=False)
     verifier = VerifierSection(
         kind="python", function="tests.support.verifier_faults:misbehave", overlong=OverlongSection(mode="score")
     )

@@ -14,10 +14,12 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.losses import Responses
 from gvm_stream.estimators.routed import RoutedLoss, RoutedResponses, Rspo
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.hooks.routers import Routers
-from gvm_stream.learner.model import checkpoint_layers, response_states
+from gvm_stream.learner.model import checkpoint_layers
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.methods import Forward
+from gvm_stream.models.forward import response_states
+from gvm_stream.models.packing import pack
+from tests.support.samples import learner_of, sample, token_ids
 from tests.support.tiny_models import tiny_model
 from tests.support.training import good_and_bad, make_config, make_model
 
@@ -40,11 +42,11 @@ def mixture(family: str) -> PreTrainedModel:
     return MixtralForCausalLM(shape).eval()
 
 
-def router_logprobs(model: PreTrainedModel, row: Row) -> Tensor:
+def router_logprobs(model: PreTrainedModel, row: Sample) -> Tensor:
     """[layers, T, experts], where the response tokens of a row are predicted: what transformers itself reports."""
     with torch.no_grad():
-        out = model(torch.from_numpy(row.tokens.astype(np.int64))[None], output_router_logits=True)
-    return torch.stack(out.router_logits)[:, row.prompt_length - 1 : -1].log_softmax(-1)
+        out = model(torch.from_numpy(token_ids(row).astype(np.int64))[None], output_router_logits=True)
+    return torch.stack(out.router_logits)[:, row.prompt_ids.size - 1 : -1].log_softmax(-1)
 
 
 @pytest.mark.parametrize("checkpointed", [False, True])
@@ -55,23 +57,21 @@ def test_the_shift_is_that_of_the_experts_that_were_chosen_before(family: str, c
         checkpoint_layers(model)
     random = np.random.default_rng(0)
     rows = [
-        Row(0, work, prompt, random.integers(4, 60, prompt + length).astype(np.int32), np.zeros(length, "f"), 1.0, 1.0)
+        sample(random.integers(4, 60, prompt + length), prompt, work)
         for work, (prompt, length) in enumerate([(3, 5), (6, 2), (1, 1)])
     ]
     (batch,) = pack(rows, 1000)
-    routers = Routers(model, "rspo")
-    with torch.no_grad(), routers.first_pass(batch) as routes:
-        response_states(model, batch)
-    before = {row.work: router_logprobs(model, row) for row in rows}
+    passes, method = learner_of(make_config(LearnerSection(loss="rspo")), model)
+    method.before_batch([[batch], []], lambda batch: response_states(model, batch))
+    before = {row.rollout_id: router_logprobs(model, row) for row in rows}
     with torch.no_grad():
         for parameter in model.parameters():
             parameter += 0.05 * torch.randn_like(parameter)
-    with routers.later_pass(batch, routes) as moved:
-        states = response_states(model, batch)
-    states.sum().backward()  # a checkpointed layer runs once more here
-    assert len(moved) == 2
-    found = torch.zeros(batch.mask.shape).index_put(batch.index[:2], torch.stack(moved).mean(0))
-    for k, work in enumerate(batch.works):
+    forward = Forward(batch, first_pass=False, seed=0)
+    passes._forward(forward, {})
+    forward.hidden_states.sum().backward()  # a checkpointed layer runs once more here
+    found = forward.responses.router_shift
+    for k, work in enumerate([one.rollout_id for one in batch.samples]):
         chosen = before[work].topk(2).indices
         shift = (router_logprobs(model, rows[work]) - before[work]).gather(2, chosen).abs().mean((0, 2))
         assert shift.min() > 1e-3

@@ -13,18 +13,21 @@ from gvm_stream.broker.journal import Asked, decode_entry, encode_entry
 from gvm_stream.broker.peers import Peer
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.config import Config, DataSection, ModelSection
-from gvm_stream.data.prompts import Prompt
-from gvm_stream.data.starts import Starts, drawn_length
+from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
 SOLUTION = np.arange(100, 140, dtype="<i4").tobytes()
-PROMPT = Prompt(id="train-1", text="?", tokens=np.arange(5, dtype="<i4").tobytes(), answer="1", solution=SOLUTION)
+
+
+PROMPT_IDS, SOLUTION_IDS = np.arange(5, dtype=np.int32), np.frombuffer(SOLUTION, "<i4")
 
 
 def lengths(step: int, room: int = 100) -> list[int]:
-    return [drawn_length(PROMPT, group, step, steps=4, room=room) for group in range(3000)]
+    data = DataSection(train="-", solution_column="solution", solution_starts=4, max_prompt_tokens=room)
+    method = load_methods(Config(model=ModelSection(path="-"), data=data), "none").prompts
+    return [method.drawn_length(step, group, PROMPT_IDS, SOLUTION_IDS) for group in range(3000)]
 
 
 @pytest.mark.parametrize(("step", "most"), [(0, 20), (2, 10), (4, 0), (9, 0)])
@@ -50,35 +53,6 @@ def test_starts_need_a_column_with_solutions(keys: dict[str, Any], found: str) -
         Config(model=ModelSection(path="-"), data=DataSection(train="-", **keys))
 
 
-def visit(starts: Starts, group: int, *verdicts: bool) -> int:
-    """Visit a prompt that has never succeeded by itself, and return after how many tokens."""
-    tokens = starts.next_length("train-1", most=20)
-    starts.begin(group, group, tokens)
-    for verdict in verdicts:
-        starts.observe(group, group, verdict)
-    starts.end(group, group, "train-1")
-    starts.settle(group)
-    return tokens
-
-
-def test_the_part_is_halved_after_a_success_and_doubled_after_a_failure() -> None:
-    starts = Starts()
-    verdicts = [
-        (True, False),
-        (False, True),
-        (False, False),
-        (),
-        (True,),
-        (True,),
-        (True,),
-        (True,),
-        (False,),
-        (False,),
-    ]
-    assert [visit(starts, group, *given) for group, given in enumerate(verdicts)] == [20, 10, 5, 10, 10, 5, 2, 1, 0, 1]
-    assert visit(starts, 99) == 2
-
-
 class Allocator:
     """One prompt at a time with a solution of 40 tokens, sampled by one producer and settled batch by batch."""
 
@@ -89,15 +63,15 @@ class Allocator:
         self.prompts = msgspec.structs.replace(prompt_set(1), train=train, heldout=())
         self.saved = Saved(snapshot=None, journal=[])
         self.begin()
-        self.work.published(0, 0)
+        self.dispatcher.published(0, 0)
 
     def begin(self) -> None:
         """Start, or start again after a kill, from what is on disk alone."""
-        self.work = Dispatcher(self.config, self.prompts, Metrics("allocator"), durable=True)
-        self.work.restore(self.saved, self.prompts, self.config)
+        self.dispatcher = Dispatcher(self.config, self.prompts, Metrics("allocator"), durable=True)
+        self.dispatcher.restore(self.saved, self.prompts, self.config)
 
     def commit(self, *, snapshot: bool = False) -> None:
-        changes = self.work.take_changes(snapshot=snapshot)
+        changes = self.dispatcher.take_changes(snapshot=snapshot)
         assert changes is not None
         if changes.snapshot is None:
             self.saved.journal.extend(changes.journal)
@@ -105,23 +79,23 @@ class Allocator:
             self.saved = Saved(snapshot=changes.snapshot, journal=[])
 
     def orders(self, step: int) -> list[m.WorkOrder]:
-        self.peer = Peer(b"p", "producer", "p", 1, heard_at=0.0, joined_at=0.0, slots=9, version=step)
-        return [order for _, work in self.work.dispatch([self.peer], 0.0) for order in work.orders]
+        self.peer = Peer(b"p", "producer", "p", 1, last_seen_at=0.0, joined_at=0.0, slots=9, version=step)
+        return [order for _, work in self.dispatcher.dispatch([self.peer], 0.0) for order in work.orders]
 
     def visit(self, step: int, *rewards: float) -> int:
         """Return after how many tokens of the solution the rollouts of this batch started."""
         orders = self.orders(step)
         assert len({order.prompt_tokens for order in orders}) == 1
-        self.work.receive(
+        self.dispatcher.receive(
             self.peer,
             [rollout_of(o, reward=r, version=step) for o, r in zip(orders, rewards, strict=True)],
             1.0,
             stopping=False,
         )
-        batch = self.work.batch(step)
+        batch = self.dispatcher.batch(step)
         assert batch is not None
         assert batch.groups[0].prompt_tokens == orders[0].prompt_tokens
-        self.work.settle(done(batch, step + 1), 1.0)
+        self.dispatcher.commit(done(batch, step + 1), 1.0)
         return len(orders[0].prompt_tokens) // 4 - 2
 
 
@@ -134,9 +108,15 @@ def test_only_a_prompt_that_never_succeeded_by_itself_starts_within_its_solution
     assert [allocator.visit(step, *given) for step, given in enumerate(rewards)] == [0, 20, 10, 5, 2, 1, 0, 0, 0]
 
 
+def test_the_part_is_halved_after_a_success_and_doubled_after_a_failure() -> None:
+    allocator = Allocator(solution_after_failure=True)
+    rewards = [FAILED, MIXED, MIXED, FAILED, MIXED, MIXED, MIXED, MIXED, FAILED, FAILED, FAILED]
+    assert [allocator.visit(step, *given) for step, given in enumerate(rewards)] == [0, 20, 10, 5, 10, 5, 2, 1, 0, 1, 2]
+
+
 def test_successes_with_a_given_part_do_not_count_for_the_prompt() -> None:
     allocator = Allocator(solution_after_failure=True)
-    state = allocator.work.state.allocator
+    state = allocator.dispatcher.state.allocator
     allocator.visit(0, *FAILED)
     before = state.estimates.posterior(np.array([0]), 1).mean().item()
     allocator.visit(1, 1.0, 1.0, 1.0)
@@ -158,7 +138,7 @@ def test_after_a_kill_the_same_parts_are_given(keys: dict[str, Any], snapshot: b
     assert len({length for length, _ in lengths}) > 2
     killed.commit()
     killed.begin()
-    ours, theirs = killed.work.state.state_dict(), spared.work.state.state_dict()
+    ours, theirs = killed.dispatcher.state.state_dict(), spared.dispatcher.state.state_dict()
     assert ours["starts"] == theirs["starts"]
     assert ours["allocator"]["estimates"] == theirs["allocator"]["estimates"]
 
@@ -169,19 +149,19 @@ def test_a_visit_under_way_keeps_its_start_after_a_kill() -> None:
     before = allocator.orders(1)
     allocator.commit()
     allocator.begin()
-    work = [allocator.work.state.allocator.ledger.item(order.work) for order in before]
-    assert [allocator.work._order(item) for item in work if item is not None] == before
+    work = [allocator.dispatcher.state.allocator.ledger.item(order.work) for order in before]
+    assert [allocator.dispatcher._order(item) for item in work if item is not None] == before
     assert len(before[0].prompt_tokens) // 4 == 2 + 20
 
 
 def test_a_journal_of_an_older_version_draws_the_lengths_it_had() -> None:
     allocator = Allocator(solution_starts=9)
     (first, *_) = allocator.orders(0)
-    journal = [decode_entry(entry) for entry in (allocator.work.take_changes() or Changes()).journal]
-    older = [msgspec.structs.replace(e, starts=()) if isinstance(e, Asked) else e for e in journal]
+    journal = [decode_entry(entry) for entry in (allocator.dispatcher.take_changes() or Changes()).journal]
+    older = [msgspec.structs.replace(e, choices=()) if isinstance(e, Asked) else e for e in journal]
     assert older != journal
     allocator.saved = Saved(snapshot=None, journal=[encode_entry(entry) for entry in older])
     allocator.begin()
-    item = allocator.work.state.allocator.ledger.item(first.work)
+    item = allocator.dispatcher.state.allocator.ledger.item(first.work)
     assert item is not None
-    assert allocator.work._order(item) == first
+    assert allocator.dispatcher._order(item) == first

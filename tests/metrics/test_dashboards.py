@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from gvm_stream.metrics import TABLE
-from gvm_stream.metrics.dashboards.queries import Query, Selector, of_dashboards, selectors
+from gvm_stream.metrics.dashboards.queries import Query, SeriesSelector, of_dashboards, selectors
 from tests.support import ROOT
 from tests.support.dashboards import EXPOSED, unknown_parts
 
@@ -36,8 +36,8 @@ def test_what_does_not_exist_is_found() -> None:
 def test_selectors_are_read_from_a_query() -> None:
     expr = 'sum(rate(gvm_rollouts_total{outcome="failed", run=~".*"}[1m])) > on (run) up'
     assert selectors(expr) == [
-        Selector("gvm_rollouts_total", {"outcome": "failed"}, 'gvm_rollouts_total{outcome="failed", run=~".*"}'),
-        Selector("up", {}, "up"),
+        SeriesSelector("gvm_rollouts_total", {"outcome": "failed"}, 'gvm_rollouts_total{outcome="failed", run=~".*"}'),
+        SeriesSelector("up", {}, "up"),
     ]
 
 

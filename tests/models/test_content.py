@@ -14,9 +14,9 @@ import pytest
 from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 
 from gvm_stream.broker.joining import check_hello
-from gvm_stream.config.file import agreed_values, load_config
-from gvm_stream.config.model_content import model_content
+from gvm_stream.config.file import load_config, shared_config_of
 from gvm_stream.errors import StreamError
+from gvm_stream.models.content import model_content
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
 from tests.support import ROOT
@@ -26,7 +26,7 @@ MODEL = EXAMPLE.parent / "arithmetic" / "model"
 
 
 def values(model):
-    return agreed_values(load_config(EXAMPLE, [f"--model.path={model}"]))
+    return shared_config_of(load_config(EXAMPLE, [f"--model.path={model}"]))
 
 
 def join(theirs, ours):
@@ -102,7 +102,7 @@ def test_a_hub_model_is_the_same_as_its_copy_in_a_folder(tmp_path):
     shutil.copytree(MODEL, cached / "snapshots" / ("0" * 40))
     (cached / "refs").mkdir()
     (cached / "refs" / "main").write_text("0" * 40)
-    code = "import gvm_stream.config.model_content as m, json; print(json.dumps(m.model_content('somebody/tiny')))"
+    code = "import gvm_stream.models.content as m, json; print(json.dumps(m.model_content('somebody/tiny')))"
     done = subprocess.run(
         [sys.executable, "-c", code],
         env={**os.environ, "HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"},

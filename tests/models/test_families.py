@@ -10,27 +10,26 @@ from safetensors.torch import load_file, save_file
 
 from gvm_stream.commands.preflight import TESTED, preflight
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.learner import batch, logprobs
-from gvm_stream.learner.distributed import Ranks
-from gvm_stream.learner.energy import lm_head_energies, parameter_energies
-from gvm_stream.learner.model import load_model, response_logprobs
-from gvm_stream.learner.teachers import find_teacher
-from gvm_stream.learner.teachers.base import UNKNOWN_LOGPROB
+from gvm_stream.learner.model import load_model
+from gvm_stream.methods.distillation import UNKNOWN_LOGPROB
+from gvm_stream.models import logprobs, packing
 from gvm_stream.models.files import max_positions, text_settings
+from gvm_stream.models.forward import response_logprobs
+from gvm_stream.models.grad_norm import lm_head_grad_sq_norms
 from gvm_stream.models.precision import _Float32Products
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.self_test import learner_logprobs
 from tests.support.families import FAMILIES, TEXT, save_family
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_life import live_shortly, short_config
+from tests.support.samples import exact_grad_sq_norms, sample, teacher_of
 from tests.support.tiny_models import random_prompts, requests_for, run
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 
 def micro_batch(tokens):
-    row = batch.Row(0, 0, 1, np.array(tokens, np.int32), np.zeros(len(tokens) - 1, np.float32), 1.0, 1.0)
-    return batch.pack([row], 1000)[0]
+    return packing.micro_batch([sample(tokens, 1)])
 
 
 @pytest.mark.parametrize("chunk", [1 << 27, 640])
@@ -39,7 +38,7 @@ def test_scaled_capped_and_biased_logits_have_the_gradient_of_a_plain_pass(tmp_p
     monkeypatch.setattr(logprobs, "CHUNK", chunk)
     model, rows = load_model(str(save_family(family, tmp_path)), "float32", "cpu"), micro_batch(range(10, 30))
     found = response_logprobs(model, rows, 0.7)[0]
-    plain = (model(rows.tokens).logits[0, :-1] / 0.7).log_softmax(-1).gather(1, rows.tokens[0, 1:, None])[:, 0]
+    plain = (model(rows.token_ids).logits[0, :-1] / 0.7).log_softmax(-1).gather(1, rows.token_ids[0, 1:, None])[:, 0]
     torch.testing.assert_close(found, plain)
     gradients = [torch.autograd.grad(one.sum(), list(model.parameters())) for one in (found, plain)]
     torch.testing.assert_close(*gradients, atol=1e-3, rtol=1e-4)
@@ -50,8 +49,8 @@ def test_energies_follow_a_cap(method):
     torch.manual_seed(0)
     hidden, weight, tokens = torch.randn(6, 8), torch.randn(20, 8, requires_grad=True), torch.arange(6)
     total = (2 * (hidden @ weight.T / 2).tanh() / 0.7).log_softmax(-1).diagonal().sum()
-    found = lm_head_energies(hidden, weight, tokens, [6], temperature=0.7, softcap=2.0, method=method)
-    torch.testing.assert_close(found, parameter_energies(total[None], [weight]))
+    found = lm_head_grad_sq_norms(hidden, weight, tokens, [6], temperature=0.7, softcap=2.0, method=method)
+    torch.testing.assert_close(found, exact_grad_sq_norms(total[None], [weight]))
 
 
 def test_another_family_is_tried_before_a_run_and_by_the_learner(tmp_path, monkeypatch):
@@ -115,7 +114,7 @@ def test_the_context_window_follows_the_scaling_of_positions(rope, expected):
 @pytest.mark.parametrize(("family", "last", "shared"), [("Llama", 127, 128), ("Qwen2", 191, 160)])
 def test_a_teacher_with_other_padding_speaks_of_the_tokens_that_both_have(tmp_path, family, last, shared):
     config = short_config(Row(family, teacher="teacher"), tmp_path, "learner.teacher_top_k=500")
-    (scores,) = find_teacher(config, Ranks()).scores([micro_batch([5, last, 7])])
+    (scores,) = teacher_of(config).scores([micro_batch([5, last, 7])])
     assert sorted(scores.tokens[0].tolist()) == list(range(shared))
     torch.testing.assert_close(scores.logprobs.exp().sum(1), torch.ones(2))
     assert (scores.sampled == UNKNOWN_LOGPROB).tolist() == [last >= shared, False]

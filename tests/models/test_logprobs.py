@@ -13,10 +13,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
 
 from gvm_stream.errors import ModelError
-from gvm_stream.learner import logprobs as module
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.logprobs import token_energies, token_logprobs
-from gvm_stream.learner.model import checkpoint_layers, load_model, response_logprobs
+from gvm_stream.learner.model import checkpoint_layers, load_model
+from gvm_stream.models import logprobs as module
+from gvm_stream.models.forward import response_logprobs
+from gvm_stream.models.logprobs import token_grad_sq_norms, token_logprobs
+from gvm_stream.models.packing import pack
+from gvm_stream.sample import Sample
+from tests.support.samples import sample, token_ids
 from tests.support.tiny_models import FAMILIES, VOCABULARY, random_prompts, save_tiny_model, tiny_model
 
 
@@ -69,7 +72,7 @@ def test_energies_of_tokens_are_those_of_the_gradient_in_the_logits(
     torch.manual_seed(0)
     hidden, weight, tokens = torch.randn(11, 4), torch.randn(9, 4), torch.arange(11) % 9
     monkeypatch.setattr(module, "CHUNK", per_chunk * 9)
-    found = token_energies(hidden, weight, tokens, 0.7)
+    found = token_grad_sq_norms(hidden, weight, tokens, 0.7)
     logits = (hidden @ weight.T).double().requires_grad_()
     logprobs = torch.log_softmax(logits / 0.7, -1).gather(1, tokens[:, None]).sum()
     (gradient,) = torch.autograd.grad(logprobs, logits)
@@ -102,7 +105,7 @@ def test_under_autocast_products_are_in_bfloat16_and_sums_in_float32() -> None:
     tokens = torch.arange(40)
     with torch.autocast("cpu", torch.bfloat16):
         found, entropies = token_logprobs(hidden, weight, tokens, 1.0)
-        energies = token_energies(hidden.bfloat16(), weight, tokens, 1.0)
+        energies = token_grad_sq_norms(hidden.bfloat16(), weight, tokens, 1.0)
     exact, _ = by_softmax(hidden, weight, tokens, 1.0)
     scores = torch.log_softmax((hidden.bfloat16() @ weight.bfloat16().T).float(), -1)
     torch.testing.assert_close(entropies, -(scores.exp() * scores).sum(-1), atol=1e-5, rtol=0)
@@ -116,24 +119,24 @@ def test_under_autocast_products_are_in_bfloat16_and_sums_in_float32() -> None:
         assert (gradient - expected).norm() < 0.02 * expected.norm()
 
 
-def make_rows() -> list[Row]:
+def make_rows() -> list[Sample]:
     """Prompts and responses of 1 to 20 tokens; log-probs at sampling do not matter here."""
     prompts, responses = random_prompts(8, seed=1), random_prompts(8, seed=2)
     return [
-        Row(0, i, prompt.size, np.concatenate([prompt, response]), np.zeros(response.size, np.float32), 1.0, 1.0)
+        sample(np.concatenate([prompt, response]), prompt.size, i)
         for i, (prompt, response) in enumerate(zip(prompts, responses, strict=True))
     ]
 
 
-def gradient_and_logprobs(model: PreTrainedModel, rows: list[Row], most: int) -> tuple[Tensor, dict[int, Tensor]]:
+def gradient_and_logprobs(model: PreTrainedModel, rows: list[Sample], most: int) -> tuple[Tensor, dict[int, Tensor]]:
     """Of the sum of squared log-probs; log-probs by row."""
     found: list[Tensor] = []
     for batch in pack(rows, most):
         logprobs = response_logprobs(model, batch, 0.7)
         logprobs.square().sum().backward()  # type: ignore[no-untyped-call]
         found += logprobs.detach()
-    by_length = sorted(rows, key=lambda row: row.tokens.size, reverse=True)
-    each = {row.work: values[: row.logprobs.size] for row, values in zip(by_length, found, strict=True)}
+    by_length = sorted(rows, key=lambda row: row.length, reverse=True)
+    each = {row.rollout_id: values[: row.logprobs.size] for row, values in zip(by_length, found, strict=True)}
     gradient = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])
     model.zero_grad()
     return gradient, each
@@ -147,12 +150,12 @@ def test_log_probs_and_gradients_are_those_of_each_response_alone(family: str) -
     alone, each = gradient_and_logprobs(model, rows, 1)
     together, packed = gradient_and_logprobs(model, rows, 200)
     for row in rows:
-        ids = torch.from_numpy(row.tokens.astype(np.int64))
+        ids = torch.from_numpy(token_ids(row).astype(np.int64))
         with torch.no_grad():
-            logits = model(ids[None]).logits[0, row.prompt_length - 1 : -1]
-        expected = torch.log_softmax(logits / 0.7, -1).gather(1, ids[row.prompt_length :, None])[:, 0]
-        torch.testing.assert_close(each[row.work], expected, atol=1e-5, rtol=0)
-        torch.testing.assert_close(packed[row.work], expected, atol=1e-5, rtol=0)
+            logits = model(ids[None]).logits[0, row.prompt_ids.size - 1 : -1]
+        expected = torch.log_softmax(logits / 0.7, -1).gather(1, ids[row.prompt_ids.size :, None])[:, 0]
+        torch.testing.assert_close(each[row.rollout_id], expected, atol=1e-5, rtol=0)
+        torch.testing.assert_close(packed[row.rollout_id], expected, atol=1e-5, rtol=0)
     assert (together - alone).norm() < 1e-5 * alone.norm()
 
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gvm_stream.producers.credits import Credits
-from gvm_stream.producers.engine import EngineLoad
+from gvm_stream.producers.engines.base import EngineLoad
 
 
 def load(running: int, preemptions: int) -> EngineLoad:

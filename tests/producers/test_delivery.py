@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.allocator.types import Failed
-from gvm_stream.producers.delivery import HOLD_S, MOST_PER_MESSAGE, Delivery
+from gvm_stream.producers.delivery import HOLD_S, MAX_PER_MESSAGE, Delivery
 from gvm_stream.wire import messages as m
 
 RESEND_S = 1.0
@@ -23,11 +23,11 @@ class Cable:
     """In place of the link: what is sent lies in a queue."""
 
     def __init__(self) -> None:
-        self.sent: deque[m.Rollouts] = deque()
+        self.sent: deque[m.RolloutReport] = deque()
         self.silent_since: float | None = None
 
     async def send(self, message: m.ToAllocator) -> None:
-        assert isinstance(message, m.Rollouts)
+        assert isinstance(message, m.RolloutReport)
         self.sent.append(message)
 
     def take(self) -> list[list[int]]:
@@ -41,14 +41,14 @@ class Receiver:
     """The allocator's rule: the next number is taken, any other is answered with what has been taken."""
 
     def __init__(self) -> None:
-        self.heard = 0
+        self.last_seq = 0
         self.arrived: list[int] = []
 
-    def receive(self, message: m.Rollouts) -> int:
-        if message.seq == self.heard + 1:
-            self.heard = message.seq
+    def receive(self, message: m.RolloutReport) -> int:
+        if message.seq == self.last_seq + 1:
+            self.last_seq = message.seq
             self.arrived += [rollout.work for rollout in message.rollouts]
-        return self.heard
+        return self.last_seq
 
 
 def order(work: int, attempt: int = 0) -> m.WorkOrder:
@@ -85,20 +85,20 @@ async def test_rollouts_that_end_together_share_a_message(autojump_clock: trio.t
         assert [message.seq for message in cable.sent] == [1, 2]
         assert cable.take() == [[0, 1, 2], [3]]
         await finish(delivery, *range(4, 104))
-        assert [len(works) for works in cable.take()] == [MOST_PER_MESSAGE, 100 - MOST_PER_MESSAGE]
+        assert [len(works) for works in cable.take()] == [MAX_PER_MESSAGE, 100 - MAX_PER_MESSAGE]
 
 
 async def test_a_rollout_stays_in_hand_until_it_is_received(autojump_clock: trio.testing.MockClock) -> None:
     async with delivering(1, 2, 3) as (delivery, _):
         await finish(delivery, 1)
         await finish(delivery, 2)
-        assert delivery.in_hand.keys() == {1, 2, 3}
+        assert delivery.in_flight.keys() == {1, 2, 3}
         delivery.received(1)
-        assert delivery.in_hand.keys() == {2, 3}
+        assert delivery.in_flight.keys() == {2, 3}
         delivery.received(1)
-        assert delivery.in_hand.keys() == {2, 3}
+        assert delivery.in_flight.keys() == {2, 3}
         delivery.received(2)
-        assert delivery.in_hand.keys() == {3}
+        assert delivery.in_flight.keys() == {3}
 
 
 async def test_all_that_is_missing_is_sent_again_in_order_until_it_is_received(
@@ -166,7 +166,7 @@ async def test_work_given_again_is_still_in_hand_when_its_older_attempt_is_recei
         await finish(delivery, 1)
         delivery.take([order(1, attempt=1)])
         delivery.received(1)
-        assert delivery.in_hand == {1: 1}
+        assert delivery.in_flight == {1: 1}
 
 
 class Channel:
@@ -206,14 +206,14 @@ class Channel:
             case "restart":
                 down.clear()
                 await self._delivery.resend()
-        in_hand = self._delivery.in_hand.keys()
+        in_hand = self._delivery.in_flight.keys()
         assert in_hand | set(self.arrived) == set(range(self._ended)), "neither in hand nor arrived"
 
-    async def settle(self) -> None:
+    async def commit(self) -> None:
         """The faults are over."""
         self._answers.clear()
         with trio.fail_after(100 * RESEND_S):
-            while self._delivery.in_hand:
+            while self._delivery.in_flight:
                 await trio.sleep(RESEND_S)
                 while self._cable.sent:
                     await self.act("carry", 0)
@@ -235,6 +235,6 @@ def test_every_rollout_arrives_once_and_in_order_whatever_is_lost_repeated_or_ov
             channel = Channel(delivery, cable)
             for action, index in actions:
                 await channel.act(action, index)
-            await channel.settle()
+            await channel.commit()
 
     trio.run(play, clock=trio.testing.MockClock(autojump_threshold=0))

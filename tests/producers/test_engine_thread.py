@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from gvm_stream.errors import ModelError
-from gvm_stream.producers.engine import Completion, Engine, Request
 from gvm_stream.producers.engine_thread import (
     Completed,
     EngineDied,
@@ -21,6 +20,7 @@ from gvm_stream.producers.engine_thread import (
     WeightsLoaded,
     run_engine,
 )
+from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.wire.messages import Canary
 from tests.support.doubles import ENDLESS, ScriptedEngine
 

@@ -7,17 +7,16 @@ import torch
 from transformers.utils import ModelOutput
 
 from gvm_stream.config import Config
-from gvm_stream.config.file import load_config
 from gvm_stream.errors import DataError
-from gvm_stream.learner.batch import pack, plan_batch
-from gvm_stream.learner.model import response_logprobs
-from gvm_stream.learner.objective import Objective
-from gvm_stream.producers.engine import Completion
+from gvm_stream.models.forward import response_logprobs
+from gvm_stream.models.packing import pack
+from gvm_stream.producers.engines.base import Completion
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable
 from gvm_stream.weights.causal_lm import load_causal_lm
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
-from tests.support.episodes import ROOT, configured, ended, environments, request
+from tests.support.episodes import configured, ended, environments, request
+from tests.support.train_groups import RLOO, planned
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(400)]
 
@@ -97,8 +96,8 @@ def assert_only_sampled_tokens_are_trained_on(config: Config, completions: list[
     group = TrainGroup(
         group=0, prompt="train-1", prompt_tokens=bytes(4), weight=1.0, prior=(1.0, 1.0), rollouts=rollouts
     )
-    plan = plan_batch([group], Objective.of(load_config(ROOT / "examples" / "arithmetic_groups.toml")), 1)
-    assert [row.work for row in plan.rows] == [0, 1, 1]
+    plan = planned([group], RLOO, 1)
+    assert [row.rollout_id for row in plan.rows] == [0, 1, 1]
     model = load_causal_lm(config.model.path, dtype=torch.float32, device=torch.device("cpu"), max_length=300)
     model.requires_grad_()
     (batch,) = pack(plan.rows, 10**6)
@@ -115,7 +114,7 @@ def assert_only_sampled_tokens_are_trained_on(config: Config, completions: list[
 
     with model.base_model.register_forward_hook(keep):
         response_logprobs(model, batch, 1.0)[batch.mask].sum().backward()
-    predicts = torch.zeros_like(batch.tokens, dtype=torch.bool)
+    predicts = torch.zeros_like(batch.token_ids, dtype=torch.bool)
     row, _, position = batch.index
     predicts[row, position - 1] = True
     gradient = states[0].grad

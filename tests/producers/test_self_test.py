@@ -12,7 +12,7 @@ import torch
 from transformers import RepetitionPenaltyLogitsProcessor, TemperatureLogitsWarper, TopPLogitsWarper
 
 from gvm_stream.errors import ModelError
-from gvm_stream.producers.engine import Completion, Engine, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.self_test import TEMPERATURES, judge, self_test
 from tests.support.tiny_models import full_forward_logprobs, save_tiny_model

@@ -16,7 +16,7 @@ from gvm_stream.config import (
 )
 from gvm_stream.errors import ModelError
 from gvm_stream.producers import engine_thread
-from gvm_stream.producers.engine import EngineLoad
+from gvm_stream.producers.engines.base import EngineLoad
 from gvm_stream.producers.weight_updates import LOAD_ATTEMPTS, TOLERANCE
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.payload import unpack
@@ -95,7 +95,7 @@ async def test_work_that_was_taken_for_lost_and_is_ordered_again_ends_once_for_e
         ended: list[tuple[int, int, type]] = []
         while len(ended) < 3:
             message = await stage.allocator.receive()
-            assert isinstance(message, m.Rollouts)
+            assert isinstance(message, m.RolloutReport)
             stage.allocator.say(m.Received(seq=message.seq))
             ended += [(r.work, r.attempt, type(r.outcome)) for r in message.rollouts]
         assert sorted(ended, key=repr) == [(1, 0, Cancelled), (1, 1, Scored), (3, 0, Scored)]
@@ -138,7 +138,7 @@ async def test_an_order_that_crosses_the_farewell_goes_back_too(tmp_path: Path) 
         assert await stage.allocator.receive() == m.Ask(slots=0, version=0)
         found: dict[int, m.Rollout] = {}
         while not isinstance(message := await stage.allocator.receive(), m.Goodbye):
-            assert isinstance(message, m.Rollouts)
+            assert isinstance(message, m.RolloutReport)
             stage.allocator.say(m.Received(seq=message.seq))
             found.update((rollout.work, rollout) for rollout in message.rollouts)
     assert found.keys() <= {1, 2}
@@ -150,10 +150,10 @@ async def test_a_restarted_allocator_hears_what_is_in_hand_and_gets_what_it_had_
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
         stage.allocator.say(m.Work(orders=(order(1, "4", "4"), order(2, ENDLESS), order(3, "4", "4", attempt=2))))
-        sent: list[m.Rollouts] = []
+        sent: list[m.RolloutReport] = []
         while sum(len(message.rollouts) for message in sent) < 2:
             message = await stage.allocator.receive()
-            assert isinstance(message, m.Rollouts)
+            assert isinstance(message, m.RolloutReport)
             sent.append(message)
         stage.allocator.say(m.Unknown(), m.Unknown())
         hello = await stage.allocator.receive()

@@ -8,12 +8,12 @@ import msgspec
 
 from gvm_stream.allocator import (
     ClosedGroup,
-    Fate,
+    Disposition,
     OnlineAllocator,
     Rollouts,
     Scored,
     Settings,
-    Told,
+    TellResult,
     WorkItem,
 )
 from gvm_stream.allocator.types import Outcome
@@ -38,7 +38,7 @@ def scored(reward: float = 1.0, *, tokens: int = 10, version: int = 0, energy: f
     return Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=version, energy=energy)
 
 
-def tell(a: OnlineAllocator, item: WorkItem, outcome: Outcome) -> Told:
+def tell(a: OnlineAllocator, item: WorkItem, outcome: Outcome) -> TellResult:
     return a.tell(item.work, item.attempt, outcome)
 
 
@@ -47,9 +47,9 @@ def tell_all(a: OnlineAllocator, items: list[WorkItem], outcome: Outcome) -> lis
 
 
 def train(a: OnlineAllocator, version: int) -> tuple[ClosedGroup, ...]:
-    groups = a.batch(a.settled_steps)
+    groups = a.batch(a.committed_steps)
     assert groups is not None
-    a.settle(a.settled_steps, version, {Fate.TRAINED: [m.work for group in groups for m in group.members]})
+    a.commit(a.committed_steps, version, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
     return groups
 
 
@@ -59,12 +59,12 @@ def run_steps(
     """The next batches, each trained on once it is complete."""
     batches = []
     for _ in range(steps):
-        while a.batch(a.settled_steps) is None:
-            items = a.ask(1000, a.settled_steps)
+        while a.batch(a.committed_steps) is None:
+            items = a.ask(1000, a.committed_steps)
             assert items
             for item in items:
                 tell(a, item, outcome(item))
-        batches.append(train(a, a.settled_steps + 1))
+        batches.append(train(a, a.committed_steps + 1))
     return batches
 
 

@@ -14,9 +14,9 @@ import pytest
 from gvm_stream.allocator import (
     Cancelled,
     ClosedGroup,
+    Disposition,
     Expired,
     Failed,
-    Fate,
     Log,
     OnlineAllocator,
     Own,
@@ -26,8 +26,8 @@ from gvm_stream.allocator import (
     Rollouts,
     Scored,
     Settings,
+    TellResult,
     Tokens,
-    Told,
     Unscorable,
     Variance,
     WorkItem,
@@ -113,7 +113,7 @@ class World:
 
     def act(self) -> None:
         """Something happens."""
-        actions: list[Callable[[], None]] = [self.ask, self.tell, self.tell, self.tell, self.energy, self.settle]
+        actions: list[Callable[[], None]] = [self.ask, self.tell, self.tell, self.tell, self.energy, self.commit]
         odd: list[Callable[[], None]] = [self.repeat, self.report_late, self.drop, self.quarantine, self.add]
         self.chance.choice(odd if self.chance.random() < 0.1 else actions)()
         self.check()
@@ -121,12 +121,12 @@ class World:
     def finish(self) -> None:
         """Everything that is issued is told, and nothing odd happens any more."""
         for _ in range(10_000):
-            if self.allocator.settled_steps == self.allocator.settings.steps or self.allocator.exhausted:
+            if self.allocator.committed_steps == self.allocator.settings.steps or self.allocator.exhausted:
                 break
             self.ask(slots=8, behind=0)
             while self.running:
                 self.tell(faults=0.0)
-            self.settle()
+            self.commit()
         else:
             pytest.fail("no end")
         while self.running:
@@ -134,7 +134,7 @@ class World:
         self.check()
 
     def ask(self, slots: int | None = None, behind: int | None = None) -> None:
-        a, newest = self.allocator, self.allocator.settled_steps
+        a, newest = self.allocator, self.allocator.committed_steps
         version = max(0, newest - (self.chance.randrange(3) if behind is None else behind))
         for item in a.ask(self.chance.randrange(8) if slots is None else slots, version):
             assert newest <= item.step <= newest + a.settings.max_lag
@@ -162,7 +162,7 @@ class World:
             self.kept[item.work] = outcome.tokens
         self.take(told)
 
-    def take(self, told: Told) -> None:
+    def take(self, told: TellResult) -> None:
         drain = self.allocator.settings.on_close == "drain"
         for group in told.closed:
             under_way = {key for key, (item, _) in self.running.items() if item.group == group.group}
@@ -195,43 +195,47 @@ class World:
             tokens=tokens,
             seconds=1.0,
             oldest_version=version,
-            newest_version=chance.choice([None, self.allocator.settled_steps]),
+            newest_version=chance.choice([None, self.allocator.committed_steps]),
             energy=chance.choice([None, chance.random() * tokens]),
             entropy=chance.choice([None, chance.random()]),
         )
 
     def energy(self) -> None:
         work = self.chance.choice([*self.kept, 10**6])
-        if self.allocator.observe_energy(work, self.chance.random()):
+        if self.allocator.observe_grad_sq_norm(work, self.chance.random()):
             assert work in self.kept
-            assert not self.allocator.observe_energy(work, 1.0)
+            assert not self.allocator.observe_grad_sq_norm(work, 1.0)
 
-    def settle(self) -> None:
+    def commit(self) -> None:
         a = self.allocator
-        groups = a.batch(a.settled_steps)
+        groups = a.batch(a.committed_steps)
         if groups is None:
             return
-        fates: dict[Fate, list[int]] = {Fate.TRAINED: [], Fate.ZERO_SIGNAL: [], Fate.STALE: []}
+        fates: dict[Disposition, list[int]] = {
+            Disposition.TRAINED: [],
+            Disposition.ZERO_SIGNAL: [],
+            Disposition.STALE: [],
+        }
         for group in groups:
             for member in group.members:
-                assert a.settled_steps - member.oldest_version <= a.settings.max_lag
+                assert a.committed_steps - member.oldest_version <= a.settings.max_lag
                 fates[self.chance.choice(list(fates))].append(member.work)
                 assert self.kept.pop(member.work) == member.tokens
         self.settled.append(groups)
-        a.settle(a.settled_steps, a.settled_steps + 1, fates)
+        a.commit(a.committed_steps, a.committed_steps + 1, fates)
 
     def repeat(self) -> None:
         work, attempt = self.chance.choice([*self.ended, (10**6, 0), (-3, 0), (0, 0)])
         if (work, attempt) not in self.gone:
             told = self.allocator.tell(work, attempt, Failed(reason="again", tokens=5))
-            assert told == Told(Reception.DUPLICATE if (work, attempt) in self.ended else Reception.UNKNOWN)
+            assert told == TellResult(Reception.DUPLICATE if (work, attempt) in self.ended else Reception.UNKNOWN)
 
     def report_late(self) -> None:
         if self.gone:
             key = self.chance.choice(list(self.gone))
             more = self.chance.randrange(9)
             told = self.allocator.tell(*key, Cancelled(reason="late", tokens=self.gone.pop(key) + more))
-            assert told == Told(Reception.DUPLICATE)
+            assert told == TellResult(Reception.DUPLICATE)
             self.spent += more
 
     def drop(self) -> None:
@@ -263,8 +267,8 @@ class World:
         assert a.ledger.conserved()
         assert {(item.work, item.attempt) for item in a.ledger.running()} == self.running.keys()
         assert a.account.generated == self.spent
-        assert a.account.tokens[Fate.PENDING] == sum(self.kept.values())
-        assert a.account.rollouts[Fate.PENDING] == len(self.kept)
+        assert a.account.tokens[Disposition.PENDING] == sum(self.kept.values())
+        assert a.account.rollouts[Disposition.PENDING] == len(self.kept)
         assert a.account.rollouts.total() == a.ledger.ended.total()
         assert min(a.account.tokens.values(), default=0) >= 0
         assert a.prompts.num_usable == len(set(a.prompts.ids) - set(a.quarantined) - set(a.retired))

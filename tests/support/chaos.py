@@ -166,7 +166,7 @@ async def torment(
     with trio.fail_after(timeout_s):
         async with (
             cluster(folder, producers) as running,
-            open_link(config.stream, role="observer", name="chaos", agreed={}, patience_s=60) as link,
+            open_link(config.stream, role="observer", name="chaos", shared_config={}, timeout_s=60) as link,
         ):
             at, plan = every, kinds(running.names, random.Random(seed))
             while (generated := await rollouts_so_far(link, running)) is not None:

@@ -14,7 +14,7 @@ from contextlib import closing
 from pathlib import Path
 
 from gvm_stream.config import Config
-from gvm_stream.config.file import agreed_values, load_config
+from gvm_stream.config.file import load_config, shared_config_of
 from gvm_stream.files import write_atomically
 from gvm_stream.learner.feed import Feed
 from gvm_stream.logs import set_up_logging
@@ -110,7 +110,9 @@ def main() -> None:
     root = Path(config.run.dir)
     model = Model(root / "checkpoints")
     checkpoints, health = model.checkpoints(), Health(60)
-    feed = Feed(config.stream, name="learner", agreed=agreed_values(config), checkpoints=checkpoints, health=health)
+    feed = Feed(
+        config.stream, name="learner", shared_config=shared_config_of(config), checkpoints=checkpoints, health=health
+    )
     with closing(feed):
         train(config, feed, model, root, step_s=0.4)
 

@@ -14,7 +14,7 @@ import zmq
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
-from gvm_stream.producers.engine import Completion, EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.wire.codec import decode_to_allocator, encode
 from gvm_stream.wire.messages import Heartbeat, ToAllocator, ToPeer
 from gvm_stream.wire.sockets import bind_router

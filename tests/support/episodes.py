@@ -12,8 +12,8 @@ import trio
 
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.producers.engine import Completion, Request
 from gvm_stream.producers.engine_thread import Completed, Event, run_engine
+from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.episodes import Episodes, run_environments
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.verify.verdict import VerifyItem

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.policies import Coefficient, Outcomes, View
+from gvm_stream.allocator.policies import Coefficient, Outcomes, PromptStats
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 Beta = tuple[float, float]
@@ -26,7 +26,7 @@ def view(
     entropy: list[float] | None = None,
     step: int = 0,
     steps: int | None = None,
-) -> View:
+) -> PromptStats:
     """Of prompts with these posteriors, alike in what is not given. Positions start at 100."""
     count = len(betas)
     a, b = np.array(betas).T
@@ -34,7 +34,7 @@ def view(
     def ones(given: list[float] | None) -> Floats:
         return np.ones(count) if given is None else np.array(given)
 
-    return View(
+    return PromptStats(
         prompts=np.arange(100, 100 + count),
         posterior=Posterior.of(a, b),
         energy_success=ones(success),

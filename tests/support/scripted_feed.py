@@ -26,7 +26,7 @@ class ScriptedFeed:
         *,
         final: bool = True,
     ) -> None:
-        self._batches, self._next_step, self._settled, self._dies_at = batches, next_step, settled, dies_at
+        self._batches, self._next_step, self._committed, self._dies_at = batches, next_step, settled, dies_at
         self._final = final
         self.stop: Stop | None = None
         self.interrupted = False
@@ -37,7 +37,7 @@ class ScriptedFeed:
         return SharedFeed(self, Ranks())  # type: ignore[arg-type]
 
     def join(self) -> Welcome:
-        return Welcome(run="test", next_step=self._next_step, settled=self._settled, weights=None)
+        return Welcome(run="test", next_step=self._next_step, settled=self._committed, weights=None)
 
     def batch(self, step: int) -> Batch | None:
         assert step == self._next_step, "batches are asked for in order, each once"
@@ -52,7 +52,7 @@ class ScriptedFeed:
     def wait_for_stop(self) -> None:
         self.stop = Stop(reason="all steps are done", final=self._final)
 
-    def settle(self, patience_s: float) -> None:
+    def wait_for_acks(self, patience_s: float) -> None:
         pass
 
     def working(self) -> None:

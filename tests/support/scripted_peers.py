@@ -16,7 +16,7 @@ from gvm_stream.allocator import Cancelled, Scored
 from gvm_stream.allocator.types import Failed, Unscorable
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.payload_files import PayloadBytes
-from gvm_stream.broker.spool import Changes, Commit, MemorySpool, Saved
+from gvm_stream.broker.spool import Changes, MemorySpool, Saved, SpoolWrite
 from gvm_stream.config import (
     AllocationSection,
     Config,
@@ -31,7 +31,7 @@ from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.payload import fill, frames_of, pack, works_of
+from gvm_stream.wire.payload import fill, frames_of, pack, rollout_ids_of
 
 T = TypeVar("T", bound=m.Message)
 
@@ -88,7 +88,7 @@ def weights(version: int) -> m.WeightsInfo:
 
 
 def done(batch: m.Batch, version: int) -> m.StepDone:
-    works = tuple(works_of(batch))
+    works = tuple(rollout_ids_of(batch))
     stats = m.StepStats(
         loss=0.0, grad_norm=1.0, reward_mean=0.5, zero_signal_groups=0, groups=2, mean_lag=0.0, max_lag=0,
         mismatch=0.0, effective_sample_size=1.0, seconds=1.0, padding_share=0.0, wait_seconds=0.5,
@@ -115,14 +115,14 @@ class Disk:
     def load(self) -> Saved:
         return Saved(snapshot=self._saved.snapshot, journal=list(self._saved.journal))
 
-    def prepare(self, turns: Sequence[Changes]) -> Commit:
+    def prepare(self, turns: Sequence[Changes]) -> SpoolWrite:
         self._kept.prepare(turns)
         last = max((i for i, turn in enumerate(turns) if turn.snapshot is not None), default=-1)
         journal = [entry for turn in turns[last + 1 :] for entry in turn.journal]
         snapshot = turns[last].snapshot if last >= 0 else None
-        return Commit(journal=journal, snapshot=snapshot, settled=[], covered=0, extents=[])
+        return SpoolWrite(journal=journal, snapshot=snapshot, committed=[], oldest_checkpoint_step=0, extents=[])
 
-    def write(self, commit: Commit) -> None:
+    def write(self, commit: SpoolWrite) -> None:
         if commit.snapshot is not None:
             self._saved = Saved(snapshot=commit.snapshot, journal=[])
         self._saved.journal.extend(commit.journal)
@@ -138,7 +138,7 @@ class Peer:
         self.identity = identity_of(self.role, name, epoch)
         self.to_allocator: deque[m.ToAllocator] = deque()
         self.from_allocator: deque[m.ToPeer] = deque()
-        self.heard: list[m.ToPeer] = []
+        self.last_seq: list[m.ToPeer] = []
         self.silent = self.gone = False
         said = m.Hello(protocol=m.PROTOCOL, role=self.role, name=name, epoch=epoch, agreed=AGREED)
         self.hello = msgspec.structs.replace(said, **hello)
@@ -150,7 +150,7 @@ class Peer:
             self.to_allocator.append(message)
 
     def hear(self, message: m.ToPeer) -> None:
-        self.heard.append(message)
+        self.last_seq.append(message)
         if isinstance(message, m.Unknown) and not self.gone:
             self.say(self.hello_again())
 
@@ -168,7 +168,7 @@ class Peer:
         self.gone = True
 
     def all(self, kind: type[T]) -> list[T]:
-        return [message for message in self.heard if isinstance(message, kind)]
+        return [message for message in self.last_seq if isinstance(message, kind)]
 
     def last(self, kind: type[T]) -> T:
         return self.all(kind)[-1]
@@ -183,16 +183,16 @@ class Producer(Peer):
         self.slots, self.version, self.generated, self.seq = slots, -1, 0, 0
         self.orders: dict[int, tuple[m.WorkOrder, int]] = {}
         """In the engine: work -> order, version."""
-        self.in_hand: dict[int, int] = {}
-        self.sent: deque[m.Rollouts] = deque()
+        self.in_flight: dict[int, int] = {}
+        self.sent: deque[m.RolloutReport] = deque()
         self.leaving: m.Stop | None = None
         super().__init__(stage, name, epoch, **hello)
 
     def hello_again(self) -> m.Hello:
-        return msgspec.structs.replace(self.hello, in_hand=dict(self.in_hand))
+        return msgspec.structs.replace(self.hello, in_hand=dict(self.in_flight))
 
     def heartbeat(self) -> m.Heartbeat:
-        return m.Heartbeat(running=dict.fromkeys(self.in_hand, 0))
+        return m.Heartbeat(running=dict.fromkeys(self.in_flight, 0))
 
     def hear(self, message: m.ToPeer) -> None:
         super().hear(message)
@@ -207,7 +207,7 @@ class Producer(Peer):
             case m.Work():
                 for order in message.orders:
                     self.orders[order.work] = (order, self.version)
-                    self.in_hand[order.work] = order.attempt
+                    self.in_flight[order.work] = order.attempt
                 if self.leaving:
                     self._hand_back()
             case m.Cancel():
@@ -215,8 +215,8 @@ class Producer(Peer):
             case m.Received():
                 while self.sent and self.sent[0].seq <= message.seq:
                     for rollout in self.sent.popleft().rollouts:
-                        if self.in_hand.get(rollout.work) == rollout.attempt:
-                            del self.in_hand[rollout.work]
+                        if self.in_flight.get(rollout.work) == rollout.attempt:
+                            del self.in_flight[rollout.work]
                 self._leave_when_empty()
             case m.Stop():
                 self.leaving = message
@@ -239,7 +239,7 @@ class Producer(Peer):
             self.orders.pop(rollout.work, None)
             self.generated += rollout.outcome.tokens
         self.seq += 1
-        self.sent.append(m.Rollouts(seq=self.seq, rollouts=tuple(rollouts)))
+        self.sent.append(m.RolloutReport(seq=self.seq, rollouts=tuple(rollouts)))
         self.say(self.sent[-1])
 
     def finish(self, kind: str = "scored", tokens: int = 3) -> None:
@@ -274,7 +274,7 @@ class Producer(Peer):
         self.report([self._cancelled(work) for work in self.orders])
 
     def _leave_when_empty(self) -> None:
-        if self.leaving and not self.in_hand and not self.gone:
+        if self.leaving and not self.in_flight and not self.gone:
             self.leave(m.Goodbye(reason=self.leaving.reason, generated_tokens=self.generated))
 
 
@@ -289,7 +289,7 @@ class Learner(Peer):
         self.welcome: m.Welcome | None = None
         self.version = -1
         self._published: m.Published | None = None
-        self._unsettled: dict[int, m.StepDone] = {}
+        self._unacked: dict[int, m.StepDone] = {}
         self._checkpointed: m.Checkpointed | None = None
         super().__init__(stage, name, epoch, **({"checkpoints": tuple(sorted(stage.checkpoints))} | hello))
 
@@ -308,15 +308,15 @@ class Learner(Peer):
                 self.again()
             case m.Batch() if message.step == self.waiting:
                 self.train(message)
-            case m.Settled():
-                self._unsettled.pop(message.step, None)
+            case m.StepAck():
+                self._unacked.pop(message.step, None)
             case m.Stop() if not self.gone:
                 self.leave(m.Goodbye(reason=message.reason))
 
     def again(self) -> None:
         if self.welcome is None:
             self.say(self.hello)
-        for message in (self._published, *self._unsettled.values(), self._checkpointed):
+        for message in (self._published, *self._unacked.values(), self._checkpointed):
             if message is not None:
                 self.say(message)
         self.ask()
@@ -329,8 +329,8 @@ class Learner(Peer):
     def train(self, batch: m.Batch) -> None:
         self.model.append(batch)
         self.publish()
-        self._unsettled[batch.step] = done(batch, self.version)
-        self.say(self._unsettled[batch.step])
+        self._unacked[batch.step] = done(batch, self.version)
+        self.say(self._unacked[batch.step])
         if len(self.model) % 2 == 0 or len(self.model) == self.stage.config.run.steps:
             self.save()
         self.waiting = None
@@ -378,7 +378,7 @@ class Stage:
 
     def commit(self, *, snapshot: bool = False, send: bool = True) -> None:
         """Write down what has changed, then send what was said."""
-        changes = self.broker.work.take_changes(snapshot=snapshot)
+        changes = self.broker.dispatcher.take_changes(snapshot=snapshot)
         if changes is not None:
             self.disk.write(self.disk.prepare([changes]))
         for identity, message in [*self.broker.outbox, *map(self._replay, self.broker.replays)]:
@@ -441,7 +441,7 @@ class Stage:
         return identity, msgspec.msgpack.decode(content, type=m.Batch)
 
     def _filled(self, batch: m.Batch) -> m.Batch:
-        works = works_of(batch)
+        works = rollout_ids_of(batch)
         payloads = self.disk.rollouts(batch.step)
         return fill(batch, [*frames_of(payloads[work] for work in works)])
 

@@ -18,7 +18,7 @@ from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.logs import set_up_logging
 from gvm_stream.producers import main as producer
-from gvm_stream.producers.engine import Completion, Engine, EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Float32, Int32, Request
 
 STEP_S = 2e-3
 """What a forward pass takes."""

@@ -100,7 +100,7 @@ class Stage:
         found: dict[int, m.Rollout] = {}
         while len(found) < count:
             message = await self.allocator.receive()
-            assert isinstance(message, m.Rollouts), message
+            assert isinstance(message, m.RolloutReport), message
             self.allocator.say(m.Received(seq=message.seq))
             for rollout in message.rollouts:
                 assert rollout.work not in found
@@ -152,7 +152,7 @@ async def play(config: Config, stage: Stage) -> None:
     to_session, events = trio.open_memory_channel[Event](math.inf)
     try:
         async with (
-            open_link(config.stream, role="producer", name="p", agreed={}, patience_s=10) as link,
+            open_link(config.stream, role="producer", name="p", shared_config={}, timeout_s=10) as link,
             trio.open_nursery() as nursery,
             weights_source(config, "p") as weights,
             VerifierPool(config.verifier) as pool,

@@ -25,7 +25,7 @@ def commit(spool: Spool, *turns: Changes) -> None:
 def turn(number: int, size: int = 100_000) -> Changes:
     """A turn of which every part can be told from those of others."""
     mark = str(number).encode()
-    return Changes(journal=[mark], rollouts={number: {number: mark.ljust(size)}}, settled=[(number, mark)])
+    return Changes(journal=[mark], rollouts={number: {number: mark.ljust(size)}}, committed=[(number, mark)])
 
 
 def payloads_of(path: Path) -> Path:

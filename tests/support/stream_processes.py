@@ -125,7 +125,9 @@ def wait_for_status(given: list[str], enough: Callable[[Status], bool]) -> Statu
     config = load_config(CONFIG, given)
 
     async def watch() -> Status:
-        async with open_link(config.stream, role="observer", name="test", agreed={}, patience_s=TIMEOUT_S) as link:
+        async with open_link(
+            config.stream, role="observer", name="test", shared_config={}, timeout_s=TIMEOUT_S
+        ) as link:
             with trio.fail_after(TIMEOUT_S):
                 while not enough(status := await link.status()):  # noqa: ASYNC110 (another process: no event to wait for)
                     await trio.sleep(0.05)

@@ -22,7 +22,7 @@ from transformers import (
     Qwen3MoeForCausalLM,
 )
 
-from gvm_stream.producers.engine import Completion, Engine, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Float32, Int32, Request
 
 VOCABULARY = 64
 LONGEST = 6000

@@ -4,12 +4,28 @@ from __future__ import annotations
 
 import numpy as np
 
+from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, SamplingSection
 from gvm_stream.estimators.advantages import Rloo
 from gvm_stream.estimators.losses import PolicyGradient
-from gvm_stream.learner.objective import Objective
+from gvm_stream.learner.batch_plan import plan_batch
+from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.methods import Methods
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
+from gvm_stream.wire.samples import decode_group
 
-RLOO = Objective(Rloo(), PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=100)
+RLOO = TrainingObjective(Rloo(), PolicyGradient(), "seq_sum", delta_l_power=1.0, max_tokens=100)
+
+
+def planned(groups, objective: TrainingObjective, max_lag: int, step: int = 0, shown: str = "none", **options):
+    """Plan a batch as the trainer does. `shown` and `options` are those of the demonstrations."""
+    config = Config(
+        model=ModelSection(path="-"),
+        data=DataSection(train="-", solution_column="solution"),
+        sampling=SamplingSection(max_tokens=objective.max_tokens),
+        learner=LearnerSection(demonstrations=shown, demonstrations_options=options),
+    )
+    methods = Methods(config, objective.advantage, objective.loss)
+    return plan_batch([decode_group(one) for one in groups], objective, methods, max_lag, step)
 
 
 def int32(*values: int) -> bytes:

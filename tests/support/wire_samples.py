@@ -54,7 +54,7 @@ TO_ALLOCATOR: dict[str, m.ToAllocator] = {
     "status_request": m.StatusRequest(),
     "ask": m.Ask(slots=256, version=3),
     "loaded": m.Loaded(version=4),
-    "rollouts": m.Rollouts(
+    "rollouts": m.RolloutReport(
         seq=4,
         rollouts=(
             ROLLOUT,
@@ -80,7 +80,7 @@ TO_PEER: dict[str, m.ToPeer] = {
     "welcome": m.Welcome(run="arithmetic", next_step=6, settled=8, weights=WEIGHTS),
     "unknown": m.Unknown(),
     "received": m.Received(seq=4),
-    "settled": m.Settled(step=6),
+    "settled": m.StepAck(step=6),
     "refused": m.Refused(reason="another protocol"),
     "alive": m.Alive(),
     "work": m.Work(

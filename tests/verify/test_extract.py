@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.extraction.extract import MOST_VALUES, extract, gold_answer
+from gvm_stream.verify.extraction.extract import MAX_VALUES, extract, gold_answer
 from gvm_stream.verify.extraction.response import after_reasoning, clean
 from gvm_stream.verify.math import verify_math
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable
@@ -89,7 +89,7 @@ def test_boxes_side_by_side_are_one_answer_of_several_values_and_repetitions_one
     assert answers(r"$x = \boxed{2}$, $y = \boxed{3}$") == ["x=2", "y=3"]
     assert answers(r"\boxed{9}, \boxed{9}") == ["9"]
     assert answers(r"\boxed{9}. I repeat: \boxed{9}") == ["9"]
-    assert answers(" ".join(rf"\boxed{{{n}}}" for n in range(MOST_VALUES + 1))) == []
+    assert answers(" ".join(rf"\boxed{{{n}}}" for n in range(MAX_VALUES + 1))) == []
 
 
 def test_values_side_by_side_are_right_together_and_wrong_alone() -> None:

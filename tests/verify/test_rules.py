@@ -161,3 +161,11 @@ def test_without_a_cap_only_a_truncated_response_is_too_long() -> None:
     overlong = OverlongSection(mode="penalty", penalty=0.5)
     assert overlong_penalty(overlong, VerifyItem(answer="", response="", tokens=10**6)) == 0
     assert overlong_penalty(overlong, VerifyItem(answer="", response="", truncated=True)) == 0.5
+
+
+def test_a_verifier_class_judges_only_where_the_configuration_names_it() -> None:
+    path, item = "tests.support.plugins:LastWord", VerifyItem(answer="4", response="2+2 #### 4")
+    assert judge(VerifierSection(kind=path, options={"prize": 3.0}), item).reward == 3.0
+    from_a_row = judge(VerifierSection(), VerifyItem(answer="4", response="#### 4", kind=path))
+    assert "there is no verifier" in from_a_row.reason
+    assert "it returned 1.0, expected" in judge(VerifierSection(kind="tests.support.plugins:Careless"), item).reason

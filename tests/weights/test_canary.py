@@ -12,16 +12,18 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from gvm_stream.config import Config, DataSection, ModelSection
-from gvm_stream.learner.batch import Row, pack
 from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
-from gvm_stream.learner.model import checkpoint_layers, load_model, response_logprobs
+from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.learner.publisher import canary_of, rounding_of
+from gvm_stream.models.forward import response_logprobs
+from gvm_stream.models.packing import pack
 from gvm_stream.producers.weight_updates import canary_tolerance
 from gvm_stream.weights.canary import LENGTH, canary_logprobs, canary_tokens
 from gvm_stream.weights.causal_lm import copy_weights, load_causal_lm
 from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Canary
 from tests.support.families import save_family
+from tests.support.samples import sample
 from tests.support.tiny_models import FAMILIES, VOCABULARY, save_tiny_model, tiny_model
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
@@ -49,7 +51,7 @@ def test_tokens_are_always_the_same_and_far_from_the_ends_of_the_vocabulary(voca
 def test_they_are_the_log_probs_that_the_learner_trains_on(family: str) -> None:
     model = tiny_model(family, seed=1).train(False)
     tokens = canary_tokens(VOCABULARY)
-    row = Row(0, 0, 1, tokens.numpy().astype(np.int32), np.zeros(LENGTH - 1, np.float32), 1.0, 1.0)
+    row = sample(tokens, 1)
     (batch,) = pack([row], LENGTH)
     trained_on = response_logprobs(model, batch, temperature=1.0)[0]
     torch.testing.assert_close(canary_logprobs(model, tokens), trained_on, atol=1e-5, rtol=0)

@@ -49,7 +49,7 @@ class Echo:
     """A server that answers every message with itself, and what it has seen."""
 
     def __init__(self) -> None:
-        self.heard: list[bytes] = []
+        self.last_seq: list[bytes] = []
         self.refused: Counter[Reason] = Counter()
         self._changed = trio.Event()
 
@@ -66,7 +66,7 @@ class Echo:
     async def answer(self, socket: ZmqSocket) -> None:
         while True:
             identity, content = await socket.recv()
-            self.heard.append(content)
+            self.last_seq.append(content)
             socket.try_send([identity, content])
 
 
@@ -147,7 +147,7 @@ async def test_a_key_that_is_not_on_the_list_is_told_so(keys: Path, caplog: pyte
                 f"{strangers / 'producer.secret'}): see gvm-stream keys list there"
             )
     assert server.refused == {"key": 3}
-    assert server.heard == []
+    assert server.last_seq == []
     assert [ours in line for line in caplog.messages] == [True]  # once
 
 
@@ -159,7 +159,7 @@ async def test_no_key_is_told_to_get_one(keys: Path) -> None:
             "stream.keys"
         )
         await server.until_refused("handshake")
-    assert server.heard == []
+    assert server.last_seq == []
 
 
 async def test_a_server_with_another_key_than_expected_is_not_talked_to(keys: Path) -> None:
@@ -173,7 +173,7 @@ async def test_a_server_with_another_key_than_expected_is_not_talked_to(keys: Pa
             "or a tunnel ends nowhere"
         )
         await server.until_refused("handshake")
-    assert server.heard == []
+    assert server.last_seq == []
 
 
 async def test_keys_are_for_all_or_none(keys: Path) -> None:
@@ -184,7 +184,7 @@ async def test_keys_are_for_all_or_none(keys: Path) -> None:
     assert sentence.startswith(f"the allocator at {stream.address} ")
     # Which side hangs up first is a race: either is an explanation.
     assert "does without keys" in sentence or "closes every connection" in sentence
-    assert server.heard == []
+    assert server.last_seq == []
 
 
 async def test_nobody_is_refused_by_a_server_that_is_not_there_yet(keys: Path) -> None:
@@ -211,7 +211,7 @@ async def test_a_revoked_key_is_not_heard_any_more_and_does_not_come_in_again(ke
         await server.until_refused("revoked")
         assert await honest.say(b"3") == [b"3"]
         assert "does not accept the key" in await refusal(stolen)
-    assert server.heard == [b"1", b"3"]
+    assert server.last_seq == [b"1", b"3"]
 
 
 async def test_a_key_added_to_a_running_server_gets_through(keys: Path) -> None:
@@ -243,7 +243,7 @@ async def test_nobody_speaks_in_the_name_of_another_role(keys: Path) -> None:
         await server.until_refused("role")
         async with peer(stream, "learner") as learner:
             assert await learner.say(b"mine") == [b"mine"]
-    assert server.heard == [b"mine"]
+    assert server.last_seq == [b"mine"]
 
 
 async def test_weights_are_served_to_producers_alone(keys: Path) -> None:
@@ -267,7 +267,7 @@ async def test_a_flood_of_refusals_is_counted_and_hardly_logged(keys: Path, capl
             await revoked.say_in_vain(b"flood")
         assert await honest.say(b"2") == [b"2"]
         await server.until_refused("revoked", 1000)
-    assert server.heard == [b"1", b"2"]
+    assert server.last_seq == [b"1", b"2"]
     assert len(caplog.messages) == 1
 
 
@@ -281,7 +281,7 @@ async def test_what_strangers_send_disturbs_nobody_and_is_never_a_message(keys: 
                 await stranger.send_all(sent)
             assert await client.say(b"while") == [b"while"]
         assert await client.say(b"after") == [b"after"]
-    assert server.heard == [b"before", b"while", b"after"]
+    assert server.last_seq == [b"before", b"while", b"after"]
 
 
 async def test_without_a_handler_nobody_gets_through(keys: Path) -> None:

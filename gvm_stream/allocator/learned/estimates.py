@@ -29,7 +29,7 @@ class LearnedEstimates(Estimates):
     """It has the table of `Estimates`, with the same counts for both speeds, so each loads the other's state."""
 
     def __init__(self, *, memory: tuple[float, float], prior: tuple[float, float], max_tokens: int | None) -> None:
-        """Costs, energies and entropies decay by the slow `memory`."""
+        """Costs, squared norms and entropies decay by the slow `memory`."""
         super().__init__(memory=memory, prior=prior, learn_prior=False, change_point=0, max_tokens=max_tokens)
         self.population = Population(prior)
         self._slopes: Floats = np.zeros((0, 2))
@@ -73,10 +73,10 @@ class LearnedEstimates(Estimates):
         self._unfitted.append((prompt, successes, failures, s, f, slope_s, slope_f, cost))
 
         s, f, keep = s + successes, f + failures, exp(-age / self._memory[1])
-        spent, ended, *energies, measured, entropy = [keep * total for total in sums]
+        spent, ended, *grad_sq_norms, measured, entropy = [keep * total for total in sums]
         self._table[prompt] = (
             s, f, s, f, 0.0, max(version, last), visits + 1, seen_s + successes, seen_f + failures,
-            spent + tokens, ended + completed, *energies, measured + len(entropies), entropy + sum(entropies),
+            spent + tokens, ended + completed, *grad_sq_norms, measured + len(entropies), entropy + sum(entropies),
         )  # fmt: skip
         self._tokens += tokens - self._tokens / GLOBAL_MEMORY
         self._completed += completed - self._completed / GLOBAL_MEMORY

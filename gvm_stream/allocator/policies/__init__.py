@@ -3,17 +3,17 @@
 import gvm_stream.allocator.policies.adaptive
 import gvm_stream.allocator.policies.cochran
 import gvm_stream.allocator.policies.elimination
-import gvm_stream.allocator.policies.planned
 import gvm_stream.allocator.policies.risk
-import gvm_stream.allocator.policies.selection  # noqa: F401
-from gvm_stream.allocator.planning import Plan
+import gvm_stream.allocator.policies.selection
+import gvm_stream.allocator.policies.upfront  # noqa: F401
+from gvm_stream.allocator.apportionment import Plan
 from gvm_stream.allocator.policies.base import (
     POLICIES,
     Coefficient,
     Design,
     Outcomes,
     Policy,
-    View,
+    PromptStats,
     make_policy,
     register,
 )
@@ -25,7 +25,7 @@ __all__ = [
     "Outcomes",
     "Plan",
     "Policy",
-    "View",
+    "PromptStats",
     "make_policy",
     "register",
 ]

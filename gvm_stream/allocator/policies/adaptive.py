@@ -13,11 +13,11 @@ from typing import ClassVar
 
 import numpy as np
 
+from gvm_stream.allocator.apportionment import Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget
 from gvm_stream.allocator.coefficients import pool_baseline
-from gvm_stream.allocator.planning import Plan
-from gvm_stream.allocator.policies.base import Design, Outcomes, Policy, View, register
+from gvm_stream.allocator.policies.base import Design, Outcomes, Policy, PromptStats, register
 from gvm_stream.allocator.stopping import Rule
 
 
@@ -42,12 +42,13 @@ class ReinforceAda(Policy, frozen=True, kw_only=True):
         """Return the numbers of (successes, failures) that end a visit."""
         raise NotImplementedError
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return a first round and the rule for each prompt. Raise ValueError if all rounds together can exceed
         `view.most`."""
-        if self.round_size * self.max_rounds > view.most:
+        if self.round_size * self.max_rounds > view.max_rollouts:
             raise ValueError(
-                f"max_rounds = {self.max_rounds} of round_size = {self.round_size} exceed {view.most} rollouts a visit"
+                f"max_rounds = {self.max_rounds} of round_size = {self.round_size} exceed {view.max_rollouts} "
+                f"rollouts a visit"
             )
         prompts = len(view.prompts)
         return Plan(np.full(prompts, self.round_size), np.nan, (self._rule(),) * prompts)

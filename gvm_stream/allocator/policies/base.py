@@ -10,8 +10,8 @@ registered by `register`:
         def values(self, view: View) -> Floats:
             return view.variance() ** self.exponent
 
-Everything that a policy sees (`View`) comes from earlier visits, so the leave-one-out gradient of every prompt is
-unbiased whatever the policy plans.
+Everything that a policy sees (`PromptStats`) comes from earlier visits, so the leave-one-out gradient of every prompt
+is unbiased whatever the policy plans.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from typing import Any, ClassVar, Literal, TypeVar
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.coefficients import success_mask
-from gvm_stream.allocator.planning import Plan, allocate
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
@@ -45,7 +45,7 @@ accepted rollouts without a baseline, so that one rollout is enough."""
 
 
 @dataclass(frozen=True)
-class View:
+class PromptStats:
     """What is known of the B prompts of a step. Arrays are [B]."""
 
     prompts: Ints
@@ -81,6 +81,14 @@ class View:
     grades: Grades | None = None
     """None if success alone decides the coefficients: rewards have two values, or the estimator has no baseline."""
 
+    @property
+    def min_rollouts(self) -> int:
+        return self.least
+
+    @property
+    def max_rollouts(self) -> int:
+        return self.most
+
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""
         between = self.posterior.reward_variance()
@@ -100,7 +108,7 @@ class View:
                 v = self.grades.gap * v + self.grades.within * (p * self.energy_success + (1 - p) * self.energy_failure)
         return self.weight**2 * v
 
-    def take(self, indices: Ints) -> View:
+    def take(self, indices: Ints) -> PromptStats:
         """Return the view of some of the prompts."""
         rows = ("prompts", "energy_success", "energy_failure", "cost", "weight", "visits")
         taken = {name: getattr(self, name)[indices] for name in rows}
@@ -141,35 +149,42 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     designs: ClassVar[tuple[Design, ...]] = ("planned",)
     """Designs in which the policy can be used, the default first."""
 
-    def values(self, view: View) -> Floats:
+    def values(self, view: PromptStats) -> Floats:
         """Return the values [B], finite and at least 0. A prompt with n rollouts leaves the variance values / (n -
         offset)."""
         raise NotImplementedError
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return the rollouts of every prompt, before the first one is launched."""
-        return allocate(self.values(view), view.cost, budget, least=view.least, most=view.most, offset=view.offset)
+        return allocate(
+            self.values(view),
+            view.cost,
+            budget,
+            min_rollouts=view.min_rollouts,
+            max_rollouts=view.max_rollouts,
+            offset=view.offset,
+        )
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return the plan for the sequential and reference designs: a first round, and a rule for each prompt."""
         raise NotImplementedError
 
-    def second_stage(self, view: View, pilot: tuple[Outcomes, ...], budget: AnyBudget) -> Ints | None:
+    def second_stage(self, view: PromptStats, pilot: tuple[Outcomes, ...], budget: AnyBudget) -> Ints | None:
         """Return the further rollouts [B] once the planned ones of *all* prompts of the step have ended, or None if
         there is no second stage. With a second stage, the first one is a pilot, which is not trained on."""
         return None
 
-    def between_prompts(self, view: View) -> Floats:
+    def between_prompts(self, view: PromptStats) -> Floats:
         """Return the variance [B] that a prompt leaves in the mean over prompts whatever its number of rollouts,
         because prompts are chosen at random. It matters to policies that decide how many prompts share a step."""
         return np.zeros(len(view.prompts))
 
-    def prompts_of_step(self, view: View, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
+    def prompts_of_step(self, view: PromptStats, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
         """Return how many prompts like these should share a step, and the budget of each. The step has the budget of
         `prompts` prompts."""
         return prompts, budget
 
-    def select(self, view: View, count: int) -> Ints | None:
+    def select(self, view: PromptStats, count: int) -> Ints | None:
         """Return the positions of the `count` prompts to visit, given a view of all prompts, or None for the order of
         the epoch."""
         return None

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from gvm_stream.allocator.apportionment import SLACK, Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.planning import SLACK, Plan
-from gvm_stream.allocator.policies.base import View, register
-from gvm_stream.allocator.policies.planned import Neyman
+from gvm_stream.allocator.policies.base import PromptStats, register
+from gvm_stream.allocator.policies.upfront import Neyman
 from gvm_stream.allocator.stopping import AcceptedRule
 
 PRICES = 80
@@ -57,31 +57,34 @@ class Cochran(Neyman, frozen=True, kw_only=True):
     alike: bool = True
     signal_share: float = 0.3
     """||difference of the mean scores of accepted and other rollouts||^2 / E ||score||^2. S is computed from it and the
-    energies. Norms do not tell it, so it is an assumption."""
+    squared norms. Norms do not tell it, so it is an assumption."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if not 0 < self.signal_share <= 1:
             raise ValueError(f"signal_share = {self.signal_share} must be above 0 and at most 1")
 
-    def values(self, view: View) -> Floats:
+    def values(self, view: PromptStats) -> Floats:
         variance = view.variance(self.alpha)
         return np.full_like(variance, variance.mean()) if self.alike else variance
 
-    def between_prompts(self, view: View) -> Floats:
+    def between_prompts(self, view: PromptStats) -> Floats:
         # The gradient of p is p(1-p) times the difference of the mean scores of accepted and other rollouts.
         signal = view.posterior.moment(2, 2)
         if view.grades is not None:
             signal = view.grades.gap * signal + view.grades.within / 4
         return view.weight**2 * self.signal_share * signal * view.energy_success
 
-    def prompts_of_step(self, view: View, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
+    def prompts_of_step(self, view: PromptStats, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
         best = self._best(view)
         match budget:
             case Rollouts(rollouts=rollouts):
                 total = prompts * rollouts
                 # The number is rounded such that the bounds of a visit admit the total.
-                count = min(max(round(total / best.rollouts), math.ceil(total / view.most)), int(total / view.least))
+                count = min(
+                    max(round(total / best.rollouts), math.ceil(total / view.max_rollouts)),
+                    int(total / view.min_rollouts),
+                )
                 return count, Rollouts(rollouts=total / count)
             case Tokens(tokens=tokens):
                 count = max(1, round(prompts * tokens / best.tokens))
@@ -92,7 +95,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
             case Price():
                 return prompts, budget
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return the plan of `neyman` for these values. Raise ValueError for the coefficient raft."""
         if view.coefficient == "raft":
             raise ValueError(
@@ -101,7 +104,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
             )
         return super().plan(view, budget)
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return rounds of one rollout with `reinforce`, otherwise those of `neyman`, and raise ValueError like it."""
         if not isinstance(budget, Price):
             best = self._best(view)
@@ -110,29 +113,29 @@ class Cochran(Neyman, frozen=True, kw_only=True):
             return super().plan_rounds(view, budget)
         return accepted_rounds(view, budget.price * view.cost, 1)._replace(price=budget.price)
 
-    def _best(self, view: View) -> _Best:
+    def _best(self, view: PromptStats) -> _Best:
         variance = self.values(view)
         cost = np.full_like(view.cost, view.cost.mean()) if self.alike else view.cost
         prices = np.geomspace(1e-6, 1e3, PRICES)[:, None] * max(float((variance / cost).mean()), 1e-300)
         beyond = np.sqrt(variance / (prices * cost)) + view.offset
-        rollouts = beyond.clip(max(view.least, view.offset + 1), view.most)
+        rollouts = beyond.clip(max(view.min_rollouts, view.offset + 1), view.max_rollouts)
         left = self._left(view, rollouts)
         tokens = (view.visit_cost + rollouts * view.cost).mean(1)
         product = left * tokens
         best = np.flatnonzero(product <= FLAT * product.min())[-1]  # the higher the price, the fewer rollouts
         return _Best(float(rollouts[best].mean()), float(left[best]), float(tokens[best]))
 
-    def _left(self, view: View, rollouts: Floats) -> Floats:
+    def _left(self, view: PromptStats, rollouts: Floats) -> Floats:
         """Return the variance [K] that a visit leaves, times the number of prompts, for K plans [K, B]."""
         return np.asarray((self.between_prompts(view) + view.variance(self.alpha) / (rollouts - view.offset)).mean(1))
 
 
-def accepted_rounds(view: View, least_gain: Floats, round_size: int) -> Plan:
+def accepted_rounds(view: PromptStats, least_gain: Floats, round_size: int) -> Plan:
     """Return rules for `reinforce` that stop once a rollout would lower the variance by less than `least_gain` [B]."""
-    energy = view.weight**2 * view.energy_success
-    threshold = np.full(len(energy), math.inf)
-    np.divide(least_gain, energy, out=threshold, where=energy > 0)
+    grad_sq_norm = view.weight**2 * view.energy_success
+    threshold = np.full(len(grad_sq_norm), math.inf)
+    np.divide(least_gain, grad_sq_norm, out=threshold, where=grad_sq_norm > 0)
     a, b = view.posterior.matched()
     rows = zip(a.tolist(), b.tolist(), threshold.tolist(), strict=True)
-    rules = tuple(AcceptedRule.near(round_size, view.most // round_size, *row) for row in rows)
+    rules = tuple(AcceptedRule.near(round_size, view.max_rollouts // round_size, *row) for row in rows)
     return Plan(np.full(len(rules), round_size, np.int64), math.nan, rules)

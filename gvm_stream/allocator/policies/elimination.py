@@ -6,12 +6,12 @@ import math
 
 import numpy as np
 
+from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price
-from gvm_stream.allocator.planning import Plan, allocate
-from gvm_stream.allocator.policies.base import View, register
+from gvm_stream.allocator.policies.base import PromptStats, register
 from gvm_stream.allocator.policies.cochran import accepted_rounds
-from gvm_stream.allocator.policies.planned import Neyman
+from gvm_stream.allocator.policies.upfront import Neyman
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 
@@ -74,29 +74,31 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         states = np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
         return states if grades is None else np.where(grades.within > margin * (1 - margin), ACTIVE, states)
 
-    def chances(self, view: View) -> Floats:
+    def chances(self, view: PromptStats) -> Floats:
         """Return q for each of these prompts, above 0 and at most 1."""
         active = self.states(view.posterior, view.visits, view.grades) == ACTIVE
         if self.unbiased or not active.any():
             active[:] = True
         if self.unbiased:
-            value, power, least = view.variance(self.alpha) / view.cost, 0.5, 1 / MAX_WEIGHT_RATIO
+            value, power, min_share = view.variance(self.alpha) / view.cost, 0.5, 1 / MAX_WEIGHT_RATIO
         else:
             # Hopeless prompts have the largest gradients, so a norm counts only as far as it is below the median.
-            energy = view.energy_success / view.cost
-            energy = np.minimum(energy, np.median(energy[active]))
-            value = view.weight * view.reward_variance() * energy / view.cost**self.cost_power
-            power, least = self.focus, self.probe
+            grad_sq_norm = view.energy_success / view.cost
+            grad_sq_norm = np.minimum(grad_sq_norm, np.median(grad_sq_norm[active]))
+            value = view.weight * view.reward_variance() * grad_sq_norm / view.cost**self.cost_power
+            power, min_share = self.focus, self.probe
         relative = np.minimum(value / np.quantile(value[active], self.quantile), 1)
-        return np.where(active, np.maximum(relative**power, least), least)
+        return np.where(active, np.maximum(relative**power, min_share), min_share)
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return rounds of the least rollouts with `reinforce`, otherwise those of `neyman`, and raise ValueError like
         it."""
         if view.coefficient != "reinforce":
             return super().plan_rounds(view, budget)
         cost = view.charged(budget)
-        price = allocate(view.variance(), cost, budget, least=view.least, most=view.most, offset=0).price
+        price = allocate(
+            view.variance(), cost, budget, min_rollouts=view.min_rollouts, max_rollouts=view.max_rollouts, offset=0
+        ).price
         price = budget.price if isinstance(budget, Price) else price
         threshold = math.inf if math.isnan(price) else price * view.price_factor
-        return accepted_rounds(view, threshold * cost, view.least)._replace(price=price)
+        return accepted_rounds(view, threshold * cost, view.min_rollouts)._replace(price=price)

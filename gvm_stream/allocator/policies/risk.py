@@ -8,10 +8,10 @@ from typing import ClassVar
 
 import numpy as np
 
+from gvm_stream.allocator.apportionment import SLACK, Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.planning import SLACK, Plan
-from gvm_stream.allocator.policies.base import Design, Policy, View, register
+from gvm_stream.allocator.policies.base import Design, Policy, PromptStats, register
 from gvm_stream.allocator.statistics.risk import RiskRule, decreases, none_accepted, raft_risk, rollouts_to_resolve
 
 
@@ -50,15 +50,15 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
         if self.round_size < 1:
             raise ValueError(f"round_size = {self.round_size} must be at least 1")
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return the rollouts of every prompt. Raise ValueError for any other coefficient than raft, and for a budget
         out of reach. If a variance is out of reach, every prompt gets the most rollouts instead."""
         if view.coefficient != "raft":
             raise ValueError(f"raft_risk allocates rollouts for the coefficient raft, not for {view.coefficient}")
         count = len(view.prompts)
-        none = none_accepted(view.posterior, view.most)
+        none = none_accepted(view.posterior, view.max_rollouts)
         risk = _scale(view)[:, None] * raft_risk(none, self.signal_share).total()
-        floor = np.maximum(view.least, rollouts_to_resolve(none, math.floor(budget.rollouts), self.min_resolved))
+        floor = np.maximum(view.min_rollouts, rollouts_to_resolve(none, math.floor(budget.rollouts), self.min_resolved))
         cost = view.charged(budget)
         # They are ordered by number of rollouts first, so that equal prompts take turns.
         per_token = (decreases(risk, floor) / cost[:, None]).T.ravel()
@@ -76,21 +76,24 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
                 enough = 1 + int(np.sum(np.maximum.accumulate(saved) < excess * (1 - SLACK)))
                 # No number of rollouts lowers the risk of hopeless prompts, so a variance may get out of reach in the
                 # middle of a run. The run then continues with the most rollouts that a visit may have.
-                granted = min(max(enough, int(floor.sum())), count * view.most)
+                granted = min(max(enough, int(floor.sum())), count * view.max_rollouts)
             case Price(price=price):
                 granted = int(np.sum(per_token >= price))
-        if not count * view.least <= granted <= count * view.most:
+        if not count * view.min_rollouts <= granted <= count * view.max_rollouts:
             raise ValueError(
-                f"{budget} is out of reach of {count} prompts with {view.least} to {view.most} rollouts each"
+                f"{budget} is out of reach of {count} prompts with {view.min_rollouts} to {view.max_rollouts} "
+                f"rollouts each"
             )
         last = float(per_token[granted - 1])
         return Plan(np.bincount(prompt[:granted], minlength=count), last if math.isfinite(last) else math.nan)
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return a first round and a `RiskRule` for each prompt. Raise ValueError like `plan`, and for a round that is
         larger than a visit may be."""
-        if self.round_size > view.most:
-            raise ValueError(f"round_size = {self.round_size} must be at most the {view.most} rollouts of a visit")
+        if self.round_size > view.max_rollouts:
+            raise ValueError(
+                f"round_size = {self.round_size} must be at most the {view.max_rollouts} rollouts of a visit"
+            )
         price = self.plan(view, budget).price
         # No decrease is larger than 1, so with this threshold a visit ends as soon as it may. This is right if the
         # budget pays only for the floors, which leaves no price, and for a prompt of value 0.
@@ -98,8 +101,8 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
         threshold = np.ones(len(scale))
         if math.isfinite(price):
             np.divide(price * view.price_factor * view.charged(budget), scale, out=threshold, where=scale > 0)
-        patience = math.ceil(self.min_resolved * budget.rollouts)
-        rounds = view.most // self.round_size
+        timeout = math.ceil(self.min_resolved * budget.rollouts)
+        rounds = view.max_rollouts // self.round_size
         a, b = view.posterior.matched()
         rules = tuple(
             RiskRule(
@@ -109,13 +112,13 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
                 b=of_b,
                 threshold=of_price,
                 signal_share=self.signal_share,
-                least=view.least,
-                patience=patience,
+                least=view.min_rollouts,
+                patience=timeout,
             ).near()
             for of_a, of_b, of_price in zip(a.tolist(), b.tolist(), threshold.clip(1e-12, 1).tolist(), strict=True)
         )
         return Plan(np.full(len(rules), self.round_size), price, rules)
 
 
-def _scale(view: View) -> Floats:
+def _scale(view: PromptStats) -> Floats:
     return view.weight**2 * view.energy_success

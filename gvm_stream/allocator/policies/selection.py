@@ -7,8 +7,8 @@ import math
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.policies.base import Outcomes, View, register
-from gvm_stream.allocator.policies.planned import Neyman, Uniform, check_edges
+from gvm_stream.allocator.policies.base import Outcomes, PromptStats, register
+from gvm_stream.allocator.policies.upfront import Neyman, Uniform, check_edges
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 
@@ -40,7 +40,7 @@ class Vade(Uniform, frozen=True, kw_only=True):
     so the objective is that of the prompts chosen, mostly those around p = 1/3.
     """
 
-    def select(self, view: View, count: int) -> Ints:
+    def select(self, view: PromptStats, count: int) -> Ints:
         p = view.posterior.sample(view.rng)
         return view.prompts[np.argsort(-p * (1 - p) ** 2, kind="stable")[:count]]
 
@@ -86,7 +86,7 @@ class Cures(Neyman, frozen=True, kw_only=True):
         if not 0.001 <= self.temperature < math.inf:
             raise ValueError(f"temperature = {self.temperature} must be a finite number of at least 0.001")
 
-    def select(self, view: View, count: int) -> Ints:
+    def select(self, view: PromptStats, count: int) -> Ints:
         chances = np.exp(np.sqrt(view.reward_variance()) / self.temperature)
         chosen: Ints = view.rng.choice(view.prompts, count, replace=False, p=chances / chances.sum())
         return chosen
@@ -115,12 +115,12 @@ class Mmr1(Uniform, frozen=True, kw_only=True):
                 f"alpha = {self.alpha} must be finite and above 0, beta = {self.beta} finite and at least 0"
             )
 
-    def scores(self, view: View) -> Floats:
+    def scores(self, view: PromptStats) -> Floats:
         """Return the scores [B] that the weighted share is drawn by."""
         diversity: Floats = -np.expm1(-_entropies(view))
         return self.alpha * view.reward_variance() + self.beta * diversity
 
-    def select(self, view: View, count: int) -> Ints:
+    def select(self, view: PromptStats, count: int) -> Ints:
         scores = self.scores(view)
         weighted = round(self.weighted * count)
         first = view.rng.choice(len(scores), weighted, replace=False, p=scores / scores.sum())
@@ -149,7 +149,7 @@ class ViCurl(Uniform, frozen=True, kw_only=True):
         if self.full_after is not None and self.full_after < 1:
             raise ValueError(f"full_after = {self.full_after} must be at least 1 batch")
 
-    def share(self, view: View) -> float:
+    def share(self, view: PromptStats) -> float:
         """Return the share of the prompts that the batch is drawn from. Raise ValueError if nothing says when it
         reaches 1."""
         full_after = self.full_after
@@ -159,15 +159,15 @@ class ViCurl(Uniform, frozen=True, kw_only=True):
             full_after = max(view.steps - 1, 1)
         return self.first_share + (1 - self.first_share) * min(view.step / full_after, 1.0)
 
-    def select(self, view: View, count: int) -> Ints:
-        most = max(count, round(self.share(view) * len(view.prompts)))
+    def select(self, view: PromptStats, count: int) -> Ints:
+        max_prompts = max(count, round(self.share(view) * len(view.prompts)))
         # Equal entropies are in random order, because the first prompts of a file are often alike.
         by_entropy = np.lexsort((view.rng.random(len(view.prompts)), _entropies(view)))
-        chosen: Ints = view.prompts[view.rng.choice(by_entropy[:most], count, replace=False)]
+        chosen: Ints = view.prompts[view.rng.choice(by_entropy[:max_prompts], count, replace=False)]
         return chosen
 
 
-def _entropies(view: View) -> Floats:
+def _entropies(view: PromptStats) -> Floats:
     """Return the mean entropies [B]. That of a prompt without one is drawn from the others; 0 if there are none."""
     entropy = np.array(np.broadcast_to(view.entropy, len(view.prompts)))
     unknown = np.isnan(entropy)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.policies import View
+from gvm_stream.allocator.policies import PromptStats
 from gvm_stream.allocator.policies.elimination import STATES, Elimination
 from gvm_stream.allocator.selection.inclusion import capped_shares, systematic_sample
 
@@ -51,13 +51,13 @@ class Selector:
     def has_skipped(self) -> bool:
         return any(self.skipped_tokens.values())
 
-    def expect(self, view: View) -> None:
+    def expect(self, view: PromptStats) -> None:
         """Set the number of the first candidates by some prompts like them."""
         if not self.has_skipped and len(view.prompts):
             self._mean_chance = float(self.policy.chances(view).mean())
 
     def select(
-        self, view: View, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
+        self, view: PromptStats, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
     ) -> Selection:
         """Draw `count` of the candidates in `view`, or all if they are fewer. `strata` [M] has the stratum of each, and
         `shares` [S] the part of all visits that each stratum is to get, by default its part of the candidates. Shadows
@@ -94,7 +94,7 @@ class Selector:
         weights = np.where(self.policy.unbiased & (indices >= shadows), 1 / chances[indices], 1.0)
         return Selection(indices, chances[indices], weights, shadows)
 
-    def thin(self, view: View, offered: int) -> Selection:
+    def thin(self, view: PromptStats, offered: int) -> Selection:
         """Draw each of the first `offered` prompts in `view` by its own chance. The others are there for comparison."""
         wanted = self.policy.chances(view)
         indices = np.flatnonzero(view.rng.random(offered) < wanted[:offered])

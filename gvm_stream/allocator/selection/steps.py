@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 
 from gvm_stream.allocator.budget import divided
-from gvm_stream.allocator.planner import PlannedVisit, Planner
+from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
 
 SAMPLE = 512
@@ -18,7 +18,7 @@ would take longer than planning."""
 
 def plan_step(
     planner: Planner, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]
-) -> list[PlannedVisit]:
+) -> list[PlannedGroup]:
     """Return the visits of a step; none if no prompt can be visited. `busy` tells whether a prompt is being visited."""
     settings = planner.settings
     count, chosen, budget, selection = settings.prompts_per_step, None, None, None

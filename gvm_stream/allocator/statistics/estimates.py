@@ -1,4 +1,4 @@
-"""What is known of every prompt from earlier visits, in one flat table: discounted counts, energies, entropies and
+"""What is known of every prompt from earlier visits, in one flat table: discounted counts, squared norms, entropies and
 token costs.
 
 Counts age by *policy versions*, not by visits or wall time: a prompt seen 50 updates ago says less about the current
@@ -15,20 +15,20 @@ from typing import Any
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.statistics.energy import Energy, EnergyModel
+from gvm_stream.allocator.statistics.grad_norm import GradNormModel, GradNormObservation
 from gvm_stream.allocator.statistics.grades import RewardModel
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.prior import OnlinePrior, log_marginal
 
-LEAST_SURPRISE = 4
+MIN_SURPRISE = 4
 """Number of scored rollouts that a visit needs to count as a change point."""
 MAX_LOG_ODDS = 10.0
 """Bound of the log-odds between the two speeds. It is large enough for certainty, and small enough to be undone soon
 when the other speed predicts better."""
 SHRINK_COST = 2.0
 """Number of rollouts of mean cost that every prompt starts with."""
-SHRINK_ENERGY = 8.0
-"""Number of rollouts that every class of a prompt starts with, with the energy that the prompt and its length
+SHRINK_NORM = 8.0
+"""Number of rollouts that every class of a prompt starts with, with the squared norm that the prompt and its length
 predict."""
 GLOBAL_MEMORY = 1024
 """Number of visits after which the weight of one in the mean cost over all prompts has decayed to 1/e."""
@@ -38,7 +38,7 @@ GLOBAL_MEMORY = 1024
 # rollouts with an energy, the sum of the energies and that of their tokens; then the number of rollouts with an entropy
 # and the sum of the entropies. Whole numbers are exact in float64, so all can share a table, and a visit reads and
 # writes a row at once.
-FAST, SLOW, LOG_ODDS, VERSION, VISITS, EVIDENCE, TOKENS, COMPLETED, SUCCESS_ENERGY, FAILURE_ENERGY, ENTROPY = (
+FAST, SLOW, LOG_ODDS, VERSION, VISITS, EVIDENCE, TOKENS, COMPLETED, SUCCESS_NORM, FAILURE_NORM, ENTROPY = (
     0, 2, 4, 5, 6, 7, 9, 10, 11, 14, 17,
 )  # fmt: skip
 UNSEEN = np.zeros(19)
@@ -71,7 +71,7 @@ class Estimates:
         self._tokens = 0.0
         """Discounted number of tokens over all prompts; `_completed` is that of completed rollouts."""
         self._completed = 0.0
-        self._energy = EnergyModel()
+        self._grad_norm = GradNormModel()
         self.rewards = RewardModel()
         self.prior = OnlinePrior(*prior)
         self.change_points = 0
@@ -113,7 +113,7 @@ class Estimates:
         generated in all its rollouts, including cancelled ones. `completed` of them ended by themselves or at the
         length cap. `entropies` are those of the rollouts whose entropy is known."""
         (
-            fast_s, fast_f, slow_s, slow_f, log_odds, last, visits, seen_s, seen_f, spent, ended, *energies,
+            fast_s, fast_f, slow_s, slow_f, log_odds, last, visits, seen_s, seen_f, spent, ended, *grad_sq_norms,
             measured, entropy,
         ) = self._table[prompt].tolist()  # fmt: skip
         age = max(version - last, 0.0)
@@ -125,7 +125,7 @@ class Estimates:
         by_fast = log_marginal(a + fast_s, b + fast_f, successes, failures)
         by_slow = log_marginal(a + slow_s, b + slow_f, successes, failures)
         log_odds_now = min(max(log_odds + by_fast - by_slow, -MAX_LOG_ODDS), MAX_LOG_ODDS)
-        if self._change_point > 0 and successes + failures >= LEAST_SURPRISE:
+        if self._change_point > 0 and successes + failures >= MIN_SURPRISE:
             known = by_slow + _softplus(log_odds + by_fast - by_slow) - _softplus(log_odds)
             if known - log_marginal(a, b, successes, failures) < -self._change_point:
                 fast_s = fast_f = slow_s = slow_f = log_odds_now = seen_s = seen_f = 0.0
@@ -136,21 +136,21 @@ class Estimates:
         self._table[prompt] = (
             fast_s + successes, fast_f + failures, slow_s + successes, slow_f + failures, log_odds_now,
             max(version, last), visits + 1, seen_s + successes, seen_f + failures,
-            spent * keep_slow + tokens, ended * keep_slow + completed, *[keep_slow * energy for energy in energies],
+            spent * keep_slow + tokens, ended * keep_slow + completed, *[keep_slow * norm for norm in grad_sq_norms],
             measured * keep_slow + len(entropies), entropy * keep_slow + sum(entropies),
         )  # fmt: skip
         keep = 1 - 1 / GLOBAL_MEMORY
         self._tokens = keep * self._tokens + tokens
         self._completed = keep * self._completed + completed
 
-    def observe_energies(self, prompt: int, visit: Sequence[Energy]) -> None:
-        """Count the energies (squared gradient norms, finite, >= 0) of scored rollouts of one visit."""
-        row = self._table[prompt, SUCCESS_ENERGY:ENTROPY]
+    def observe_grad_sq_norms(self, prompt: int, group: Sequence[GradNormObservation]) -> None:
+        """Count the squared norms (squared gradient norms, finite, >= 0) of scored rollouts of one visit."""
+        row = self._table[prompt, SUCCESS_NORM:ENTROPY]
         sums = row.tolist()
-        for (success, tokens, _), energy in zip(visit, self._energy.observe(visit), strict=True):
+        for (success, tokens, _), grad_sq_norm in zip(group, self._grad_norm.observe(group), strict=True):
             first = 0 if success else 3
             sums[first] += 1
-            sums[first + 1] += energy
+            sums[first + 1] += grad_sq_norm
             sums[first + 2] += tokens
         row[:] = sums
 
@@ -168,29 +168,29 @@ class Estimates:
             fast_weight=1 / (1 + np.exp(-keep_slow * log_odds)),
         )
 
-    def energies(self, prompts: Ints, cost: Floats | None = None) -> tuple[Floats, Floats]:
+    def grad_sq_norms(self, prompts: Ints, cost: Floats | None = None) -> tuple[Floats, Floats]:
         """Return the mean squared gradient norm of an accepted and of a rejected rollout, [len(prompts)] each,
         positive.
 
         The mean of a class is shrunk to that of the prompt, which covers both classes relative to what their lengths
-        predict. That of the prompt is shrunk to the prediction. Before any energy has been observed, both are the
+        predict. That of the prompt is shrunk to the prediction. Before any squared norm has been observed, both are the
         expected tokens, which the caller may give as `cost`.
         """
         cost = self.costs(prompts) if cost is None else cost
-        own: Floats = np.full(len(prompts), self._energy.shrinkage)
+        own: Floats = np.full(len(prompts), self._grad_norm.shrinkage)
         seen = own.copy()
         predicted, sums = [], []
-        for won, first in ((True, SUCCESS_ENERGY), (False, FAILURE_ENERGY)):
-            count, energy, length = self._columns(prompts, first, 3)
-            typical = self._energy.line(won).mean((SHRINK_COST * cost + length) / (SHRINK_COST + count))
+        for won, first in ((True, SUCCESS_NORM), (False, FAILURE_NORM)):
+            count, grad_sq_norm, length = self._columns(prompts, first, 3)
+            typical = self._grad_norm.line(won).mean((SHRINK_COST * cost + length) / (SHRINK_COST + count))
             seen += count
-            own += energy / typical
+            own += grad_sq_norm / typical
             predicted.append(typical)
-            sums.append((count, energy))
+            sums.append((count, grad_sq_norm))
         ratio = own / seen
         success, failure = (
-            (SHRINK_ENERGY * ratio * typical + energy) / (SHRINK_ENERGY + count)
-            for typical, (count, energy) in zip(predicted, sums, strict=True)
+            (SHRINK_NORM * ratio * typical + grad_sq_norm) / (SHRINK_NORM + count)
+            for typical, (count, grad_sq_norm) in zip(predicted, sums, strict=True)
         )
         return success, failure
 
@@ -248,7 +248,7 @@ class Estimates:
             "columns": len(UNSEEN),
             "table": self._table[: self._size].astype("<f8").tobytes(),
             "mean_cost": [self._tokens, self._completed],
-            "energy": self._energy.state_dict(),
+            "energy": self._grad_norm.state_dict(),
             "prior": self.prior.state_dict(),
             "rewards": self.rewards.state_dict(),
             "change_points": self.change_points,
@@ -264,7 +264,7 @@ class Estimates:
         self._table = np.zeros((self._size, len(UNSEEN)))
         self._table[:, :columns] = table.reshape(self._size, columns)
         self._tokens, self._completed = state["mean_cost"]
-        self._energy.load_state_dict(state["energy"])
+        self._grad_norm.load_state_dict(state["energy"])
         self.prior.load_state_dict(state["prior"])
         self.rewards.load_state_dict(state.get("rewards") or RewardModel().state_dict())
         self.change_points = state["change_points"]

@@ -2,8 +2,8 @@
 
 A random share of visits (shadow-uniform) gets the same number of rollouts whatever the policy says. Two numbers are
 taken of every visit: its tokens t, and the error x = w^2 sum_j c_j^2 e_j that its rollouts leave in the gradient, where
-c_j are coefficients and e_j energies (the noise of independent terms). Averaging more visits makes up for a noisier
-one, so error times tokens is what counts:
+c_j are coefficients and e_j squared norms (the noise of independent terms). Averaging more visits makes up for a
+noisier one, so error times tokens is what counts:
 
     gain = mean(x) mean(t) of the uniform visits / mean(x) mean(t) of the others
 
@@ -20,7 +20,7 @@ import math
 import msgspec
 
 Z95 = 1.96
-LEAST_VISITS = 8
+MIN_VISITS = 8
 """Number of visits that each arm needs before a gain is given."""
 
 
@@ -67,13 +67,14 @@ class GainMeter(msgspec.Struct):
     allocated: Arm = msgspec.field(default_factory=Arm)
 
     def observe(self, shadow: bool, error: float, tokens: float) -> None:
-        """Add a visit. `error` is in units of weight^2 energy; `tokens` is the number of all tokens spent on it."""
+        """Add a visit. `error` is in units of weight^2 squared norm; `tokens` is the number of all tokens spent on
+        it."""
         (self.uniform if shadow else self.allocated).observe(error, tokens)
 
     def estimate(self) -> Gain:
         arms = (self.uniform, self.allocated)
         visits = (self.uniform.visits, self.allocated.visits)
-        if min(visits) < LEAST_VISITS or any(arm.x <= 0 or arm.t <= 0 for arm in arms):
+        if min(visits) < MIN_VISITS or any(arm.x <= 0 or arm.t <= 0 for arm in arms):
             return Gain(None, None, None, *visits)
         (u, var_u), (a, var_a) = (arm.log_product() for arm in arms)
         half = Z95 * math.sqrt(var_u + var_a)

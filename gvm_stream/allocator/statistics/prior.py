@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import exp, lgamma
 
-LEAST, MOST = 0.05, 50.0
+MIN_STRENGTH, MAX_STRENGTH = 0.05, 50.0
 """Bounds of both parameters of the prior."""
 MEMORY = 4096
 """Number of visits after which the weight of one has decayed to 1/e. The policy learns, so the distribution of rates
@@ -68,4 +68,4 @@ def _digamma_rise(x: float, n: int) -> float:
 
 
 def _bounded(parameter: float) -> float:
-    return min(max(parameter, LEAST), MOST)
+    return min(max(parameter, MIN_STRENGTH), MAX_STRENGTH)

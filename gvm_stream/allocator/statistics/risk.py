@@ -38,9 +38,9 @@ class Risk(NamedTuple):
         return self.variance + self.bias
 
 
-def none_accepted(posterior: Posterior, most: int) -> Floats:
+def none_accepted(posterior: Posterior, max_rollouts: int) -> Floats:
     """Return m [B, most + 1], the probability E(1-p)^n that none of n = 0..most rollouts is accepted."""
-    return np.stack([posterior.moment(0, n) for n in range(most + 1)], axis=1)
+    return np.stack([posterior.moment(0, n) for n in range(max_rollouts + 1)], axis=1)
 
 
 def raft_risk(none: Floats, signal_share: float) -> Risk:
@@ -65,12 +65,12 @@ def decreases(risk: Floats, floor: Ints) -> Floats:
     Beyond the floor these are the slopes of the lower convex envelope. They fall along n, so a greedy plan that takes
     the largest ones of all prompts looks ahead.
     """
-    most = risk.shape[1] - 1
-    best = np.full((len(risk), most), -np.inf)
-    for block in range(1, most + 1):
-        rest = best[:, : most + 1 - block]
+    max_rollouts = risk.shape[1] - 1
+    best = np.full((len(risk), max_rollouts), -np.inf)
+    for block in range(1, max_rollouts + 1):
+        rest = best[:, : max_rollouts + 1 - block]
         np.maximum(rest, (risk[:, :-block] - risk[:, block:]) / block, out=rest)
-    best[np.arange(most) < floor[:, None]] = np.inf
+    best[np.arange(max_rollouts) < floor[:, None]] = np.inf
     return np.asarray(np.minimum.accumulate(best, axis=1))
 
 
@@ -92,13 +92,13 @@ def stopping_table(
     rollouts. This is the exact optimum, so no look-ahead has to be chosen for k = 0, where one rollout alone may not be
     worth its cost.
     """
-    most = round_size * max_rounds
-    k = np.arange(most + 1)
+    max_rollouts = round_size * max_rounds
+    k = np.arange(max_rollouts + 1)
     stop = (1 - signal_share) / np.maximum(k, 1)
     stop[0] = signal_share
-    table = np.ones((max_rounds, most), np.bool_)
+    table = np.ones((max_rounds, max_rollouts), np.bool_)
     best = stop
-    for n in range(most - 1, 0, -1):
+    for n in range(max_rollouts - 1, 0, -1):
         p = (a + k[: n + 1]) / (a + b + n)
         best = threshold + (1 - p) * best[:-1] + p * best[1:]
         if n % round_size == 0:

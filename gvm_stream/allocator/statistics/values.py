@@ -1,6 +1,6 @@
-"""Variance of a prompt's gradient estimate per rollout, from acceptance rates and energies. Arrays are [B].
+"""Variance of a prompt's gradient estimate per rollout, from acceptance rates and squared norms. Arrays are [B].
 
-Energies are expected squared norms of the score grad log pi(y): E+ of accepted rollouts, E- of the others.
+Squared norms are expected squared norms of the score grad log pi(y): E+ of accepted rollouts, E- of the others.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 
-def rloo_variance(posterior: Posterior, energy_success: Floats, energy_failure: Floats) -> Floats:
+def rloo_variance(posterior: Posterior, norm_success: Floats, norm_failure: Floats) -> Floats:
     """Return V = E[p(1-p)^2] E+ + E[p^2(1-p)] E-. The leave-one-out gradient of n rollouts has variance V / (n-1).
 
     This holds to leading order in 1/n, and exactly if E+ = E- and the mean scores vanish. The term -||grad p||^2 of the
@@ -17,30 +17,30 @@ def rloo_variance(posterior: Posterior, energy_success: Floats, energy_failure: 
     and other rollouts, which norms do not tell. So V is too large by the squared signal of one rollout, which is small
     compared with its noise.
     """
-    return posterior.moment(1, 2) * energy_success + posterior.moment(2, 1) * energy_failure
+    return posterior.moment(1, 2) * norm_success + posterior.moment(2, 1) * norm_failure
 
 
-def reinforce_variance(posterior: Posterior, energy_success: Floats) -> Floats:
+def reinforce_variance(posterior: Posterior, norm_success: Floats) -> Floats:
     """Return V = E[p] E+. The mean over n rollouts of reward x score has variance V / n. The squared signal is left
     out, as in `rloo_variance`."""
-    return posterior.mean() * energy_success
+    return posterior.mean() * norm_success
 
 
-def raft_variance(posterior: Posterior, energy_success: Floats, alpha: float = 1e-3, beta: float = 2.0) -> Floats:
+def raft_variance(posterior: Posterior, norm_success: Floats, alpha: float = 1e-3, beta: float = 2.0) -> Floats:
     """Return V = E+ E[1/(p + alpha p^(1-beta))]. The mean score of the accepted of n rollouts has variance V / n.
 
     This is GVM's bound E+ / p with its damping (arXiv 2505.02391, Proposition 1), averaged over what is known of p. It
     is good where many rollouts are accepted. E[1/p] itself is infinite for a <= 1, that is for as long as nothing was
     accepted.
     """
-    return energy_success * posterior.expect(lambda p: _damped_inverse(p, alpha, beta))
+    return norm_success * posterior.expect(lambda p: _damped_inverse(p, alpha, beta))
 
 
-def gvm_value(p: Floats, energy: Floats, alpha: float = 1e-3, beta: float = 2.0) -> Floats:
-    """Return G^2 / (p + alpha p^(1-beta)) at known rates p, with energy = G^2. The numbers of rollouts in Proposition 1
-    of arXiv 2505.02391 are proportional to its square root. At p = 0 the damping makes it 0. It needs alpha > 0 and
-    beta > 1."""
-    return energy * _damped_inverse(p, alpha, beta)
+def gvm_value(p: Floats, grad_sq_norm: Floats, alpha: float = 1e-3, beta: float = 2.0) -> Floats:
+    """Return G^2 / (p + alpha p^(1-beta)) at known rates p, with squared norm = G^2. The numbers of rollouts in
+    Proposition 1 of arXiv 2505.02391 are proportional to its square root. At p = 0 the damping makes it 0. It needs
+    alpha > 0 and beta > 1."""
+    return grad_sq_norm * _damped_inverse(p, alpha, beta)
 
 
 def _damped_inverse(p: Floats, alpha: float, beta: float) -> Floats:

@@ -7,7 +7,7 @@ from importlib.metadata import PackageNotFoundError, version
 from urllib.request import urlopen
 
 from gvm_stream.commands.doctor.finding import Finding
-from gvm_stream.commands.doctor.network import PATIENCE_S
+from gvm_stream.commands.doctor.network import TIMEOUT_S
 from gvm_stream.config import ProducerSection
 
 
@@ -34,7 +34,7 @@ def _servers(urls: tuple[str, ...]) -> Finding:
     found, silent = [], []
     for url in urls:
         try:
-            with urlopen(f"{url}/version", timeout=PATIENCE_S) as answer:
+            with urlopen(f"{url}/version", timeout=TIMEOUT_S) as answer:
                 found.append(f"{url}: vLLM {json.load(answer)['version']}")
         except (OSError, ValueError, KeyError) as error:
             silent.append(f"{url} ({error})")

@@ -121,8 +121,8 @@ def shared_memory(folder: Path = Path("/dev/shm")) -> Finding:
 
 
 def open_files() -> Finding:
-    limit, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    found = f"{limit} open files per process, {most} at the most"
+    limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    found = f"{limit} open files per process, {hard_limit} at the most"
     if limit < OPEN_FILES:
         return Finding("warn", found, f"ulimit -n {OPEN_FILES}, or LimitNOFILE= of the service: every peer takes some")
     return Finding("ok", found)

@@ -51,10 +51,10 @@ def memory(config: Config) -> Finding:
         ranks = -int(-training.state // (USABLE * smallest - own))
         return Finding("warn", found, f"start the learner under torchrun with at least {ranks} processes")
     try:
-        places = place(config, gpus)
+        placements = place(config, gpus)
     except ConfigError as error:
         return Finding(too_small, found, str(error))
-    return Finding("ok", "; ".join([found, *described(places)]))
+    return Finding("ok", "; ".join([found, *described(placements)]))
 
 
 def needs(config: Config, shape: Shape) -> str:

@@ -15,7 +15,7 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.wire.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
 from gvm_stream.wire.sockets import is_loopback, parse_address
 
-PATIENCE_S = 2.0
+TIMEOUT_S = 2.0
 
 
 def address(key: str, value: str) -> Finding:
@@ -44,11 +44,11 @@ def address(key: str, value: str) -> Finding:
 
 def within_reach(name: str, host: str, port: int) -> Finding:
     try:
-        socket.create_connection((host, port), PATIENCE_S).close()
+        socket.create_connection((host, port), TIMEOUT_S).close()
     except ConnectionRefusedError:
         return Finding("ok", f"{name}: the host answers, nothing listens there yet")
     except OSError as error:
-        reason = error.strerror or f"no answer within {PATIENCE_S:g} s"
+        reason = error.strerror or f"no answer within {TIMEOUT_S:g} s"
         return Finding("fail", f"{name} is out of reach: {reason}", f"let TCP port {port} through the firewall")
     return Finding("ok", f"{name} answers")
 
@@ -123,7 +123,7 @@ def hub() -> Finding:
     if constants.HF_HUB_OFFLINE:
         return Finding("ok", "HF_HUB_OFFLINE is set: model and data come from this host's cache")
     try:
-        urlopen(Request(constants.ENDPOINT, method="HEAD"), timeout=PATIENCE_S).close()
+        urlopen(Request(constants.ENDPOINT, method="HEAD"), timeout=TIMEOUT_S).close()
     except HTTPError:
         pass  # an HTTP error is an answer, too
     except OSError as error:

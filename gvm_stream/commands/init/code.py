@@ -31,11 +31,15 @@ def _is_tests(value: object) -> bool:
 
 
 def decide_limits(draft: Draft, golds: Sequence[str]) -> None:
-    most = max(len(gold.tests or gold.calls) for gold in map(read_tests, golds))
+    max_tests = max(len(gold.tests or gold.calls) for gold in map(read_tests, golds))
     limits = draft.config().verifier.code
-    if most and "verifier.timeout_s" not in draft:
-        draft.decide("verifier.code.cpu_s", min(30.0, limits.cpu_s + most // 5), f"for up to {most:,} tests together")
+    if max_tests and "verifier.timeout_s" not in draft:
+        draft.decide(
+            "verifier.code.cpu_s", min(30.0, limits.cpu_s + max_tests // 5), f"for up to {max_tests:,} tests together"
+        )
         draft.decide("verifier.code.wall_s", 2 * float(str(draft.given("verifier.code.cpu_s"))), "twice the CPU time")
         draft.decide("verifier.code.memory_mib", 1024, "programs for contests ask for large stacks")
     wall_s = float(str(draft.given("verifier.code.wall_s") or limits.wall_s))
-    draft.decide("verifier.timeout_s", math.ceil(wall_s + 5 + most * START_S), "the program's time and the sandbox's")
+    draft.decide(
+        "verifier.timeout_s", math.ceil(wall_s + 5 + max_tests * START_S), "the program's time and the sandbox's"
+    )

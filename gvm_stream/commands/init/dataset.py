@@ -34,7 +34,7 @@ ANSWERS = (
 """Usual names of the two columns, the likeliest first."""
 
 
-class Form(NamedTuple):
+class AnswerForm(NamedTuple):
     """What the answers of a data set are, and what follows from it."""
 
     reason: str
@@ -50,15 +50,15 @@ class Form(NamedTuple):
 
 
 FORMS = (
-    Form("the answers are solutions that end with #### and a number", "gsm8k", r"####"),
-    Form("the answers are whole numbers; the last number of a response counts", "gsm8k", r"\A[-+]?[\d,]+\Z"),
-    Form("the answers are option letters", "choice", ""),
-    Form("the answers are JSON", "json", r"\A[{\[]", instruction="", max_tokens=0),
-    Form("the answers are mathematics", "math", r"\\boxed|\A(?=.*[\\\d]).{1,200}\Z", share=0.5, max_tokens=2048),
-    Form("the answers are short texts", "exact", r"\A.{1,200}\Z", max_tokens=0),
+    AnswerForm("the answers are solutions that end with #### and a number", "gsm8k", r"####"),
+    AnswerForm("the answers are whole numbers; the last number of a response counts", "gsm8k", r"\A[-+]?[\d,]+\Z"),
+    AnswerForm("the answers are option letters", "choice", ""),
+    AnswerForm("the answers are JSON", "json", r"\A[{\[]", instruction="", max_tokens=0),
+    AnswerForm("the answers are mathematics", "math", r"\\boxed|\A(?=.*[\\\d]).{1,200}\Z", share=0.5, max_tokens=2048),
+    AnswerForm("the answers are short texts", "exact", r"\A.{1,200}\Z", max_tokens=0),
 )
 """The first one that fits is taken."""
-CODE = Form(
+CODE = AnswerForm(
     "the answers are tests of programs",
     "code",
     "",
@@ -173,7 +173,7 @@ def _columns(rows: Sequence[Row]) -> list[str]:
     return list(columns)
 
 
-def form_of(answers: Sequence[str], data: str) -> Form:
+def form_of(answers: Sequence[str], data: str) -> AnswerForm:
     """Return what the answers are. Raise ConfigError if no verifier can compare them with a response."""
     for form in FORMS:
         settings = VerifierSection(kind=form.kind)

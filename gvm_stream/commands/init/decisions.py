@@ -14,7 +14,15 @@ from gvm_stream.commands.doctor.content import parameters
 from gvm_stream.commands.doctor.engines import engine
 from gvm_stream.commands.doctor.machine import usable_cpus
 from gvm_stream.commands.init.code import are_tests, decide_limits
-from gvm_stream.commands.init.dataset import CODE, ROWS, Form, decide_columns, decide_source, form_of, verifier_given
+from gvm_stream.commands.init.dataset import (
+    CODE,
+    ROWS,
+    AnswerForm,
+    decide_columns,
+    decide_source,
+    form_of,
+    verifier_given,
+)
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import DataSection, ProducerSection, VerifierSection
@@ -143,11 +151,11 @@ def decide_machine(draft: Draft, size: int, gpus: int) -> None:
 
 def _decide_verifier(
     draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool
-) -> Form:
+) -> AnswerForm:
     """Decide how answers are judged, and what the model is told about them. Return what the gold answers are."""
     config = draft.config()
     if verifier_given(draft):
-        return Form("", config.verifier.kind, "")
+        return AnswerForm("", config.verifier.kind, "")
     answers = [prompt.answer for prompt in prompts]
     form = form_of(answers, config.data.train)
     if form.kind == "choice" and not OPTIONS.search(prompts[0].text):
@@ -168,7 +176,9 @@ def _decide_verifier(
     return form
 
 
-def _decide_code(draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool) -> Form:
+def _decide_code(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool
+) -> AnswerForm:
     if golds := [prompt.answer for prompt in prompts if prompt.verifier in ("", "code")]:
         decide_limits(draft, golds)
     if not verifier_given(draft):
@@ -181,7 +191,7 @@ def _decide_code(draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequ
     return CODE
 
 
-def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, form: Form) -> None:
+def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, form: AnswerForm) -> None:
     """Tell the model how to answer, if its chat template takes a system message."""
     told = msgspec.structs.replace(draft.config().data, system=form.instruction)
     if isinstance(PromptEncoder(tokenizer, told).encode([{"role": "user", "content": "1"}]), list):
@@ -189,21 +199,23 @@ def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, form: Form) -> N
 
 
 def _decide_lengths(
-    draft: Draft, tokenizer: PreTrainedTokenizerBase, reader: VerifierSection, rows: Sequence[RawRow], form: Form
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, reader: VerifierSection, rows: Sequence[RawRow], form: AnswerForm
 ) -> None:
     config = draft.config()
     window = context_window(config) or NO_LIMIT
     encoder = PromptEncoder(tokenizer, config.data)
     prompts = _read(config.data, reader, rows, encoder)
     longest = max(len(prompt.tokens) // TOKEN_BYTES for prompt in prompts)
-    most = min(_power_of_two(longest), window // 2)
-    draft.decide("data.max_prompt_tokens", most, f"the longest of the first {len(prompts):,} prompts has {longest}")
+    max_tokens = min(_power_of_two(longest), window // 2)
+    draft.decide(
+        "data.max_prompt_tokens", max_tokens, f"the longest of the first {len(prompts):,} prompts has {longest}"
+    )
     room = window - draft.config().data.max_prompt_tokens
     wanted, reason = form.max_tokens, "room for reasoning"
     if not wanted:
         answer = max(len(tokenizer(prompt.answer, add_special_tokens=False)["input_ids"]) for prompt in prompts)
-        least = 16 if config.data.format == "chat" else 1  # a chat model says a few words more
-        wanted, reason = max(least, _power_of_two(2 * answer + 2)), f"the longest answer has {answer}"
+        minimum = 16 if config.data.format == "chat" else 1  # a chat model says a few words more
+        wanted, reason = max(minimum, _power_of_two(2 * answer + 2)), f"the longest answer has {answer}"
     if encoder.thinks():
         wanted, reason = wanted + THINKING_TOKENS, f"{THINKING_TOKENS:,} more than an answer needs"
     if wanted > room:
@@ -230,13 +242,13 @@ def _decide_allocation(draft: Draft, rollouts: int, pool: int, *, tiny: bool) ->
         reason = 'groups with a baseline; "reinforce", accepted responses only, starts faster (docs/benchmarks.md)'
         draft.decide("allocation.coefficient", "rloo", reason)
     if draft.given("allocation.coefficient") == "rloo":
-        group, least, reason = GROUP, 2, "on average; a baseline takes at least two responses"
+        group, minimum, reason = GROUP, 2, "on average; a baseline takes at least two responses"
     else:
-        group, least, reason = 1, 1, "different prompts teach more than further responses to one"
+        group, minimum, reason = 1, 1, "different prompts teach more than further responses to one"
     prompts = min(rollouts // group, pool)
     draft.decide("allocation.prompts_per_step", prompts, "the size of a batch")
     draft.decide("allocation.rollouts_per_prompt", group, reason)
-    draft.decide("allocation.min_rollouts", least, "as above")
+    draft.decide("allocation.min_rollouts", minimum, "as above")
     return prompts
 
 

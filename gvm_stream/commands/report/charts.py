@@ -18,11 +18,11 @@ from gvm_stream.commands.terminal import count
 
 WIDTH, HEIGHT = 360, 200
 LEFT, RIGHT, TOP, BOTTOM = 58, 16, 10, 36
-MOST_POINTS = 150
+MAX_POINTS = 150
 """Largest number of points of a curve. Longer curves are drawn as means of neighbouring points."""
 FEW_POINTS = 40
 """Largest number of points for which a curve also has dots and error bars."""
-MOST_ROWS = 24
+MAX_ROWS = 24
 """Largest number of rows in the table of a chart."""
 
 
@@ -101,12 +101,12 @@ def line_chart(
         note,
         [s.label for s in series] if len(series) > 1 else (),
         [x_label, *(s.label for s in series)],
-        [[text(x[i]), *(_with_error(s, i) for s in series)] for i in range(0, len(x), math.ceil(len(x) / MOST_ROWS))],
+        [[text(x[i]), *(_with_error(s, i) for s in series)] for i in range(0, len(x), math.ceil(len(x) / MAX_ROWS))],
     )
 
 
 @dataclass(frozen=True)
-class Bin:
+class ChartBin:
     low: float
     high: float
     height: float
@@ -115,7 +115,9 @@ class Bin:
     """The bin's cells in the table, after the one with `low` and `high`."""
 
 
-def bar_chart(title: str, x_label: str, label: str, bins: Sequence[Bin], header: Sequence[str], note: str) -> Chart:
+def bar_chart(
+    title: str, x_label: str, label: str, bins: Sequence[ChartBin], header: Sequence[str], note: str
+) -> Chart:
     """Return a chart with a bar from `low` to `high` for each bin. The bins must be in ascending order without gaps."""
     heights = [b.height for b in bins if math.isfinite(b.height)]
     if not heights:
@@ -164,9 +166,9 @@ def _axis(low: float, high: float, start: float, end: float, *, whole: bool = Fa
 
 
 def _thinned(x: Sequence[float], series: Sequence[Series]) -> tuple[Sequence[float], Sequence[Series], int]:
-    """Return at most `MOST_POINTS` values of x and of each series, as means of neighbouring values, and the number of
+    """Return at most `MAX_POINTS` values of x and of each series, as means of neighbouring values, and the number of
     values per mean."""
-    group = math.ceil(len(x) / MOST_POINTS)
+    group = math.ceil(len(x) / MAX_POINTS)
     if group <= 1:
         return x, series, 1
 

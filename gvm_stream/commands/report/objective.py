@@ -16,7 +16,7 @@ from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import make_policy
 from gvm_stream.allocator.policies.adaptive import ReinforceAda
-from gvm_stream.allocator.policies.planned import GvmTwoStage, ReinforceAdaEst
+from gvm_stream.allocator.policies.upfront import GvmTwoStage, ReinforceAdaEst
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.stopping import Counts, Rule, StoppingRule, Weights, implied_objective, pool_baseline

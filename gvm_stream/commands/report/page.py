@@ -11,14 +11,14 @@ import jinja2
 import msgspec
 from markupsafe import Markup
 
-from gvm_stream.allocator.types import Fate
-from gvm_stream.broker.samples import FOLDER, read_samples
+from gvm_stream.allocator.types import Disposition
+from gvm_stream.broker.rollout_log import FOLDER, read_samples
 from gvm_stream.commands.report import charts
 from gvm_stream.commands.report.census import census_charts
-from gvm_stream.commands.report.charts import Bin, Chart, Series
+from gvm_stream.commands.report.charts import Chart, ChartBin, Series
 from gvm_stream.commands.report.objective import POINTS, implied
 from gvm_stream.commands.report.verdicts import Z95, verdicts
-from gvm_stream.commands.rollouts import Rollout, decoded, lines
+from gvm_stream.commands.rollouts import ShownRollout, decoded, lines
 from gvm_stream.commands.terminal import count, duration, share
 from gvm_stream.config import Config
 from gvm_stream.errors import DataError, ModelError, plain
@@ -34,7 +34,7 @@ ENDS = {
 """Labels of the ways in which an attempt can end other than with a scored rollout."""
 
 
-MOST_CHARACTERS = 4000
+MAX_CHARACTERS = 4000
 """Length of a text above which the page leaves out its middle."""
 
 
@@ -221,14 +221,14 @@ def _samples(run: Path, config: Config) -> dict[str, Any]:
     return {"samples": samples, "no_samples": "There was no evaluation."}
 
 
-def _cells(rollout: Rollout) -> tuple[str, ...]:
+def _cells(rollout: ShownRollout) -> tuple[str, ...]:
     texts = rollout.question, rollout.answer, rollout.response or "", f"{rollout.verdict}, {rollout.length}"
     return tuple("\n".join(lines(_shortened(text))) for text in texts)
 
 
 def _shortened(text: str) -> str:
-    left_out = len(text) - MOST_CHARACTERS
-    half = MOST_CHARACTERS // 2
+    left_out = len(text) - MAX_CHARACTERS
+    half = MAX_CHARACTERS // 2
     return text if left_out <= 0 else f"{text[:half]}\n... {left_out:,} characters ...\n{text[-half:]}"
 
 
@@ -245,21 +245,26 @@ def _column(rows: list[dict[str, Any]], *path: str) -> list[float]:
 
 
 def _tokens(report: dict[str, Any]) -> list[tuple[str, int, float]]:
-    """Return (fate, tokens, share) for the fates with at least one token, in the order of their declaration."""
+    """Return (disposition, tokens, share) for the dispositions with at least one token, in the order of their
+    declaration."""
     tokens = report["tokens"]
-    return [(fate, tokens[fate], tokens[fate] / tokens["generated"]) for fate in Fate if tokens.get(fate)]
+    return [
+        (disposition, tokens[disposition], tokens[disposition] / tokens["generated"])
+        for disposition in Disposition
+        if tokens.get(disposition)
+    ]
 
 
 def _difficulty(report: dict[str, Any]) -> Chart:
     """Return the chart of rollouts per visit by the acceptance rate expected before the visit, on which the policy
     based its decision."""
 
-    def bin_of(row: dict[str, Any]) -> Bin:
+    def bin_of(row: dict[str, Any]) -> ChartBin:
         visits, scored = row["visits"], max(row["rollouts"], 1)
         mean = row["rollouts"] / visits if visits else math.nan
         tokens = row["tokens"] / visits if visits else math.nan
         cells = [f"{visits:,}", charts.text(mean), charts.text(tokens), share(row["accepted"] / scored)]
-        return Bin(row["low"], row["high"], mean, cells)
+        return ChartBin(row["low"], row["high"], mean, cells)
 
     return charts.bar_chart(
         "Rollouts of a visit by difficulty",

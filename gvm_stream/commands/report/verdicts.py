@@ -19,14 +19,14 @@ above the second, generation is."""
 VERIFIER_BOUND = 0.2
 """Share of the producers' time in which all their rollouts waited for verdicts, above which the verifier is the
 bottleneck."""
-LEAST_ESS = 0.5
+MIN_ESS = 0.5
 """Smallest acceptable effective sample size, as a share of the rollouts. Below it, half of the rollouts are wasted
 because they are off-policy."""
 
 Tone = Literal["good", "bad", "unclear"]
 
 
-class Verdict(NamedTuple):
+class Conclusion(NamedTuple):
     question: str
     answer: str
     tone: Tone
@@ -34,17 +34,17 @@ class Verdict(NamedTuple):
     advice: str = ""
 
 
-def verdicts(report: dict[str, Any]) -> list[Verdict]:
+def verdicts(report: dict[str, Any]) -> list[Conclusion]:
     return [learned(report), allocation_helps(report), bottleneck(report), sound(report), collapsed(report)]
 
 
-def learned(report: dict[str, Any]) -> Verdict:
+def learned(report: dict[str, Any]) -> Conclusion:
     """Compare the first and the last evaluation. Their errors are treated as independent, which makes the interval
     wider than necessary, because both use the same prompts."""
     question = "Did it learn?"
     rows = [row for row in report["history"]["evaluations"] if row["accuracy"] is not None]
     if len(rows) < 2:
-        return Verdict(
+        return Conclusion(
             question, "Cannot be told", "unclear", "There are no two evaluations to compare.",
             "One is made before training, one after, and one every eval.every_steps batches.",
         )  # fmt: skip
@@ -56,23 +56,25 @@ def learned(report: dict[str, Any]) -> Verdict:
         f"batches: {change:+.3f} (95 % interval {change - half:+.3f} to {change + half:+.3f}, on these prompts)."
     )
     if change > half:
-        return Verdict(question, "Yes", "good", text)
+        return Conclusion(question, "Yes", "good", text)
     if change < -half:
-        return Verdict(
+        return Conclusion(
             question, "It got worse", "bad", text, "Look at loss, gradient norm and mismatch; try a lower learner.lr."
         )
     advice = "More held-out samples (eval.prompts, eval.samples) or more batches would tell."
-    return Verdict(question, "Cannot be told", "unclear", text, advice)
+    return Conclusion(question, "Cannot be told", "unclear", text, advice)
 
 
-def allocation_helps(report: dict[str, Any]) -> Verdict:
+def allocation_helps(report: dict[str, Any]) -> Conclusion:
     question, allocation = "Does allocation help?", report["allocation"]
     gain = allocation["gain_over_uniform"]
     visits = f"{gain['allocated_visits']} allocated and {gain['uniform_visits']} shadow-uniform visits"
     if allocation["policy"] == "uniform":
-        return Verdict(question, "Not in use", "unclear", "The policy is uniform: every prompt gets the same number.")
+        return Conclusion(
+            question, "Not in use", "unclear", "The policy is uniform: every prompt gets the same number."
+        )
     if allocation["design"] == "reference":
-        return Verdict(
+        return Conclusion(
             question, "Not comparable", "unclear",
             f"As published, {allocation['policy']} estimates another gradient than uniform sampling does. That its "
             "estimate is more or less noisy does not say whether it helps.",
@@ -80,13 +82,13 @@ def allocation_helps(report: dict[str, Any]) -> Verdict:
         )  # fmt: skip
     measure = allocation.get("gain_measure", "variance")
     if measure is None or (measure == "variance" and _all_alike(report)):
-        return Verdict(
+        return Conclusion(
             question, "Nothing to compare", "unclear",
             f"With {allocation['policy']}, every visit got as many rollouts as uniform sampling gives it.",
             'allocation.policy = "elimination" also chooses the prompts, and measures what that gains.',
         )  # fmt: skip
     if gain["gain"] is None:
-        return Verdict(
+        return Conclusion(
             question, "Not measured", "unclear", f"{visits[0].upper()}{visits[1:]} are too few to compare.",
             "allocation.shadow_uniform sets the share of visits that measure it.",
         )  # fmt: skip
@@ -97,10 +99,10 @@ def allocation_helps(report: dict[str, Any]) -> Verdict:
         f"(95 % interval {low:.2f} to {high:.2f}, from {visits})."
     )
     if low > 1:
-        return Verdict(question, "Yes", "good", text)
+        return Conclusion(question, "Yes", "good", text)
     if high < 1:
-        return Verdict(question, "No, it costs", "bad", text, 'Use allocation.policy = "uniform" for such a run.')
-    return Verdict(
+        return Conclusion(question, "No, it costs", "bad", text, 'Use allocation.policy = "uniform" for such a run.')
+    return Conclusion(
         question, "Cannot be told", "unclear", f"{text} It includes 1, no gain.",
         "The interval narrows with the number of visits, and with a larger allocation.shadow_uniform.",
     )  # fmt: skip
@@ -113,33 +115,33 @@ def _all_alike(report: dict[str, Any]) -> bool:
     return allocation["policy"] != "elimination" and settings["rollouts_per_prompt"] == 1 and 0 < rollouts <= visits
 
 
-def bottleneck(report: dict[str, Any]) -> Verdict:
+def bottleneck(report: dict[str, Any]) -> Conclusion:
     question, waited = "What held it up?", report["learner_wait_share"]
     verifying = report["producer_shares"]["verifier"]
     if waited is None or not report["history"]["steps"]:
-        return Verdict(question, "Cannot be told", "unclear", "No batch was trained.")
+        return Conclusion(question, "Cannot be told", "unclear", "No batch was trained.")
     text = f"The learner waited for rollouts in {waited:.0%} of the time, evaluations included."
     if verifying is not None and verifying > VERIFIER_BOUND:
-        return Verdict(
+        return Conclusion(
             question, "Verification", "bad",
             f"{text} In {verifying:.0%} of theirs all that producers had in hand waited for a verdict.",
             "Raise verifier.workers, or lower verifier.timeout_s if a few responses take long.",
         )  # fmt: skip
     if waited > GENERATION_BOUND:
-        return Verdict(
+        return Conclusion(
             question, "Generation", "unclear", text,
             "More or faster producers (run.producers, producer.slots) shorten the run; so does what saves rollouts.",
         )  # fmt: skip
     if waited < TRAINER_BOUND:
-        return Verdict(
+        return Conclusion(
             question, "The trainer", "unclear",
             f"{text} Rollouts that allocation saves were not what it waited for.",
             "Give the learner more devices or larger micro-batches; fewer producers would do.",
         )  # fmt: skip
-    return Verdict(question, "Nothing alone", "good", f"{text} Generation and training are about in balance.")
+    return Conclusion(question, "Nothing alone", "good", f"{text} Generation and training are about in balance.")
 
 
-def sound(report: dict[str, Any]) -> Verdict:
+def sound(report: dict[str, Any]) -> Conclusion:
     question, steps = "Was it sound?", report["history"]["steps"]
     problems, advice = [], ""
     if report["outcome"] == "failed":
@@ -156,23 +158,23 @@ def sound(report: dict[str, Any]) -> Verdict:
     if skipped:
         problems.append(f"{skipped} of {len(steps)} batches were skipped.")
     sizes = [ess for row in steps if (ess := row["stats"]["effective_sample_size"]) is not None]
-    if sizes and min(sizes) < LEAST_ESS:
+    if sizes and min(sizes) < MIN_ESS:
         problems.append(f"The effective sample size fell to {min(sizes):.2f}: the rollouts were too far off-policy.")
         advice = "Lower allocation.max_lag or learner.lr."
     if problems:
-        return Verdict(question, "Not quite", "bad", " ".join(problems), advice)
+        return Conclusion(question, "Not quite", "bad", " ".join(problems), advice)
     text = f"All {count(report['tokens']['generated'])} tokens are accounted for."
     if sizes:
         text += f" The effective sample size was {min(sizes):.2f} of the rollouts or more."
-    return Verdict(question, "Yes", "good", text)
+    return Conclusion(question, "Yes", "good", text)
 
 
-def collapsed(report: dict[str, Any]) -> Verdict:
+def collapsed(report: dict[str, Any]) -> Conclusion:
     question, stats = "Did entropy collapse?", [row["stats"] for row in report["history"]["steps"]]
     trend = entropy_trend(row.get("entropy") for row in stats)
     if trend is None:
-        return Verdict(question, "Not measured", "unclear", "There are no two batches with the policy's entropy.")
+        return Conclusion(question, "Not measured", "unclear", "There are no two batches with the policy's entropy.")
     text = f"The policy's entropy went from {trend.first:.2g} to {trend.last:.2g} nats per token."
     if trend.collapsed:
-        return Verdict(question, "Yes", "bad", f"{text} {MEANING}", ADVICE)
-    return Verdict(question, "No", "good", text)
+        return Conclusion(question, "Yes", "bad", f"{text} {MEANING}", ADVICE)
+    return Conclusion(question, "No", "good", text)

@@ -1,2 +1,2 @@
 """`gvm-stream simulate`: estimate what a policy would save, in a simulated world with known acceptance rates and
-energies."""
+squared norms."""

@@ -14,7 +14,7 @@ from gvm_stream.errors import ConfigError
 
 if TYPE_CHECKING:
     from gvm_stream.allocator.settings import Settings
-    from gvm_stream.commands.simulate.experiment import Result
+    from gvm_stream.commands.simulate.experiment import ExperimentResult
     from gvm_stream.commands.simulate.world import WorldSettings
 
 DESCRIPTION = """Run allocation policies in a made-up world with known truth and compare them with the uniform policy at
@@ -145,7 +145,7 @@ def _simulate(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"--model {options.model} has no effect without --records")
     world = _world(options)
     policies = {name: _settings(name, world, options, overrides) for name in ["uniform", *options.policies]}
-    results: dict[str, list[Result]] = {name: [] for name in policies}
+    results: dict[str, list[ExperimentResult]] = {name: [] for name in policies}
     runs: Iterable[tuple[int, str]] = [(seed, name) for seed in range(options.seeds) for name in policies]
     console = Console(stderr=True)
     if console.is_terminal:

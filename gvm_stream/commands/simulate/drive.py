@@ -13,22 +13,22 @@ from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
+    Disposition,
     Expired,
     Failed,
-    Fate,
     Outcome,
     Scored,
     Unscorable,
     WorkItem,
 )
-from gvm_stream.commands.simulate.world import Rollout, World
+from gvm_stream.commands.simulate.world import SimulatedRollout, World
 
 Key = tuple[int, int]
-"""(work, attempt), the identity of an attempt."""
+"""(rollout id, attempt), the identity of an attempt."""
 
 
 @dataclass(frozen=True)
-class Step:
+class SimulatedStep:
     """A batch at the moment when it is complete and the learner takes it."""
 
     number: int
@@ -36,7 +36,7 @@ class Step:
     """Policy version that the batch updates."""
     groups: tuple[ClosedGroup, ...]
     correct: dict[int, bool]
-    """Maps each work id scored for this batch to whether the response is right, whatever the verifier said."""
+    """Maps each rollout id scored for this batch to whether the response is right, whatever the verifier said."""
     generated: float
     """Tokens generated for this batch and those before it, whatever became of them. The fixed cost of visits is
     included."""
@@ -46,16 +46,16 @@ class Step:
 
 class _Attempt(NamedTuple):
     item: WorkItem
-    rollout: Rollout
+    rollout: SimulatedRollout
     started: float
     version: int
 
     @property
     def key(self) -> Key:
-        return self.item.work, self.item.attempt
+        return self.item.rollout_id, self.item.attempt
 
 
-def drive(allocator: OnlineAllocator, world: World, *, steps: int, slots: int = 256) -> Iterator[Step]:
+def drive(allocator: OnlineAllocator, world: World, *, steps: int, slots: int = 256) -> Iterator[SimulatedStep]:
     """Simulate a run until `steps` batches are settled, with `slots` rollouts at a time. Yield each batch before it is
     settled.
 
@@ -66,13 +66,13 @@ def drive(allocator: OnlineAllocator, world: World, *, steps: int, slots: int = 
     no work although its batch is not complete.
     """
     host = _Host(allocator, world)
-    while allocator.settled_steps < steps:
-        groups = allocator.batch(allocator.settled_steps)
+    while allocator.committed_steps < steps:
+        groups = allocator.batch(allocator.committed_steps)
         if groups is None:
             host.advance(slots)
         else:
             yield host.take(groups)
-            host.settle(groups)
+            host.commit(groups)
     host.cancel_all()
 
 
@@ -86,13 +86,13 @@ class _Host:
         self._scheduled = 0
         self._cancelled: set[Key] = set()
         self._correct: defaultdict[int, dict[int, bool]] = defaultdict(dict)
-        """Maps each batch to the correctness of its responses by work id."""
+        """Maps each batch to the correctness of its responses by rollout id."""
         self._tokens: defaultdict[int, float] = defaultdict(float)
         """Maps each batch to its number of generated tokens."""
 
     @property
     def _version(self) -> int:
-        return self._allocator.settled_steps
+        return self._allocator.committed_steps
 
     def advance(self, slots: int) -> None:
         """Fill the free slots, then advance to the next report."""
@@ -100,7 +100,7 @@ class _Host:
             self._launch(item)
         if not self._reports:
             raise RuntimeError(
-                f"the allocator has no work though batch {self._allocator.settled_steps} is not complete"
+                f"the allocator has no work though batch {self._allocator.committed_steps} is not complete"
             )
         self._now, _, attempt, outcome = heapq.heappop(self._reports)
         if attempt.key in self._cancelled:
@@ -111,18 +111,20 @@ class _Host:
         if isinstance(outcome, Expired):
             self._schedule(self._now + attempt.rollout.tokens - outcome.tokens, attempt, _scored(attempt))
 
-    def take(self, groups: tuple[ClosedGroup, ...]) -> Step:
-        number = self._allocator.settled_steps
+    def take(self, groups: tuple[ClosedGroup, ...]) -> SimulatedStep:
+        number = self._allocator.committed_steps
         generated = sum(tokens for batch, tokens in self._tokens.items() if batch <= number)
         prompts = self._allocator.prompts_in(number)
-        return Step(number, self._version, groups, self._correct.pop(number, {}), generated, prompts)
+        return SimulatedStep(number, self._version, groups, self._correct.pop(number, {}), generated, prompts)
 
-    def settle(self, groups: tuple[ClosedGroup, ...]) -> None:
-        fates: dict[Fate, list[int]] = {Fate.TRAINED: [], Fate.ZERO_SIGNAL: []}
+    def commit(self, groups: tuple[ClosedGroup, ...]) -> None:
+        dispositions: dict[Disposition, list[int]] = {Disposition.TRAINED: [], Disposition.ZERO_SIGNAL: []}
         for group in groups:
             signal = any(member.coefficient for member in group.members)
-            fates[Fate.TRAINED if signal else Fate.ZERO_SIGNAL] += [member.work for member in group.members]
-        self._allocator.settle(self._allocator.settled_steps, self._version + 1, fates)
+            dispositions[Disposition.TRAINED if signal else Disposition.ZERO_SIGNAL] += [
+                member.rollout_id for member in group.members
+            ]
+        self._allocator.commit(self._allocator.committed_steps, self._version + 1, dispositions)
 
     def cancel_all(self) -> None:
         while self._running:
@@ -132,7 +134,7 @@ class _Host:
         rollout = self._world.rollout(int(item.prompt), self._version)
         attempt = _Attempt(item, rollout, self._now, self._version)
         self._running[attempt.key] = attempt
-        self._correct[item.step][item.work] = rollout.correct
+        self._correct[item.step][item.rollout_id] = rollout.correct
         if item.index == item.attempt == 0:
             self._tokens[item.step] += self._world.settings.prompt_tokens
         self._schedule(self._now + rollout.made, attempt, _outcome(attempt))
@@ -143,9 +145,9 @@ class _Host:
 
     def _report(self, attempt: _Attempt, outcome: Outcome) -> None:
         before = self._allocator.account.generated
-        told = self._allocator.tell(*attempt.key, outcome)
+        result = self._allocator.tell(*attempt.key, outcome)
         self._tokens[attempt.item.step] += self._allocator.account.generated - before
-        for key in told.cancel:
+        for key in result.cancel:
             self._cancel(key)
 
     def _cancel(self, key: Key) -> None:

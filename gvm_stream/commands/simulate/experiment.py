@@ -9,13 +9,13 @@ import numpy as np
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.commands.simulate.drive import drive
-from gvm_stream.commands.simulate.measure import Measured, measure, oracle_over_uniform
+from gvm_stream.commands.simulate.measure import Measurement, measure, oracle_over_uniform
 from gvm_stream.commands.simulate.world import World, WorldSettings
 
 
 @dataclass(frozen=True)
-class Result:
-    measured: Measured
+class ExperimentResult:
+    measured: Measurement
     oracle_over_uniform: float
     predicted: float
     """Mean of V / (n - offset), divided by that for uniform numbers of rollouts. V is the allocator's own estimate at
@@ -23,7 +23,9 @@ class Result:
     shadow_gain: float | None
 
 
-def experiment(settings: Settings, world_settings: WorldSettings, *, steps: int, slots: int, seed: int) -> Result:
+def experiment(
+    settings: Settings, world_settings: WorldSettings, *, steps: int, slots: int, seed: int
+) -> ExperimentResult:
     """Simulate `steps` steps with an allocator and return the measurements. Figures that compare prompt by prompt are
     NaN if steps do not have all prompts."""
     world = World(world_settings, seed)
@@ -32,11 +34,11 @@ def experiment(settings: Settings, world_settings: WorldSettings, *, steps: int,
     allocator.start(0)
     measured = measure(world, drive(allocator, world, steps=steps, slots=slots))
     if not measured.whole:
-        return Result(measured, np.nan, np.nan, allocator.gain.gain)
+        return ExperimentResult(measured, np.nan, np.nan, allocator.gain.gain)
     uniform = settings.budget.rollouts
     believed = np.array([allocator.explain(prompt).variance for prompt in world.ids])
     left = (believed / np.maximum(measured.rollouts - world.offset, 1)).mean()
-    return Result(
+    return ExperimentResult(
         measured=measured,
         oracle_over_uniform=oracle_over_uniform(world, uniform, settings.min_rollouts, settings.max_rollouts),
         predicted=float(left / (believed / (uniform - world.offset)).mean()),

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.commands.simulate.drive import Step
+from gvm_stream.commands.simulate.drive import SimulatedStep
 from gvm_stream.commands.simulate.world import World
 
 Bools = npt.NDArray[np.bool_]
@@ -30,7 +30,7 @@ BINS = (0.0, 0.05, 0.1, 0.25, 0.5, 1.0)
 
 
 @dataclass(frozen=True)
-class Measured:
+class Measurement:
     """Measurements of T steps on P prompts. Arrays have the shape [T, P] unless stated otherwise. Errors are P times
     those of the mean gradient."""
 
@@ -100,14 +100,14 @@ class Measured:
         return np.divide(resolved, visits, out=shares, where=visits > 0)
 
 
-def measure(world: World, steps: Iterable[Step]) -> Measured:
+def measure(world: World, steps: Iterable[SimulatedStep]) -> Measurement:
     """Measure the batches of a simulation. No batch may have the same prompt twice."""
     rows = [_measure_step(world, step) for step in steps]
-    return Measured(*(np.array(column) for column in zip(*rows, strict=True)))
+    return Measurement(*(np.array(column) for column in zip(*rows, strict=True)))
 
 
 class _Row(NamedTuple):
-    """One row of each array of `Measured`."""
+    """One row of each array of `Measurement`."""
 
     noise: Floats
     deviation: Floats
@@ -119,12 +119,12 @@ class _Row(NamedTuple):
     prompts: int
 
 
-def _measure_step(world: World, step: Step) -> _Row:
+def _measure_step(world: World, step: SimulatedStep) -> _Row:
     count = world.settings.prompts
     members = [(int(group.prompt), group.weight, member) for group in step.groups for member in group.members]
     prompts = np.array([i for i, _, _ in members], np.int64)
     weights = count / step.prompts * np.array([weight * member.coefficient for _, weight, member in members])
-    correct = np.array([step.correct[member.work] for _, _, member in members], np.bool_)
+    correct = np.array([step.correct[member.rollout_id] for _, _, member in members], np.bool_)
     accepted = np.array([member.accepted for _, _, member in members], np.float64)
     versions = np.array([member.oldest_version for _, _, member in members], np.int64)
 
@@ -149,7 +149,7 @@ def _measure_step(world: World, step: Step) -> _Row:
     )
 
 
-def oracle_over_uniform(world: World, per_prompt: float, least: int, most: int) -> float:
+def oracle_over_uniform(world: World, per_prompt: float, min_rollouts: int, max_rollouts: int) -> float:
     """Return the bound of the best allocation, divided by that of the uniform allocation for the same tokens, with all
     true values known.
 
@@ -159,10 +159,10 @@ def oracle_over_uniform(world: World, per_prompt: float, least: int, most: int) 
     truth = world.truth(0)
     shape = np.sqrt(truth.variance / truth.cost)
     budget = per_prompt * truth.cost.sum()
-    low, high = 0.0, (most - world.offset) / shape.min()
+    low, high = 0.0, (max_rollouts - world.offset) / shape.min()
     for _ in range(100):
         middle = (low + high) / 2
-        rollouts = (middle * shape + world.offset).clip(least, most)
+        rollouts = (middle * shape + world.offset).clip(min_rollouts, max_rollouts)
         low, high = (middle, high) if (rollouts * truth.cost).sum() < budget else (low, middle)
     oracle = (truth.variance / (rollouts - world.offset)).mean()
     return float(oracle / (truth.variance / (per_prompt - world.offset)).mean())

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import numpy as np
 
-from gvm_stream.commands.simulate.measure import Measured
+from gvm_stream.commands.simulate.measure import Measurement
 
 
-def plot_errors(measured: Mapping[str, Sequence[Measured]], path: Path) -> None:
+def plot_errors(measured: Mapping[str, Sequence[Measurement]], path: Path) -> None:
     """Plot the mean squared error of the mean of all gradients so far against all tokens so far, as means over the
     seeds.
 

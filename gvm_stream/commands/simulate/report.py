@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.commands.simulate.experiment import Result
+from gvm_stream.commands.simulate.experiment import ExperimentResult
 from gvm_stream.commands.simulate.measure import BINS
 
 BIN_NAMES = tuple(f"{low:g}-{high:g}" for low, high in pairwise(BINS))
@@ -25,7 +25,7 @@ PIPE_WIDTH = 160
 """Number of columns of a table that is not written to a terminal."""
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class SimulationReport(msgspec.Struct, frozen=True, kw_only=True):
     """Figures of one policy, as means over seeds. A figure is None if it cannot be computed. Figures named
     `over_uniform` are at equal tokens."""
 
@@ -55,10 +55,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Standard errors of all figures above, with those of `resolved` by range. None for a single seed."""
 
 
-def report(policy: str, results: Sequence[Result], uniform: Sequence[Result]) -> Report:
+def report(policy: str, results: Sequence[ExperimentResult], uniform: Sequence[ExperimentResult]) -> SimulationReport:
     """Compare a policy with the uniform policy on the same seeds."""
 
-    def of(name: str, runs: Sequence[Result] = results) -> Floats:
+    def of(name: str, runs: Sequence[ExperimentResult] = results) -> Floats:
         return np.array([getattr(run.measured, name) for run in runs])
 
     error, bias2 = of("error"), of("bias_squared")
@@ -79,7 +79,7 @@ def report(policy: str, results: Sequence[Result], uniform: Sequence[Result]) ->
     }
     shares = np.array([run.measured.resolved_by_difficulty() for run in results])
     resolved = dict(zip(BIN_NAMES, shares.T, strict=True))
-    return Report(
+    return SimulationReport(
         policy=policy,
         seeds=len(results),
         **{name: _mean(values) for name, values in figures.items()},
@@ -99,7 +99,7 @@ def _standard_error(values: Floats) -> float | None:
     return float(known.std(ddof=1)) / math.sqrt(len(known)) if len(known) > 1 else None
 
 
-def show(reports: Sequence[Report]) -> None:
+def show(reports: Sequence[SimulationReport]) -> None:
     """Print a table of the figures and a table of the resolved visits."""
     console = Console(highlight=False, markup=False, emoji=False)
     if not console.is_terminal:

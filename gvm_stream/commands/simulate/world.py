@@ -8,8 +8,8 @@ is the same in both classes, and rho = `signal`:
     reinforce   the same, without a baseline
     raft   ||mu+||^2 = rho G^2; target grad log p = mu+; mu- = -min(1, p/(1-p)) mu+
 
-Scores have mean 0: p mu+ + (1-p) mu- = 0. For `raft` and p > 1/2 this would need more than the energy of a failure,
-hence the minimum. It only matters for wrong responses that get a coefficient.
+Scores have mean 0: p mu+ + (1-p) mu- = 0. For `raft` and p > 1/2 this would need more than the squared norm of a
+failure, hence the minimum. It only matters for wrong responses that get a coefficient.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from gvm_stream.allocator.policies import Coefficient
 from gvm_stream.allocator.types import PromptId
 
 BLOCK = 4096
-MOST_CERTAIN = 1e-6
+MAX_CERTAIN = 1e-6
 """Smallest distance of acceptance rates from 0 and 1."""
 
 
@@ -40,9 +40,9 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
     energy_sd: float = 0.6
     """Standard deviation of log G between prompts."""
     energy_noise: float = 0.5
-    """Log standard deviation of the measured energy of a rollout around that of its prompt."""
+    """Log standard deviation of the measured squared norm of a rollout around that of its prompt."""
     signal: float = 0.3
-    """Share of the energy that is signal (see the module's description)."""
+    """Share of the squared norm that is signal (see the module's description)."""
     damping: float = 1e-3
     """alpha of GVM's damped bound V = G^2 / (p + alpha/p) (arXiv 2505.02391, Prop. 1 with beta = 2). With 0, the bound
     is G^2 / p. It affects only the reported bound, not the simulation."""
@@ -83,7 +83,7 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"crashes = {self.crashes} and unscorable = {self.unscorable} leave no rollout")
 
 
-class Rollout(NamedTuple):
+class SimulatedRollout(NamedTuple):
     """The result of an attempt at a rollout."""
 
     correct: bool
@@ -126,7 +126,7 @@ class World:
         costs a degree of freedom."""
         prompts, draws, self._drift = (np.random.default_rng((seed, stream)) for stream in range(3))
         count = settings.prompts
-        p = prompts.beta(*settings.acceptance, count).clip(MOST_CERTAIN, 1 - MOST_CERTAIN)
+        p = prompts.beta(*settings.acceptance, count).clip(MAX_CERTAIN, 1 - MAX_CERTAIN)
         self._acceptance = [p]
         """Acceptance rates [P] by policy version. Without drift there is only one entry."""
         self._rates = [p.tolist()]
@@ -147,22 +147,22 @@ class World:
         """Prompt ids, which are the positions in the arrays as text."""
         return [str(i) for i in range(self.settings.prompts)]
 
-    def rollout(self, prompt: int, version: int) -> Rollout:
+    def rollout(self, prompt: int, version: int) -> SimulatedRollout:
         settings, uniform = self.settings, self._uniform
         correct = next(uniform) < self._rates[self._age(version)][prompt]
         verdict, fault = next(uniform), next(uniform)
         accepted = verdict < 0.5 if self._coins[prompt] else correct != (verdict < settings.verifier_noise)
         length = self._lengths[prompt] * next(self._stretch)
         tokens = max(1, round(length * self._shorter if correct else length))
-        energy = self._energies[prompt] * next(self._noise)
+        grad_sq_norm = self._energies[prompt] * next(self._noise)
         if fault < settings.crashes:
             # Below 1 the attempt failed, above 1 it expired. `share % 1` is uniform in both cases.
             share = 2 * fault / settings.crashes
-            return Rollout(
-                correct, accepted, tokens, energy, "failed" if share < 1 else "expired", int(tokens * (share % 1))
+            return SimulatedRollout(
+                correct, accepted, tokens, grad_sq_norm, "failed" if share < 1 else "expired", int(tokens * (share % 1))
             )
         unscorable = fault < settings.crashes + settings.unscorable
-        return Rollout(correct, accepted, tokens, energy, "unscorable" if unscorable else None, tokens)
+        return SimulatedRollout(correct, accepted, tokens, grad_sq_norm, "unscorable" if unscorable else None, tokens)
 
     def _age(self, version: int) -> int:
         """Return the index of a version in the lists that are kept by version."""
@@ -171,23 +171,28 @@ class World:
         while len(self._acceptance) <= version:
             p = self._acceptance[-1]
             odds = p / (1 - p) * np.exp(self.settings.drift * self._drift.standard_normal(len(p)))
-            p = (odds / (1 + odds)).clip(MOST_CERTAIN, 1 - MOST_CERTAIN)
+            p = (odds / (1 + odds)).clip(MAX_CERTAIN, 1 - MAX_CERTAIN)
             self._acceptance.append(p)
             self._rates.append(p.tolist())
         return version
 
     def _truth(self, version: int) -> Truth:
-        p, energy, signal = self._acceptance[self._age(version)], self.energy, self.settings.signal
-        size = np.sqrt(signal * energy)
+        p, grad_sq_norm, signal = self._acceptance[self._age(version)], self.energy, self.settings.signal
+        size = np.sqrt(signal * grad_sq_norm)
         if self.settings.coefficient != "raft":
-            success, failure, target, variance = (1 - p) * size, -p * size, p * (1 - p) * size, p * (1 - p) * energy
+            success, failure, target, variance = (
+                (1 - p) * size,
+                -p * size,
+                p * (1 - p) * size,
+                p * (1 - p) * grad_sq_norm,
+            )
         else:
             success, failure, target = size, -size * np.minimum(1, p / (1 - p)), size
-            variance = energy / (p + self.settings.damping / p)
+            variance = grad_sq_norm / (p + self.settings.damping / p)
         if self.settings.coefficient == "reinforce":
-            variance = p * energy
+            variance = p * grad_sq_norm
         cost = self._length * (p * self._shorter + 1 - p)
-        return Truth(p, success, failure, energy - success**2, energy - failure**2, target, variance, cost)
+        return Truth(p, success, failure, grad_sq_norm - success**2, grad_sq_norm - failure**2, target, variance, cost)
 
 
 def _mean_one(logs: Floats) -> Floats:

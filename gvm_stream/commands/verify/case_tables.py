@@ -58,9 +58,9 @@ def _wrong_line(one: Judged) -> str:
         return (
             f"{case.id}{policy} should be {'accepted' if case.expected else 'rejected'}, unscorable: {verdict.reason}"
         )
-    said = "accepted" if one.accepted else "rejected"
+    text = "accepted" if one.accepted else "rejected"
     return (
-        f"{case.id}{policy} is {said}: gold {_short(case.gold)}, extracted {_short(verdict.extracted)}, "
+        f"{case.id}{policy} is {text}: gold {_short(case.gold)}, extracted {_short(verdict.extracted)}, "
         f"compared with {_short(verdict.expected)}, rule {verdict.rule or '-'}"
     )
 

@@ -58,7 +58,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     wrong_ids: list[str]
 
 
-class Report(Counts, frozen=True, kw_only=True):
+class CaseReport(Counts, frozen=True, kw_only=True):
     non_policy: Counts
     """The same counts without the cases that are a matter of policy."""
 
@@ -100,6 +100,8 @@ def count(judged: Sequence[Judged]) -> Counts:
     )
 
 
-def report(judged: Sequence[Judged]) -> Report:
+def report(judged: Sequence[Judged]) -> CaseReport:
     counts = count(judged)
-    return Report(**msgspec.structs.asdict(counts), non_policy=count([one for one in judged if not one.case.policy]))
+    return CaseReport(
+        **msgspec.structs.asdict(counts), non_policy=count([one for one in judged if not one.case.policy])
+    )

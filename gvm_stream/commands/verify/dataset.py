@@ -17,7 +17,7 @@ from gvm_stream.verify.code import shared_sandbox
 
 Place = tuple[Split, str, int]
 """Split, name of the set of prompts, and row."""
-Seen = dict[str, dict[str, tuple[Place, str]]]
+KnownPrompts = dict[str, dict[str, tuple[Place, str]]]
 """Maps each prompt, and then the columns that the reward takes, to the place and gold answer of its first row."""
 
 
@@ -47,7 +47,7 @@ def _check_rows(config: Config, encoder: PromptEncoder | None) -> Checked:
     sources = [(split, source) for split in splits for source in prompt_sources(data, split)]
     by_task = "reasoning_gym" in used_kinds(config.verifier)
     checked = Checked()
-    seen: Seen = {}
+    seen: KnownPrompts = {}
     train: list[Prompt] = []
     for split, source in sources:
         own = encoder and encoder.with_system(source.data.system)
@@ -74,7 +74,7 @@ def _check_rows(config: Config, encoder: PromptEncoder | None) -> Checked:
     return checked
 
 
-def _repeated(config: Config, seen: Seen, place: Place, prompt: Prompt) -> Problem | None:
+def _repeated(config: Config, seen: KnownPrompts, place: Place, prompt: Prompt) -> Problem | None:
     variants = seen.setdefault(prompt.text, {})
     first, first_answer = variants.setdefault(prompt.columns, (place, prompt.answer))
     earliest, _ = next(iter(variants.values()))

@@ -24,20 +24,22 @@ PATIENCE_S = 5.0
 
 
 def fetch_status(stream: StreamSection) -> Status:
-    """Ask the allocator once and return its status. Raise StreamError if it does not answer within `PATIENCE_S`."""
+    """Ask the allocator once and return its status. Raise StreamError if it does not answer within `TIMEOUT_S`."""
     answers: list[Status] = []
     run_process(partial(_fetch, stream, answers))
     return answers[0]
 
 
 async def _fetch(stream: StreamSection, answers: list[Status]) -> None:
-    async with open_link(stream, role="observer", name=observer("status"), agreed={}, patience_s=PATIENCE_S) as link:
+    async with open_link(
+        stream, role="observer", name=observer("status"), shared_config={}, timeout_s=PATIENCE_S
+    ) as link:
         answers.append(await ask(link, stream.address))
 
 
 async def ask(link: Link, address: str) -> Status:
     """Return the status that the allocator sends over an observer's link. Raise StreamError if it does not answer
-    within `PATIENCE_S`."""
+    within `TIMEOUT_S`."""
     with trio.move_on_after(PATIENCE_S):
         return await link.status()
     raise StreamError(f"the allocator at {address} has not said how the run is within {PATIENCE_S:g} s")
@@ -58,7 +60,7 @@ def picture(status: Status) -> RenderableType:
         Text(plain(f"run {status.run}: {status.phase}"), "bold"),
         _figures(status),
     ]
-    if terminal.fates_of(status):
+    if terminal.dispositions_of(status):
         parts += ["", terminal.fates(status, bar=30)]
     if status.peers:
         parts += ["", terminal.processes(sorted(status.peers, key=terminal.in_trouble))]

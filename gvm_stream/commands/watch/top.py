@@ -2,7 +2,8 @@
 lines.
 
 One task asks the allocator, one reads the keyboard, and one notices a resized terminal. Each of them updates the
-`View`, from which everything is drawn. If the allocator stops answering, `top` goes on and shows how old its data is.
+`TopView`, from which everything is drawn. If the allocator stops answering, `top` goes on and shows how old its data
+is.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from rich.live import Live
 
 from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.status import PATIENCE_S, ask, observer
-from gvm_stream.commands.watch.top_view import View, picture
+from gvm_stream.commands.watch.top_view import TopView, picture
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError, WireError
 from gvm_stream.process import leaf_error, run_process, set_on_signal
@@ -37,10 +38,10 @@ LINE_INTERVAL_S = 5.0
 def watch(stream: StreamSection) -> None:
     """Show the run until the user quits."""
     console = terminal.PlainConsole()
-    run_process(partial(_watch, stream, View(stream.address), console))
+    run_process(partial(_watch, stream, TopView(stream.address), console))
 
 
-async def _watch(stream: StreamSection, view: View, console: Console) -> None:
+async def _watch(stream: StreamSection, view: TopView, console: Console) -> None:
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
         await nursery.start(set_on_signal, stop)
@@ -52,7 +53,7 @@ async def _watch(stream: StreamSection, view: View, console: Console) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def _live(stream: StreamSection, view: View, console: Console, stop: trio.Event) -> None:
+async def _live(stream: StreamSection, view: TopView, console: Console, stop: trio.Event) -> None:
     with Live(console=console, screen=True, auto_refresh=False) as live, _single_keys(sys.stdin.fileno()):
 
         def draw() -> None:
@@ -67,7 +68,7 @@ async def _live(stream: StreamSection, view: View, console: Console, stop: trio.
                 await trio.sleep(INTERVAL_S)
 
 
-async def _lines(stream: StreamSection, view: View, console: Console) -> None:
+async def _lines(stream: StreamSection, view: TopView, console: Console) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_ask_for_ever, stream, view)
         await trio.sleep(INTERVAL_S)
@@ -78,11 +79,11 @@ async def _lines(stream: StreamSection, view: View, console: Console) -> None:
             await trio.sleep(LINE_INTERVAL_S)
 
 
-async def _ask_for_ever(stream: StreamSection, view: View) -> None:
+async def _ask_for_ever(stream: StreamSection, view: TopView) -> None:
     while True:
         try:
             async with open_link(
-                stream, role="observer", name=observer("top"), agreed={}, patience_s=PATIENCE_S
+                stream, role="observer", name=observer("top"), shared_config={}, timeout_s=PATIENCE_S
             ) as link:
                 while True:
                     view.saw(await ask(link, stream.address), time.time())
@@ -92,7 +93,7 @@ async def _ask_for_ever(stream: StreamSection, view: View) -> None:
         await trio.sleep(INTERVAL_S)
 
 
-async def _keyboard(view: View, draw: Callable[[], None], stop: trio.Event) -> None:
+async def _keyboard(view: TopView, draw: Callable[[], None], stop: trio.Event) -> None:
     """Pass the pressed keys to `view`. The task reads only when there is input, so that the file descriptor, which the
     output shares, can stay in blocking mode."""
     fd = sys.stdin.fileno()

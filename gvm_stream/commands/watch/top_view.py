@@ -43,7 +43,7 @@ oldest       since the rollout that has been slowest made its last token; silent
 """
 
 
-class View:
+class TopView:
     """The known state of the run, and the user's choices of what to show."""
 
     def __init__(self, address: str) -> None:
@@ -95,7 +95,7 @@ class View:
         return f"no answer since {since}, {terminal.duration(now - self.answered_at)} ago{reason}"
 
 
-def picture(view: View, now: float, width: int, height: int) -> RenderableType:
+def picture(view: TopView, now: float, width: int, height: int) -> RenderableType:
     """Return the whole screen, in `width` columns and `height` rows. Processes and waits get the rows that the other
     parts leave."""
     problem = view.complaint(now) or (view.status.diagnosis if view.status else "")
@@ -106,8 +106,8 @@ def picture(view: View, now: float, width: int, height: int) -> RenderableType:
         return Group(Text("gvm-stream top", "bold"), complaint, *[""] * (height - 3), _keys(view))
     status = view.status
     wide = width >= WIDE
-    fates = terminal.fates(status, bar=min(20, width - FIGURE_COLUMNS - 32) if wide else 20)
-    rows = max(FIGURE_ROWS, fates.row_count) if wide else FIGURE_ROWS + fates.row_count
+    dispositions = terminal.fates(status, bar=min(20, width - FIGURE_COLUMNS - 32) if wide else 20)
+    rows = max(FIGURE_ROWS, dispositions.row_count) if wide else FIGURE_ROWS + dispositions.row_count
     census = _census(view, status)
     rows += len(census)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
@@ -116,7 +116,7 @@ def picture(view: View, now: float, width: int, height: int) -> RenderableType:
     peers = sorted(status.peers, key=list(terminal.SORTS.values())[view.order])
     shown = peers if len(peers) <= room else peers[: room - 1]
     spare = max(0, left - waits - min(len(peers), room))
-    tokens: list[RenderableType] = [figures(view, status), fates]
+    tokens: list[RenderableType] = [figures(view, status), dispositions]
     if wide:
         side_by_side = Table.grid(padding=(0, 4))
         side_by_side.add_row(*tokens)
@@ -152,7 +152,7 @@ def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
     return name, progress
 
 
-def figures(view: View, status: Status) -> Table:
+def figures(view: TopView, status: Status) -> Table:
     """Return a table of `FIGURE_ROWS` rows with up to `FIGURE_COLUMNS` columns."""
     n, last, noise = terminal.number, status.last_step, view.noise
     table = Table.grid(padding=(0, 2))
@@ -193,7 +193,7 @@ def figures(view: View, status: Status) -> Table:
     return table
 
 
-def _census(view: View, status: Status) -> list[Text]:
+def _census(view: TopView, status: Status) -> list[Text]:
     census, seen = status.census, list(view.prompts.values())
     if census is None:
         return []
@@ -209,7 +209,7 @@ def _census(view: View, status: Status) -> list[Text]:
     ]
 
 
-def _keys(view: View) -> Text:
+def _keys(view: TopView) -> Text:
     order = list(terminal.SORTS)[view.order]
     held = "  PAUSED" if view.held else ""
     return Text(f"q quit  ? help  p pause  s order: {order}{held}", "reverse", no_wrap=True, overflow="ellipsis")

@@ -24,9 +24,9 @@ class GradientAgreement(GradientFilter):
     part counts by its share, as without the filter.
     """
 
-    def __init__(self, parameters: Iterable[Tensor], most: float, noise: GradientNoise | None) -> None:
+    def __init__(self, parameters: Iterable[Tensor], max_distance: float, noise: GradientNoise | None) -> None:
         super().__init__(noise)
-        self._parameters, self._most = [p for p in parameters if p.requires_grad], most
+        self._parameters, self._max_distance = [p for p in parameters if p.requires_grad], max_distance
         self._running: list[Tensor | None] = [None] * len(self._parameters)
         self._share = 0.0
         self._agreeing = 0
@@ -37,7 +37,7 @@ class GradientAgreement(GradientFilter):
         super().part(share, tokens, shadow)
         product, before, new = self._products()
         # A gradient that is not finite stays, so that the step is skipped because of it.
-        agrees = not before or not new or not 1 - product / (before * new) ** 0.5 > self._most
+        agrees = not before or not new or not 1 - product / (before * new) ** 0.5 > self._max_distance
         self.left_out[-1] = not agrees
         if agrees:
             self._share += share

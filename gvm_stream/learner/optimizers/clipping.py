@@ -10,8 +10,8 @@ from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 
-def clip_gradient(parameters: Iterable[nn.Parameter], most: float) -> float:
-    """Scale the gradient to a norm of at most `most` and return the norm before that. A gradient whose norm is not
+def clip_gradient(parameters: Iterable[nn.Parameter], max_norm: float) -> float:
+    """Scale the gradient to a norm of at most `max_norm` and return the norm before that. A gradient whose norm is not
     finite is not changed."""
     parameters = list(parameters)
     total: Tensor = get_total_norm([p.grad for p in parameters if p.grad is not None])
@@ -19,5 +19,5 @@ def clip_gradient(parameters: Iterable[nn.Parameter], most: float) -> float:
         total = total.full_tensor()
     norm = float(total)
     if math.isfinite(norm):
-        clip_grads_with_norm_(parameters, most, total)
+        clip_grads_with_norm_(parameters, max_norm, total)
     return norm

@@ -13,7 +13,7 @@ from gvm_stream.wire.messages import NoiseStats
 
 MEMORY = 0.9
 """Weight of the earlier measurements of the gradient's signal when there is a new one."""
-LEAST = 0.1
+MIN_SCALE = 0.1
 """Smallest factor that follows from these measurements, which have much noise and may even be negative."""
 
 
@@ -40,7 +40,7 @@ class LearningRates:
         if self._learner.ess_scaling:
             scale *= min(1.0, metrics.effective_rollouts / self._learner.ess_scaling) ** 0.5
         if self._learner.snr_scaling and self._total > 0:
-            scale *= min(1.0, max(LEAST, self._signal / self._total / self._learner.snr_scaling))
+            scale *= min(1.0, max(MIN_SCALE, self._signal / self._total / self._learner.snr_scaling))
         return scale
 
     def measured(self, noise: NoiseStats) -> None:

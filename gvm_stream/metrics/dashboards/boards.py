@@ -3,7 +3,7 @@ gains."""
 
 from __future__ import annotations
 
-from gvm_stream.metrics.dashboards.panels import Series, dashboard, graph, histogram, number, quantiles
+from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, number, quantiles
 from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
 from gvm_stream.metrics.dashboards.shared import (
     DISK,
@@ -46,18 +46,18 @@ OVERVIEW = dashboard(
                 "Reward",
                 "Mean over the scored rollouts of a batch, its parts before their weights, and the held-out mean.",
                 "none",
-                Series("gvm_reward_mean", "reward"),
-                Series("gvm_reward_part_mean", "{{part}}"),
-                Series("gvm_heldout_reward", "held-out"),
+                Curve("gvm_reward_mean", "reward"),
+                Curve("gvm_reward_part_mean", "{{part}}"),
+                Curve("gvm_heldout_reward", "held-out"),
             ),
             graph(
                 "Accuracy",
                 "Share of successes on held-out prompts.",
                 SHARE,
-                Series("gvm_heldout_accuracy", "held-out"),
-                Series("gvm_heldout_set_accuracy", "{{set}}"),
+                Curve("gvm_heldout_accuracy", "held-out"),
+                Curve("gvm_heldout_set_accuracy", "{{set}}"),
             ),
-            graph("Gradient norm", "Before clipping.", "none", Series("gvm_grad_norm", "norm")),
+            graph("Gradient norm", "Before clipping.", "none", Curve("gvm_grad_norm", "norm")),
             ZERO_SIGNAL,
         ],
         "Is it healthy?": [
@@ -66,7 +66,7 @@ OVERVIEW = dashboard(
             LAG,
             VERDICTS,
             DISK,
-            graph("Processes", "1: its metrics can be read.", "none", Series("up", "{{job}} {{instance}}")),
+            graph("Processes", "1: its metrics can be read.", "none", Curve("up", "{{job}} {{instance}}")),
         ],
         "Where does the money go?": [TOKENS_BY_FATE, SPEED, GAIN, PRODUCERS_WAIT, LEARNER_WAIT, GPU_USE],
     },
@@ -84,20 +84,20 @@ ALLOCATION = dashboard(
                 "Predicted gradient variance",
                 "Of the newest settled batch, from the energies and coefficients of its rollouts, in their unit.",
                 "sci",
-                Series("gvm_gradient_variance_predicted", "predicted"),
-                Series("gvm_gradient_variance_target", "target"),
+                Curve("gvm_gradient_variance_predicted", "predicted"),
+                Curve("gvm_gradient_variance_target", "target"),
             ),
             graph(
                 "Noise scale",
                 "Batch size at which the noise of the gradient equals its signal (arXiv 1812.06162).",
                 "suffix: tokens",
-                Series("gvm_noise_scale_tokens", "noise scale"),
+                Curve("gvm_noise_scale_tokens", "noise scale"),
             ),
             graph(
                 "Shadow price",
                 "Decrease of variance per token of the last rollout.",
                 "sci",
-                Series("gvm_price", "price"),
+                Curve("gvm_price", "price"),
             ),
             ZERO_SIGNAL,
         ],
@@ -106,21 +106,21 @@ ALLOCATION = dashboard(
                 "Active, solved and hopeless prompts",
                 "By their expected acceptance rate. `gvm-stream prompts` lists them.",
                 "none",
-                Series("gvm_prompts_by_state", "{{state}}"),
+                Curve("gvm_prompts_by_state", "{{state}}"),
                 stacked=True,
             ),
             graph(
                 "Tokens not spent",
                 "What the visits that were passed over would have taken.",
                 TOKENS_PER_S,
-                Series(f"rate(gvm_tokens_skipped_total[{PER_S}])", "{{state}}"),
+                Curve(f"rate(gvm_tokens_skipped_total[{PER_S}])", "{{state}}"),
                 stacked=True,
             ),
             graph(
                 "Calibration error",
                 "Mean distance between expected and observed acceptance rates.",
                 SHARE,
-                Series("gvm_calibration_error", "error"),
+                Curve("gvm_calibration_error", "error"),
             ),
         ],
         "What it spends": [
@@ -128,15 +128,15 @@ ALLOCATION = dashboard(
                 "Budget spent",
                 "What a visit takes over what the budget gives it. Empty for what the budget does not limit.",
                 SHARE,
-                Series(spent("gvm_group_rollouts", "rollouts"), "rollouts"),
-                Series(spent("gvm_group_tokens", "tokens"), "tokens"),
+                Curve(spent("gvm_group_rollouts", "rollouts"), "rollouts"),
+                Curve(spent("gvm_group_tokens", "tokens"), "tokens"),
             ),
             histogram("Group size", "Rollouts of the groups that closed.", "none", "gvm_group_rollouts"),
             graph(
                 "Why visits end",
                 "A second.",
                 "none",
-                Series(f"sum by (reason) (rate(gvm_exits_total[{PER_S}]))", "{{reason}}"),
+                Curve(f"sum by (reason) (rate(gvm_exits_total[{PER_S}]))", "{{reason}}"),
                 stacked=True,
             ),
         ],
@@ -145,7 +145,7 @@ ALLOCATION = dashboard(
                 "Rollouts a visit, by difficulty",
                 "Difficulty is the mean acceptance rate of earlier visits.",
                 "none",
-                Series(
+                Curve(
                     f"sum by (acceptance) (rate(gvm_visit_rollouts_total[{PER_S}]))"
                     f" / sum by (acceptance) (rate(gvm_visits_total[{PER_S}]))",
                     "{{acceptance}}",
@@ -155,7 +155,7 @@ ALLOCATION = dashboard(
                 "Share of rollouts, by difficulty",
                 "A share near 0 of prompts that there are many of: they are starved.",
                 SHARE,
-                Series(
+                Curve(
                     f"sum by (acceptance) (rate(gvm_visit_rollouts_total[{PER_S}]))"
                     f" / ignoring (acceptance) group_left () sum(rate(gvm_visit_rollouts_total[{PER_S}]))",
                     "{{acceptance}}",
@@ -166,7 +166,7 @@ ALLOCATION = dashboard(
                 "Prompts, by difficulty",
                 "By the mean of the posterior. They move to the right as the policy learns.",
                 "none",
-                Series("gvm_prompts", "{{acceptance}}"),
+                Curve("gvm_prompts", "{{acceptance}}"),
                 stacked=True,
             ),
             histogram("Acceptance", "Share of successes in the groups that closed.", SHARE, "gvm_acceptance"),
@@ -174,8 +174,8 @@ ALLOCATION = dashboard(
                 "Prompts left out",
                 "Retired: shown to be dead or solved, for now. Quarantined: failed too often.",
                 "none",
-                Series("gvm_prompts_retired", "retired"),
-                Series("gvm_prompts_quarantined", "quarantined"),
+                Curve("gvm_prompts_retired", "retired"),
+                Curve("gvm_prompts_quarantined", "quarantined"),
             ),
             quantiles(
                 "Response length", "Of all scored responses, cut-off ones included.", "none", "gvm_response_tokens"

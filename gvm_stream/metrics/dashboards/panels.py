@@ -45,7 +45,7 @@ WIDTH = {"stat": 4, "graph": 8}
 HEIGHT = {"stat": 4, "graph": 8}
 
 
-class Series(NamedTuple):
+class Curve(NamedTuple):
     """A query with the legend of its result. In the legend, `{{label}}` stands for the value of a label."""
 
     expr: str
@@ -65,7 +65,7 @@ def scoped(expr: str) -> str:
     return _SELECTOR.sub(with_run, expr)
 
 
-def graph(title: str, about: str, unit: str, *series: Series, stacked: bool = False) -> Timeseries:
+def graph(title: str, about: str, unit: str, *series: Curve, stacked: bool = False) -> Timeseries:
     panel = (
         Timeseries()
         .title(title)
@@ -104,7 +104,7 @@ def number(title: str, about: str, unit: str, expr: str, *, bad_below: float | N
         .graph_mode(BigValueGraphMode.NONE)
         .reduce_options(ReduceDataOptions().calcs(["lastNotNull"]))
         .thresholds(ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps(colors))
-        .with_target(_query(Series(expr, "")))
+        .with_target(_query(Curve(expr, "")))
     )
 
 
@@ -120,14 +120,14 @@ def histogram(title: str, about: str, unit: str, metric: str) -> Heatmap:
         .height(HEIGHT["graph"])
         .calculate(False)
         .y_axis(YAxisConfig().unit(unit))
-        .with_target(_query(Series(expr, "{{le}}")).format(PromQueryFormat.HEATMAP))
+        .with_target(_query(Curve(expr, "{{le}}")).format(PromQueryFormat.HEATMAP))
     )
 
 
 def quantiles(title: str, about: str, unit: str, metric: str) -> Timeseries:
     """Return a graph of the median and the 90 % and 99 % quantiles of a histogram metric."""
     rates = f"sum by (le) (rate({metric}_bucket[$__rate_interval]))"
-    series = [Series(f"histogram_quantile({q}, {rates})", f"p{q * 100:g}") for q in (0.5, 0.9, 0.99)]
+    series = [Curve(f"histogram_quantile({q}, {rates})", f"p{q * 100:g}") for q in (0.5, 0.9, 0.99)]
     return graph(title, about, unit, *series)
 
 
@@ -166,5 +166,5 @@ def to_json(board: Dashboard) -> str:
     return str(JSONEncoder(sort_keys=True, indent=2).encode(board.build())) + "\n"
 
 
-def _query(series: Series) -> Dataquery:
+def _query(series: Curve) -> Dataquery:
     return Dataquery().expr(scoped(series.expr)).legend_format(series.legend).datasource(SOURCE).range()

@@ -20,7 +20,7 @@ class Query(NamedTuple):
     expr: str
 
 
-class Selector(NamedTuple):
+class SeriesSelector(NamedTuple):
     """One metric in a query, with the label values that it selects."""
 
     metric: str
@@ -59,11 +59,11 @@ def alerts(path: Path) -> list[Alert]:
     return [rule for group in rules.groups for rule in group.rules]
 
 
-def selectors(expr: str) -> list[Selector]:
+def selectors(expr: str) -> list[SeriesSelector]:
     """Return the metrics that a query selects. Labels that are matched by a pattern are left out of `labels`, because
     they may have any value."""
     return [
-        Selector(match[1], {k: v for k, tilde, v in _LABEL.findall(match[2] or "") if not tilde}, match[0])
+        SeriesSelector(match[1], {k: v for k, tilde, v in _LABEL.findall(match[2] or "") if not tilde}, match[0])
         for match in _SELECTOR.finditer(expr)
     ]
 

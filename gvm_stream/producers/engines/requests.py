@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from gvm_stream.producers.engine import Completion, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, Float32, Int32, Request
 
 
 @dataclass

@@ -2,16 +2,16 @@
 (docs/code.md)."""
 
 from gvm_stream.verify.code.extract import extract_program
-from gvm_stream.verify.code.gold import Case, CodeGold
+from gvm_stream.verify.code.gold import CodeGold, StdioCase
 from gvm_stream.verify.code.judge import readable_gold, shared_sandbox, verify_code
-from gvm_stream.verify.code.sandbox import Ended, Sandbox, SandboxError, isolation_works
+from gvm_stream.verify.code.sandbox import ProgramExit, Sandbox, SandboxError, isolation_works
 
 __all__ = [
-    "Case",
     "CodeGold",
-    "Ended",
+    "ProgramExit",
     "Sandbox",
     "SandboxError",
+    "StdioCase",
     "extract_program",
     "isolation_works",
     "readable_gold",

@@ -47,19 +47,19 @@ def extract_program(response: str, names: Collection[str] = (), starter: str = "
     """
     blocks = code_blocks(response)
     sources = [source for _, source in blocks]
-    ranked = sorted(range(len(blocks)), key=lambda place: (blocks[place][0], place), reverse=True)
+    ranked = sorted(range(len(blocks)), key=lambda position: (blocks[position][0], position), reverse=True)
     if names:
-        main = next((place for place in ranked if _defines(sources[place], names)), None)
+        main = next((position for position in ranked if _defines(sources[position], names)), None)
         if starter and (main is None or len(blocks) == 1):
-            bodies = [sources[place] for place in ranked if len(blocks) > 1] + [response.partition("```")[0]]
+            bodies = [sources[position] for position in ranked if len(blocks) > 1] + [response.partition("```")[0]]
             if program := next(filter(None, (_continued(starter, body, names) for body in bodies)), ""):
                 return program
     else:
-        main = next((place for place in ranked if _is_script(sources[place])), None)
+        main = next((position for position in ranked if _is_script(sources[position])), None)
         if main is None and len(blocks) > 2 and (program := _joined_steps(sources)):
             return program
         if main is None:
-            main = next((place for place in ranked if place and _WRITES.search(sources[place])), None)
+            main = next((position for position in ranked if position and _WRITES.search(sources[position])), None)
     return _with_definitions(sources, ranked[0] if main is None else main, names)
 
 
@@ -81,9 +81,9 @@ def code_blocks(response: str) -> list[tuple[bool, str]]:
 def _without_quotations(blocks: list[tuple[bool, str]]) -> list[tuple[bool, str]]:
     """Leave out the blocks by which an explanation goes through the longest one. A single one may be a correction."""
     texts = [re.sub(r"\s+", " ", source).strip() for _, source in blocks]
-    whole = max(range(1, len(texts)), key=lambda place: len(texts[place]), default=0)
-    quoted = {place for place in range(whole + 1, len(texts))[:MAX_QUOTATIONS] if texts[place] in texts[whole]}
-    return [block for place, block in enumerate(blocks) if len(quoted) < 2 or place not in quoted]
+    whole = max(range(1, len(texts)), key=lambda position: len(texts[position]), default=0)
+    quoted = {position for position in range(whole + 1, len(texts))[:MAX_QUOTATIONS] if texts[position] in texts[whole]}
+    return [block for position, block in enumerate(blocks) if len(quoted) < 2 or position not in quoted]
 
 
 def _fenced(text: str) -> Iterator[tuple[str, str]]:
@@ -176,7 +176,7 @@ def _is_script(source: str) -> bool:
 def _joined_steps(sources: Sequence[str]) -> str:
     """Return the program that several blocks build step by step, or an empty string if they make none."""
     steps = [source for source in sources[1:] if _does_something(statements(source))]
-    last = max((place for place, step in enumerate(steps) if _READS.search(step)), default=len(steps))
+    last = max((position for position, step in enumerate(steps) if _READS.search(step)), default=len(steps))
     joined = ("\n".join(steps[: end + 1]) for end in range(last, len(steps))[:ATTEMPTS])
     return next(filter(_is_script, joined), "")
 

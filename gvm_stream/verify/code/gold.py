@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 
-class Case(msgspec.Struct, frozen=True):
+class StdioCase(msgspec.Struct, frozen=True):
     """Input and expected output of one run of the program."""
 
     stdin: str
@@ -29,7 +29,7 @@ class Call(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CodeGold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    tests: list[Case] = []
+    tests: list[StdioCase] = []
     asserts: str = ""
     """Test code, which is run after the program in the same interpreter."""
     entry: str = ""
@@ -102,7 +102,7 @@ def _from_pairs(inputs: object, outputs: object, entry: str) -> CodeGold:
         raise ValueError("there are no tests")
     pairs = list(zip(inputs, outputs, strict=True))
     if not entry:
-        return CodeGold([Case(_text(given).replace("\r\n", "\n"), _text(expected)) for given, expected in pairs])
+        return CodeGold([StdioCase(_text(given).replace("\r\n", "\n"), _text(expected)) for given, expected in pairs])
     if all(isinstance(given, list) for given in inputs):
         return CodeGold(calls=[Call(*pair) for pair in pairs], entry=entry, apps=True)
     with suppress(AttributeError, TypeError, ValueError, RecursionError):

@@ -51,7 +51,7 @@ OPEN_FILES = 64
 SHARED_MEMORY = "/dev/shm"
 
 
-class Supervisor:
+class JailSupervisor:
     def __init__(self, control: socket.socket, scratch: str, *, isolated: bool) -> None:
         self.control, self.scratch, self.isolated = control, scratch, isolated
         self.namespace = os.open("/proc/self/ns/pid", os.O_RDONLY) if isolated else -1
@@ -179,8 +179,8 @@ def run_as_main(path: str) -> int:
             os.write(2, f"\n{end.code}".encode(errors="replace"))
             return 1
     except BaseException as error:
-        said = " ".join(str(error.msg if isinstance(error, SyntaxError) else error)[:1000].split())
-        os.write(2, f"\n{type(error).__name__}: {said}".removesuffix(": ").encode(errors="replace"))
+        text = " ".join(str(error.msg if isinstance(error, SyntaxError) else error)[:1000].split())
+        os.write(2, f"\n{type(error).__name__}: {text}".removesuffix(": ").encode(errors="replace"))
         return 1
     if threading := sys.modules.get("threading"):
         threading._shutdown()
@@ -283,7 +283,7 @@ def main() -> None:
         LIBC.mallopt(M_ARENA_MAX, 1)
     sys.setrecursionlimit(sys.getrecursionlimit() + 20)  # for the frames below those of a program
     compile("", "", "exec")  # the first call sets up the compiler
-    Supervisor(socket.socket(fileno=int(control)), scratch, isolated=mode == "isolate").serve()
+    JailSupervisor(socket.socket(fileno=int(control)), scratch, isolated=mode == "isolate").serve()
     os._exit(0)
 
 

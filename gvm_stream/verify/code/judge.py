@@ -18,7 +18,7 @@ from gvm_stream.verify.code import runner
 from gvm_stream.verify.code.compare import FLOAT, same_output, same_value
 from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, read_tests
-from gvm_stream.verify.code.sandbox import SHOWN, Ended, Sandbox, SandboxError, common_imports, open_sandbox
+from gvm_stream.verify.code.sandbox import SHOWN, ProgramExit, Sandbox, SandboxError, common_imports, open_sandbox
 from gvm_stream.verify.code.suite import read_suite
 from gvm_stream.verify.code.syntax import Definition, Import, bound_names, is_stub, starter_statements
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
@@ -49,7 +49,7 @@ def verify_code(gold: str, response: str, settings: CodeSection) -> Verdict:
     `settings` limits one program over all of its tests. If the sandbox fails, the response is unscorable.
     """
     try:
-        task = Task(read_tests(gold))
+        task = JudgeTask(read_tests(gold))
     except (ValueError, RecursionError) as error:
         return VerdictUnscorable(f"unreadable gold: {error}", "unreadable_gold")
     try:
@@ -74,7 +74,7 @@ def verify_code(gold: str, response: str, settings: CodeSection) -> Verdict:
 def readable_gold(gold: str) -> str:
     """Return what is wrong with a gold answer, in words, or an empty string if it can be used."""
     try:
-        task = Task(read_tests(gold))
+        task = JudgeTask(read_tests(gold))
     except (ValueError, RecursionError) as error:
         return f"not the tests of a program: {error}"
     try:
@@ -101,7 +101,7 @@ def _optional_import(node: ast.stmt) -> str:
     return f"try: {source}\nexcept ImportError: pass" if optional else source
 
 
-class Task:
+class JudgeTask:
     """Tests that are ready to be run."""
 
     def __init__(self, gold: CodeGold) -> None:
@@ -192,6 +192,6 @@ class Task:
                 return f"test {number} of {len(results)} failed: returned {got!r:.{SHOWN}}", repr(value)
         return "", ""
 
-    def _run_job(self, sandbox: Sandbox, setup: list[str], **job: object) -> Ended:
+    def _run_job(self, sandbox: Sandbox, setup: list[str], **job: object) -> ProgramExit:
         job |= {"program": str(sandbox.folder / "program.py"), "setup": setup, "entry": self.gold.entry}
         return sandbox.run(runner.__file__, marshal.dumps(job), common_imports(*setup, self.gold.asserts))

@@ -37,7 +37,7 @@ _COMMON = re.compile(
 log = logging.getLogger(__name__)
 
 
-class Ended(msgspec.Struct, frozen=True):
+class ProgramExit(msgspec.Struct, frozen=True):
     """How a program ended."""
 
     failure: str
@@ -73,10 +73,10 @@ class Sandbox:
         """Give the programs that follow the full time again."""
         self._cpu_s, self._wall_s = self.settings.cpu_s, self.settings.wall_s
 
-    def run(self, name: str, stdin: str | bytes, modules: Sequence[str] = ()) -> Ended:
+    def run(self, name: str, stdin: str | bytes, modules: Sequence[str] = ()) -> ProgramExit:
         """Run a file. `modules` are imported before its time begins, and only once for all runs."""
         if self._wall_s <= 0 or self._cpu_s <= 0:
-            return Ended("out of time" if self._wall_s <= 0 else "out of CPU time", b"")
+            return ProgramExit("out of time" if self._wall_s <= 0 else "out of CPU time", b"")
         size = self.settings.output_kib << 10
         request = {
             "program": str(self.folder / name),
@@ -94,7 +94,7 @@ class Sandbox:
         self._cpu_s -= cpu_s
         self._wall_s -= wall_s
         flooded = max(len(stdout), len(stderr)) >= size
-        return Ended(stopped or ("too much output" if flooded else _failure(status, stderr)), stdout)
+        return ProgramExit(stopped or ("too much output" if flooded else _failure(status, stderr)), stdout)
 
     def _ask(self, request: dict[str, object], files: list[int]) -> tuple[int, str, float, float]:
         if self._supervisor is None:

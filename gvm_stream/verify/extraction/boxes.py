@@ -26,7 +26,7 @@ _NOT = re.compile(
 )
 
 
-class Given(msgspec.Struct, frozen=True):
+class BoxedAnswer(msgspec.Struct, frozen=True):
     """An answer that a response gives, and its place: `text[start:end]` is the whole statement or box."""
 
     start: int
@@ -34,7 +34,7 @@ class Given(msgspec.Struct, frozen=True):
     answer: str
 
 
-def boxed_answers(text: str) -> list[Given] | None:
+def boxed_answers(text: str) -> list[BoxedAnswer] | None:
     """Return the outermost boxes in their order, without empty boxes and without denied ones such as `not \\boxed{5}`.
 
     Return None if the last box is unfinished: it is never closed, or it is empty after others that are not.
@@ -49,7 +49,7 @@ def boxed_answers(text: str) -> list[Given] | None:
             unit = _UNIT_AFTER.match(text, end)
             if unit and has_unit(amount := answer + unit[0].replace("$", "").replace("\\)", "")):
                 answer, end = amount, unit.end()
-            given.append(Given(start, end, answer))
+            given.append(BoxedAnswer(start, end, answer))
     return given
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from gvm_stream.config import MathSection
-from gvm_stream.verify.extraction.boxes import Given, boxed_answers
+from gvm_stream.verify.extraction.boxes import BoxedAnswer, boxed_answers
 from gvm_stream.verify.extraction.guesses import lone_value, rival_after, rival_before, said_before, side_by_side
 from gvm_stream.verify.extraction.options import named_options, stated_options
 from gvm_stream.verify.extraction.prose import LONGEST_CLOSING, clause, closing_answer, stated_answers
@@ -27,7 +27,7 @@ from gvm_stream.verify.extraction.response import (
     without_tags,
 )
 
-MOST_VALUES = 64
+MAX_VALUES = 64
 """Largest number of different values side by side that are read as an answer. More are an enumeration."""
 _LABEL = re.compile(r"([A-Za-z](?:_\{?\w{1,3}\}?)?)\s*=\s*$")
 _ALTERNATIVE = re.compile(
@@ -60,7 +60,7 @@ NOTHING = Extraction((), "no answer")
 class Form(msgspec.Struct, frozen=True):
     """How answers of one kind are read outside of boxes."""
 
-    stated: Callable[[str], list[Given]]
+    stated: Callable[[str], list[BoxedAnswer]]
     """Returns the answers that sentences announce."""
     unannounced: Callable[[str], Extraction]
     """Returns the answer of a text that announces none."""
@@ -91,7 +91,7 @@ def _unannounced(text: str, answer: str, rule: str) -> Extraction:
     return Extraction(_distinct([rival or said_before(before, after), answer]), rule)
 
 
-def _stated_numbers(text: str) -> list[Given]:
+def _stated_numbers(text: str) -> list[BoxedAnswer]:
     return [given for given in stated_answers(text) if re.search(r"\d", given.answer)]
 
 
@@ -137,7 +137,7 @@ def _in_region(text: str, options: MathSection, marker: str, form: Form) -> Extr
     if region is None:
         return NOTHING if marker else _announced(text, options, form) or form.unannounced(text)
     found = _announced(region, options, form) or _marked(region, form)
-    earlier = itertools.takewhile(bool, map(lone_value, reversed(earlier_parts(text, marker)[-MOST_VALUES:])))
+    earlier = itertools.takewhile(bool, map(lone_value, reversed(earlier_parts(text, marker)[-MAX_VALUES:])))
     return Extraction(_distinct([*reversed(list(earlier)), *found.answers]), found.rule) if found.answers else found
 
 
@@ -166,11 +166,11 @@ def _announced(text: str, options: MathSection, form: Form) -> Extraction | None
     return Extraction(_with_rivals(text, _groups(text, stated)[-1], form), "stated answer") if stated else None
 
 
-def _groups(text: str, given: Sequence[Given]) -> list[list[Given]]:
+def _groups(text: str, given: Sequence[BoxedAnswer]) -> list[list[BoxedAnswer]]:
     """Group the answers that are offered together. A new group begins after work or a correction. Only the first and
     the last of very many answers are looked at."""
-    if len(given) > 8 * MOST_VALUES:
-        given = [*given[: 4 * MOST_VALUES], *given[-4 * MOST_VALUES :]]
+    if len(given) > 8 * MAX_VALUES:
+        given = [*given[: 4 * MAX_VALUES], *given[-4 * MAX_VALUES :]]
     groups = [[given[0]]]
     for before, after in itertools.pairwise(given):
         if side_by_side(text[before.end : after.start]):
@@ -180,7 +180,7 @@ def _groups(text: str, given: Sequence[Given]) -> list[list[Given]]:
     return groups
 
 
-def _with_rivals(text: str, group: Sequence[Given], form: Form, alternative: str = "") -> tuple[str, ...]:
+def _with_rivals(text: str, group: Sequence[BoxedAnswer], form: Form, alternative: str = "") -> tuple[str, ...]:
     """Return the values of a group and those offered beside it. Only a letter is a rival of a letter."""
     rivals = [rival_before(text, group[0].start, group[0].end), alternative or rival_after(text, group[-1].end)]
     if form.letters:
@@ -188,7 +188,7 @@ def _with_rivals(text: str, group: Sequence[Given], form: Form, alternative: str
     return _distinct([rivals[0], *_labelled(text, group), rivals[1]])
 
 
-def _labelled(text: str, group: Sequence[Given]) -> list[str]:
+def _labelled(text: str, group: Sequence[BoxedAnswer]) -> list[str]:
     """Return the values of a group, with the names of the unknowns before them if each has its own."""
     labels = [_LABEL.search(text[max(0, given.start - 12) : given.start]) for given in group]
     names = [label[1] for label in labels if label]
@@ -208,4 +208,4 @@ def _alternative(text: str, end: int) -> str:
 
 def _distinct(answers: Sequence[str]) -> tuple[str, ...]:
     distinct = tuple(dict.fromkeys(answer for answer in answers if answer))
-    return distinct if len(distinct) <= MOST_VALUES else ()
+    return distinct if len(distinct) <= MAX_VALUES else ()

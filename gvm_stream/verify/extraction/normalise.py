@@ -73,7 +73,7 @@ _ONE_IN_BRACES = re.compile(r"([\^_])\{([0-9A-Za-z])\}")
 _BOX = re.compile(r"\\(?:boxed|fbox)\s*(?=\{)")
 LONGEST = 20_000
 """Largest number of characters of a text that is normalised. A longer text is compared as it is written."""
-MOST_WRAPPERS = 200
+MAX_WRAPPERS = 200
 """Largest number of boxes, colours and the like that are removed from one text."""
 _BRACKETS = {"(": ")", "[": "]", "{": "}"}
 
@@ -155,7 +155,7 @@ def _words(match: re.Match[str]) -> str:
 def _unwrap(text: str) -> str:
     """Remove commands that only say how their argument looks."""
     for pattern in (_COLOUR, _WRAPPED):
-        for _ in range(MOST_WRAPPERS):
+        for _ in range(MAX_WRAPPERS):
             match = pattern.search(text)
             if match is None:
                 break
@@ -187,31 +187,31 @@ def _outer_brackets(text: str) -> str:
     """Return the text with doubled brackets written once: ((x)) becomes (x), at any depth and in one pass."""
     stack: list[int] = []
     closing: dict[int, int] = {}
-    for place, character in enumerate(text):
-        if character in "([{" and text[place - 1 : place] != "\\":
-            stack.append(place)
-        elif character in ")]}" and text[place - 1 : place] != "\\":
+    for position, character in enumerate(text):
+        if character in "([{" and text[position - 1 : position] != "\\":
+            stack.append(position)
+        elif character in ")]}" and text[position - 1 : position] != "\\":
             if not stack or _BRACKETS[text[stack[-1]]] != character:
                 return text
-            closing[stack.pop()] = place
+            closing[stack.pop()] = position
     if stack:
         return text
     doubled = {
-        place
+        position
         for start, end in closing.items()
         if text[start] == "(" and text[start + 1 : start + 2] == "(" and closing.get(start + 1) == end - 1
-        for place in (start, end)
+        for position in (start, end)
     }
-    return "".join(character for place, character in enumerate(text) if place not in doubled) if doubled else text
+    return "".join(character for position, character in enumerate(text) if position not in doubled) if doubled else text
 
 
 def _braced(text: str, start: int) -> str | None:
     """Return the text between the brace at `start` and the one that closes it, or None if it is never closed."""
     depth = 0
-    for place in range(start, len(text)):
-        if text[place - 1 : place] == "\\":
+    for position in range(start, len(text)):
+        if text[position - 1 : position] == "\\":
             continue
-        depth += (text[place] == "{") - (text[place] == "}")
+        depth += (text[position] == "{") - (text[position] == "}")
         if depth == 0:
-            return text[start + 1 : place]
+            return text[start + 1 : position]
     return None

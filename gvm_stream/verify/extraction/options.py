@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from gvm_stream.verify.extraction.boxes import Given
+from gvm_stream.verify.extraction.boxes import BoxedAnswer
 from gvm_stream.verify.extraction.guesses import REACH, rival_after, said_before
-from gvm_stream.verify.extraction.prose import MOST_CUES, cues
+from gvm_stream.verify.extraction.prose import MAX_CUES, cues
 from gvm_stream.verify.extraction.response import untypeset
 
 _LETTER = r"""(?: [(\[]\ ?(?=.\ ?[)\]]) )? (?<![A-Za-z0-9]) (?P<letter>[A-Za-z])
@@ -60,16 +60,16 @@ def read_option(text: str) -> tuple[str, str]:
     return letter, content
 
 
-def stated_options(text: str) -> list[Given]:
+def stated_options(text: str) -> list[BoxedAnswer]:
     """Return the options that sentences of a text without typesetting state as the answer, in their order."""
     found = {
         match.start("letter"): _given(text, cue.start(), match)
-        for cue in (*list(_CHOSEN.finditer(text))[-MOST_CUES:], *cues(text))
+        for cue in (*list(_CHOSEN.finditer(text))[-MAX_CUES:], *cues(text))
         if (match := _STATED.match(text, cue.end())) and _is_letter(text, match)
     }
     for match in (*_CALLED_RIGHT.finditer(text), *_CONCLUSION.finditer(text, max(0, len(text) - 100))):
-        found.setdefault(match.start("letter"), Given(match.start(), match.end(), match["letter"]))
-    return [_with_listed(text, place, found[place]) for place in sorted(found)[-MOST_CUES:]]
+        found.setdefault(match.start("letter"), BoxedAnswer(match.start(), match.end(), match["letter"]))
+    return [_with_listed(text, position, found[position]) for position in sorted(found)[-MAX_CUES:]]
 
 
 def named_options(text: str) -> list[str]:
@@ -86,23 +86,25 @@ def named_options(text: str) -> list[str]:
     return [] if re.search(r"\) (?:or|and) [A-Z]\b|(?:\bnot|n't) \(", last) else _BRACKETED.findall(last)
 
 
-def _given(text: str, start: int, match: re.Match[str]) -> Given:
+def _given(text: str, start: int, match: re.Match[str]) -> BoxedAnswer:
     """Return a stated option. One in brackets goes on to the end of its sentence."""
     rest = _SENTENCE.match(text, match.end())
     if rest is None or match[0][-1] not in ")]" or rest[0].startswith("."):
-        return Given(start, match.end(), match["letter"])
-    return Given(start, rest.end(), f"({match['letter']}) {rest[0].strip()}".strip())
+        return BoxedAnswer(start, match.end(), match["letter"])
+    return BoxedAnswer(start, rest.end(), f"({match['letter']}) {rest[0].strip()}".strip())
 
 
-def _with_listed(text: str, place: int, given: Given) -> Given:
-    """Return the option whose letter is at `place` together with another one, if it begins a list of options or its
+def _with_listed(text: str, position: int, given: BoxedAnswer) -> BoxedAnswer:
+    """Return the option whose letter is at `position` together with another one, if it begins a list of options or its
     sentence repeats the one before."""
-    if other := said_before(text[max(0, place - 3 * REACH) : place], text[place + 1 : place + REACH]):
-        return given if other == text[place] else Given(given.start, given.end, f"{other} or {text[place]}")
-    listed = text[max(0, place - 8) : place].rstrip(" (").endswith("\n") and _NEXT_OPTION.match(text, place + 1)
-    if not listed or ord(listed[1]) != ord(text[place]) + 1:
+    if other := said_before(text[max(0, position - 3 * REACH) : position], text[position + 1 : position + REACH]):
+        return given if other == text[position] else BoxedAnswer(given.start, given.end, f"{other} or {text[position]}")
+    listed = text[max(0, position - 8) : position].rstrip(" (").endswith("\n") and _NEXT_OPTION.match(
+        text, position + 1
+    )
+    if not listed or ord(listed[1]) != ord(text[position]) + 1:
         return given
-    return Given(given.start, listed.end(), f"{text[place]} or {listed[1]}")
+    return BoxedAnswer(given.start, listed.end(), f"{text[position]} or {listed[1]}")
 
 
 def _is_letter(text: str, match: re.Match[str]) -> bool:

@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import re
 
-from gvm_stream.verify.extraction.boxes import Given, has_unit
+from gvm_stream.verify.extraction.boxes import BoxedAnswer, has_unit
 from gvm_stream.verify.extraction.normalise import normalise
 from gvm_stream.verify.extraction.units import split_unit
 
 LONGEST_CLAUSE = 600
 LONGEST_CLOSING = 1000
-MOST_CUES = 32
+MAX_CUES = 32
 """Largest number of statements of an answer that are read. The last ones count."""
 
 _TO_ITS_VERB = r"[^.\n:=!?$\\]{0,60}?"
@@ -120,19 +120,19 @@ _POLITE_ENDING = re.compile(
 
 def cues(text: str) -> list[re.Match[str]]:
     """Return the last announcements of an answer, without those such as "the answer cannot be"."""
-    return [cue for cue in list(CUE.finditer(text))[-MOST_CUES:] if not _DOUBT.search(cue[0])]
+    return [cue for cue in list(CUE.finditer(text))[-MAX_CUES:] if not _DOUBT.search(cue[0])]
 
 
-def stated_answers(text: str) -> list[Given]:
+def stated_answers(text: str) -> list[BoxedAnswer]:
     """Return the answers that follow the last cues, in their order. A cue without an answer behind it is left out."""
-    given: list[Given] = []
+    given: list[BoxedAnswer] = []
     end = 0
     for cue in cues(text):
         if cue.start() < end:  # inside the previous answer
             continue
         answer, stop = clause(text, cue.end())
         if answer and (len(_words(answer)) <= 6 or cue[0].startswith("#")):
-            given.append(Given(cue.start(), stop, answer))
+            given.append(BoxedAnswer(cue.start(), stop, answer))
             end = stop
     return given
 

@@ -36,13 +36,13 @@ def mixed_amount(text: str) -> Amount | None:
     text = text.strip()
     if len(text) > LONGEST:
         return None
-    parts, place = [], 0
-    while place < len(text):
-        match = _PART.match(text, place)
+    parts, position = [], 0
+    while position < len(text):
+        match = _PART.match(text, position)
         if match is None:
             return None
         parts.append((Fraction(match[1]), match[2]))
-        place = match.end()
+        position = match.end()
     for kind, units in enumerate(_KINDS):
         sizes = [units.get(unit) or units.get(unit.lower().removesuffix("s")) for _, unit in parts]
         known = [size for size in sizes if size is not None]

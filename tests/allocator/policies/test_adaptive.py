@@ -12,7 +12,7 @@ from gvm_stream.allocator import stopping
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.coefficients import pool_baseline
-from gvm_stream.allocator.policies import Coefficient, Outcomes, Plan, View, make_policy
+from gvm_stream.allocator.policies import Coefficient, Outcomes, Plan, PromptStats, make_policy
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.risk import none_accepted, raft_risk
 from gvm_stream.allocator.stopping import Rule, class_conditional, implied_objective
@@ -28,10 +28,10 @@ def view(
     least: int = 1,
     most: int = 32,
     price_factor: float = 1.0,
-) -> View:
+) -> PromptStats:
     count = len(a)
     energy = np.ones(count) if energy is None else energy
-    return View(
+    return PromptStats(
         prompts=np.arange(count),
         posterior=Posterior.of(a, b),
         energy_success=energy,
@@ -101,7 +101,7 @@ def test_rounds_that_do_not_fit_are_refused() -> None:
 # raft_risk
 
 
-def planned(seen: View, budget: AnyBudget, **options: float) -> Plan:
+def planned(seen: PromptStats, budget: AnyBudget, **options: float) -> Plan:
     return make_policy("raft_risk", options).plan(seen, budget)
 
 
@@ -111,7 +111,7 @@ def after(rng: np.random.Generator, p: Floats, rollouts: int) -> tuple[Floats, F
     return 0.5 + s, 0.8 + rollouts - s
 
 
-def learned(seed: int, count: int = 64) -> View:
+def learned(seed: int, count: int = 64) -> PromptStats:
     """A view on prompts that have had 16 rollouts each."""
     rng = np.random.default_rng(seed)
     p = rng.beta(0.5, 0.8, count)
@@ -119,7 +119,7 @@ def learned(seed: int, count: int = 64) -> View:
     return view(*after(rng, p, 16), energy=energy, cost=cost)
 
 
-def risk_of(seen: View, rollouts: Ints) -> float:
+def risk_of(seen: PromptStats, rollouts: Ints) -> float:
     risk = raft_risk(none_accepted(seen.posterior, seen.most), 0.3).total()
     return float((seen.energy_success * risk[np.arange(len(rollouts)), rollouts]).sum())
 

@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import Fate, OnlineAllocator, Rollouts, Scored, Settings, Tokens, Variance
+from gvm_stream.allocator import Disposition, OnlineAllocator, Rollouts, Scored, Settings, Tokens, Variance
 from gvm_stream.allocator.coefficients import accepted, reinforce
 from gvm_stream.allocator.policies.cochran import Cochran
 from gvm_stream.allocator.stopping import AcceptedRule
@@ -175,7 +175,7 @@ def test_closed_visits_settle_whatever_their_number() -> None:
         groups = allocator.batch(step)
         assert sum(len(group.members) for group in groups) == 16
         assert all(member.coefficient == 1 / len(group.members) for group in groups for member in group.members)
-        allocator.settle(step, step + 1, {Fate.TRAINED: [m.work for group in groups for m in group.members]})
+        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
 
 
 def driven(policy, rollouts, shadow_uniform):

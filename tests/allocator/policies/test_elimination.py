@@ -11,7 +11,7 @@ import pytest
 
 from gvm_stream.allocator import (
     BatchAllocator,
-    Fate,
+    Disposition,
     Features,
     FixedGroups,
     OnlineAllocator,
@@ -48,13 +48,13 @@ def allocator_with(**given) -> OnlineAllocator:
 
 def train(allocator: OnlineAllocator, steps: int, rates=RATES) -> list:
     closed = []
-    for step in range(allocator.settled_steps, allocator.settled_steps + steps):
+    for step in range(allocator.committed_steps, allocator.committed_steps + steps):
         rng = np.random.default_rng(step)
         while (groups := allocator.batch(step)) is None:
             for item in allocator.ask(999, step):
                 reward = float(rng.random() < rates[int(item.prompt)])
                 allocator.tell(item.work, 0, Scored(reward=reward, tokens=10, seconds=0, oldest_version=step))
-        allocator.settle(step, step + 1, {Fate.TRAINED: [m.work for group in groups for m in group.members]})
+        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
         closed += groups
     return closed
 
@@ -229,7 +229,7 @@ def test_the_weights_of_a_selection_survive_a_checkpoint_and_undo_it() -> None:
         chosen = allocator.select(IDS, 100)
         restored = BatchAllocator(allocator.settings, seed=0)
         restored.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(allocator.state_dict())))
-        total += np.bincount(chosen % 3, restored.settle([IDS[i] for i in chosen], [1] * 100, [9] * 100).weights, 3)
+        total += np.bincount(chosen % 3, restored.commit([IDS[i] for i in chosen], [1] * 100, [9] * 100).weights, 3)
     assert total / total.sum() == pytest.approx([1 / 3] * 3, abs=0.01)
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.policies import POLICIES, Coefficient, Plan, Policy, View, make_policy, register
+from gvm_stream.allocator.policies import POLICIES, Coefficient, Plan, Policy, PromptStats, make_policy, register
 from gvm_stream.allocator.policies.selection import Cures, Mmr1, Vade, ViCurl
 from gvm_stream.allocator.stopping import StoppingRule, expected_rollouts
 from tests.support.policies import Beta, outcomes, view
@@ -30,14 +30,14 @@ PLANNED = (
 )
 
 
-def rollouts(policy: str, seen: View, budget: AnyBudget) -> list[int]:
+def rollouts(policy: str, seen: PromptStats, budget: AnyBudget) -> list[int]:
     made = make_policy(policy, {})
     plan = made.plan if "planned" in made.designs else made.plan_rounds
     return [int(n) for n in plan(seen, budget).rollouts]
 
 
 @st.composite
-def views(draw: st.DrawFn, *, coefficient: Coefficient = "rloo") -> View:
+def views(draw: st.DrawFn, *, coefficient: Coefficient = "rloo") -> PromptStats:
     betas = draw(st.lists(st.tuples(st.floats(0.1, 50), st.floats(0.1, 50)), min_size=1, max_size=12))
     count = len(betas)
 
@@ -57,7 +57,9 @@ def views(draw: st.DrawFn, *, coefficient: Coefficient = "rloo") -> View:
 @pytest.mark.parametrize("policy", PLANNED)
 @given(seen=views() | views(coefficient="raft"), mean=st.floats(2, 32))
 @settings(max_examples=30)
-def test_a_plan_has_exactly_the_rollouts_of_its_budget_within_the_bounds(policy: str, seen: View, mean: float) -> None:
+def test_a_plan_has_exactly_the_rollouts_of_its_budget_within_the_bounds(
+    policy: str, seen: PromptStats, mean: float
+) -> None:
     planned = rollouts(policy, seen, Rollouts(rollouts=mean))
     assert sum(planned) == round(mean * len(planned))
     assert min(planned) >= seen.least
@@ -348,7 +350,7 @@ def test_a_policy_of_ones_own_takes_a_few_lines() -> None:
         class HardestFirst(Policy, frozen=True, kw_only=True):
             exponent: float = 1.0
 
-            def values(self, seen: View) -> Floats:
+            def values(self, seen: PromptStats) -> Floats:
                 return (1 - seen.posterior.mean()) ** self.exponent
 
         policy = make_policy("hardest_first", {"exponent": 2})

@@ -196,7 +196,7 @@ def test_what_is_known_of_energies_and_cost_survives_a_change_point() -> None:
     e = estimates(2, change_point=3.0)
     visit(e, 0, 0, 100, tokens=900)
     visit(e, 1, 0, 100, tokens=100)
-    e.observe_energies(0, [(True, 900, 9000.0)])
+    e.observe_grad_sq_norms(0, [(True, 900, 9000.0)])
     visit(e, 0, 8, 0, tokens=900)
     assert e.change_points == 1
     assert e.costs(FIRST)[0] > 800
@@ -303,8 +303,8 @@ def test_a_prompt_with_stronger_gradients_than_its_length_explains_is_told_apart
         for prompt in range(40):
             visit(e, prompt, 1, 1, tokens=500)
             noise = rng.lognormal(-0.125, 0.5, 2)
-            e.observe_energies(prompt, [(True, 400, float(3 * 400 * factor[prompt] * noise[0]))])
-            e.observe_energies(prompt, [(False, 600, float(600 * noise[1]))])
+            e.observe_grad_sq_norms(prompt, [(True, 400, float(3 * 400 * factor[prompt] * noise[0]))])
+            e.observe_grad_sq_norms(prompt, [(False, 600, float(600 * noise[1]))])
     accepted, rejected = e.energies(np.arange(40))
     assert accepted / (1200 * factor) == pytest.approx(np.ones(40), abs=0.45)  # 64 rollouts of relative sd .53
     assert rejected == pytest.approx(np.full(40, 600.0), rel=0.45)
@@ -314,8 +314,8 @@ def test_the_energies_of_a_few_rollouts_are_shrunk_to_what_their_lengths_predict
     e = estimates(100)
     for prompt in range(100):
         visit(e, prompt, 1, 1, tokens=500)
-        e.observe_energies(prompt, [(True, 500, 500.0)])
-    e.observe_energies(0, [(True, 500, 10 * 500.0)])
+        e.observe_grad_sq_norms(prompt, [(True, 500, 500.0)])
+    e.observe_grad_sq_norms(0, [(True, 500, 10 * 500.0)])
     usual, strong = e.energies(np.array([1, 0]))[0].tolist()
     assert usual == pytest.approx(500, rel=0.1)
     ratio = (2 + 1 + 10) / (2 + 2)  # the prompt's, shrunk to 1 by two rollouts
@@ -327,7 +327,7 @@ def test_old_energies_are_forgotten_with_the_slow_memory() -> None:
     for prompt, energy in ((0, 2000.0), (1, 500.0)):
         visit(e, prompt, 50, 50, tokens=500)
         for _ in range(100):
-            e.observe_energies(prompt, [(True, 500, energy)])
+            e.observe_grad_sq_norms(prompt, [(True, 500, energy)])
     before = e.energies(np.array([0, 1]))[0]
     for prompt in (0, 1):
         visit(e, prompt, 50, 50, tokens=500, version=1000)  # ten memories later
@@ -343,7 +343,7 @@ def test_energies_and_costs_are_positive_and_finite_whatever_happens(
     e = estimates(2)
     e.observe(0, successes=completed, failures=0, tokens=50 * completed, completed=completed, version=0)
     for success, tokens, energy in rollouts:
-        e.observe_energies(0, [(success, tokens, energy)])
+        e.observe_grad_sq_norms(0, [(success, tokens, energy)])
     for values in (*e.energies(np.array([0, 1])), e.costs(np.array([0, 1]))):
         assert bool(np.all((values > 0) & np.isfinite(values)))
 
@@ -365,7 +365,7 @@ def test_new_prompts_leave_the_old_ones_as_they_were() -> None:
 def test_a_row_that_is_used_again_knows_nothing_of_its_former_prompt() -> None:
     e, untouched = estimates(2), estimates(2)
     visit(e, 0, 3, 5, version=9)
-    e.observe_energies(0, [(True, 100, 1e4)])
+    e.observe_grad_sq_norms(0, [(True, 100, 1e4)])
     e.reset(0)
     assert row(e, 0) == row(untouched, 0)
     assert row(e, 0) == row(e, 1)
@@ -386,7 +386,7 @@ def busy() -> Estimates:
     for version in range(40):
         s = int(rng.binomial(8, 0.2 if version < 20 else 0.9))
         visit(e, version % 2, s, 8 - s, version)
-        e.observe_energies(version % 2, [(version % 3 == 0, 100 + version, 30.0 + version)])
+        e.observe_grad_sq_norms(version % 2, [(version % 3 == 0, 100 + version, 30.0 + version)])
     assert e.change_points > 0
     return e
 
@@ -397,7 +397,7 @@ def test_saved_and_loaded_estimates_go_on_to_the_same_bits() -> None:
     assert loaded.state_dict() == e.state_dict()
     for each in (e, loaded):
         visit(each, 1, 3, 5, version=60)
-        each.observe_energies(2, [(False, 77, 7.0)])
+        each.observe_grad_sq_norms(2, [(False, 77, 7.0)])
         each.grow(5)
     assert loaded.state_dict() == e.state_dict()
     everyone = np.arange(8)

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from gvm_stream.allocator.statistics.gain import LEAST_VISITS, Gain, GainMeter
+from gvm_stream.allocator.statistics.gain import MIN_VISITS, Gain, GainMeter
 from tests.support.allocator_host import allocator, run_steps, scored, tell_all, train
 
 
@@ -48,11 +48,11 @@ def test_more_visits_make_the_interval_narrower_as_their_root() -> None:
 def test_nothing_is_said_before_both_kinds_have_been_visited_often_enough() -> None:
     meter = GainMeter()
     for shadow in (False, True):
-        for _ in range(LEAST_VISITS):
+        for _ in range(MIN_VISITS):
             estimate = meter.estimate()
             assert (estimate.gain, estimate.low, estimate.high) == (None, None, None)
             meter.observe(shadow, 1.0, 2.0)
-    assert meter.estimate() == Gain(1.0, 1.0, 1.0, LEAST_VISITS, LEAST_VISITS)
+    assert meter.estimate() == Gain(1.0, 1.0, 1.0, MIN_VISITS, MIN_VISITS)
 
 
 def test_nothing_is_said_while_no_visit_has_had_a_signal() -> None:
@@ -68,7 +68,7 @@ def test_a_batch_is_measured_by_coefficients_energies_and_all_its_tokens() -> No
     for item in items:
         energy = 7.0 if item.index == 0 else None
         a.tell(item.work, 0, scored(float(item.index > 0), tokens=5, energy=energy))
-    a.observe_energy(items[1].work, 11.0)
+    a.observe_grad_sq_norm(items[1].work, 11.0)
     groups = a.batch(0) or ()
     run_steps(a, 1)
     energies = {items[1].work: 11.0}
@@ -76,7 +76,7 @@ def test_a_batch_is_measured_by_coefficients_energies_and_all_its_tokens() -> No
         sum(m.coefficient**2 * (7.0 if m.index == 0 else energies.get(m.work, 5.0)) for m in group.members)
         for group in groups
     ]
-    arm = a._visits.gain.allocated
+    arm = a._scheduler.gain.allocated
     assert (arm.visits, arm.t) == (2, 30)
     assert arm.x == pytest.approx(sum(error))
 
@@ -92,7 +92,7 @@ def test_what_a_place_in_the_batch_took_counts_with_the_prompts_that_were_left_o
 
     run_steps(a, 1, lambda item: scored(third_prompt_has_signal(item.prompt, item.index)))
     assert len(last) == 3
-    assert a._visits.gain.allocated.t == 90
+    assert a._scheduler.gain.allocated.t == 90
 
 
 def test_a_dropped_visit_is_not_measured() -> None:

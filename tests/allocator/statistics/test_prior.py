@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gvm_stream.allocator.statistics.prior import LEAST, MEMORY, MOST, OnlinePrior, log_marginal
+from gvm_stream.allocator.statistics.prior import MAX_STRENGTH, MEMORY, MIN_STRENGTH, OnlinePrior, log_marginal
 
 parameters = st.floats(0.1, 20)
 rollouts = st.integers(0, 40)
@@ -90,8 +90,8 @@ def test_it_stays_a_proper_prior_whatever_happens(a: float, b: float, visits: li
     prior = OnlinePrior(a, b)
     for s, f, known in visits:
         prior.observe(s, f, known, 0.0)
-        assert LEAST <= prior.a <= MOST
-        assert LEAST <= prior.b <= MOST
+        assert MIN_STRENGTH <= prior.a <= MAX_STRENGTH
+        assert MIN_STRENGTH <= prior.b <= MAX_STRENGTH
 
 
 def test_one_that_was_saved_goes_on_as_if_nothing_had_happened() -> None:

@@ -94,7 +94,7 @@ def test_raft_variance_at_a_known_rate_is_the_gvm_value(p: float) -> None:
 
 
 def test_raft_variance_is_averaged_over_what_is_known() -> None:
-    raft = partial(raft_variance, energy_success=np.array([3.0]), alpha=ALPHA)
+    raft = partial(raft_variance, norm_success=np.array([3.0]), alpha=ALPHA)
     root = math.sqrt(ALPHA)
     # Integrals of p / (p^2 + alpha) and of 2 p^2 / (p^2 + alpha).
     assert raft(Posterior.of(np.ones(1), np.ones(1))) == pytest.approx(1.5 * math.log((1 + ALPHA) / ALPHA), rel=1e-6)

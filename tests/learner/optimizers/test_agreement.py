@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gvm_stream.allocator.types import Fate
+from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.trainer import Trainer
@@ -83,6 +83,6 @@ def test_rollouts_that_are_left_out_do_not_count_as_trained() -> None:
     trainer = Trainer(make_config(LearnerSection(gradient_agreement=0.97, measure_every=0)), model)
     result = trainer.train(0, groups, lambda: None)
     assert result.trained
-    trained, silent = (set(result.fates[fate]) for fate in (Fate.TRAINED, Fate.ZERO_SIGNAL))
+    trained, silent = (set(result.fates[fate]) for fate in (Disposition.TRAINED, Disposition.ZERO_SIGNAL))
     assert trained | silent == set(range(8))
     assert silent in ({6, 7}, {0, 1, 2, 3, 4, 5})

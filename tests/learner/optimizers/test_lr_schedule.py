@@ -7,12 +7,12 @@ import pytest
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.learner.figures import COLUMNS, Figures
 from gvm_stream.learner.optimizers import LearningRates
+from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
 from tests.support.training import make_config
 
-NONE = Figures.of([([], np.zeros((0, COLUMNS)))])
+NONE = StepMetrics.joined([])
 
 
 def rates(*measured: tuple[float, float], **learner: float) -> LearningRates:

@@ -7,12 +7,13 @@ import torch
 from torch import nn
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.optimizers import clip_gradient, learning_rate, make_optimizer, make_optimizers
+from gvm_stream.learner.optimizers import clip_gradient, make_optimizer, make_optimizers
+from gvm_stream.learner.optimizers.lr_schedule import rate_scale
 from tests.support.tiny_models import FAMILIES, tiny_model
 
 
 def rates(learner: LearnerSection, steps: int) -> list[float]:
-    return [learning_rate(learner, step, steps) for step in range(steps)]
+    return [learner.lr * rate_scale(learner, step, steps) for step in range(steps)]
 
 
 def test_warm_up_is_linear_and_ends_at_the_full_rate() -> None:
@@ -28,7 +29,7 @@ def test_a_cosine_falls_from_the_full_rate_to_nothing_after_the_last_step() -> N
     assert found[6] == pytest.approx(1e-4)  # half way
     assert found[2:] == sorted(found[2:], reverse=True)
     assert 0 < found[-1] < 1e-5
-    assert learning_rate(learner, 10, 10) == learning_rate(learner, 11, 10) == 0
+    assert rate_scale(learner, 10, 10) == rate_scale(learner, 11, 10) == 0
 
 
 @pytest.mark.parametrize("family", FAMILIES)

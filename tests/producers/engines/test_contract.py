@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.producers.engine import Completion, Engine, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from tests.support.tiny_models import (
     LONGEST,

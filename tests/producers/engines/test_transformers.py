@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, DynamicCache
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.producers.engine import Completion, Request
+from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.engines.transformers.engine import REFILL_STEPS, TransformersEngine
 from tests.support.tiny_models import (
     FAMILIES,

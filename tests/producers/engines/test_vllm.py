@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, DynamicCache
 
 from gvm_stream.errors import ConfigError, ModelError, WeightsError
-from gvm_stream.producers.engine import Completion, Engine, Int32, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Int32, Request
 from gvm_stream.weights.causal_lm import expected_shapes
 from gvm_stream.weights.files import checksum
 from tests.support import ROOT

@@ -19,13 +19,12 @@ import torch
 
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.learner.batch import Row, pack
-from gvm_stream.learner.distributed import Ranks
-from gvm_stream.learner.teachers import find_teacher
-from gvm_stream.producers.engine import Request
+from gvm_stream.models.packing import pack
+from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.engines.vllm import server_client, server_engine
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
 from gvm_stream.weights.causal_lm import expected_shapes
+from tests.support.samples import sample, teacher_of
 from tests.support.stream_processes import CONFIG, free_address
 from tests.support.tiny_models import LONGEST, VOCABULARY, random_prompts, requests_for, run, save_tiny_model
 from tests.support.vllm_server_process import FLAGS, Relay, Served, shared_server, vllm_serve
@@ -134,7 +133,7 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
             engine.submit(request)
         while not all(engine.progress().values()):
             engine.step()
-        relay.cut()
+        relay.truncated()
         completions = run(engine, [])
         lost = [completion for completion in completions.values() if completion.finish == "error"]
         assert sorted(completion.finish for completion in completions.values()) == ["error"] * 4 + ["length"] * 4
@@ -253,12 +252,8 @@ def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic
     scores = []
     for teacher in (arithmetic.url, str(ARITHMETIC)):
         overrides = ["--learner.loss=distill", f"--learner.teacher={teacher}", "--learner.teacher_top_k=5"]
-        found = find_teacher(load_config(CONFIG, overrides), Ranks())
-        assert found is not None
-        rows = [
-            Row(i, i, 4, tokens.astype(np.int32) % 20, np.zeros(tokens.size - 4, np.float32), 0.0, 1.0)
-            for i, tokens in enumerate(random_prompts(6, shortest=8))
-        ]
+        found = teacher_of(load_config(CONFIG, overrides))
+        rows = [sample(tokens % 20, 4, i) for i, tokens in enumerate(random_prompts(6, shortest=8))]
         scores.append(list(found.scores(pack(rows, 50))))
     assert len(scores[0]) == len(scores[1]) > 1
     for served, local in zip(*scores, strict=True):

@@ -46,7 +46,7 @@ class CohortRunner:
     def remove(self, gone: Sequence[int], broken: Sequence[int], moved: dict[int, int]) -> None:
         ended = set(gone)
         for cohort in self._cohorts:
-            kept = [place for place, row in enumerate(cohort.rows) if row not in ended]
+            kept = [position for position, row in enumerate(cohort.rows) if row not in ended]
             if cohort.cache is not None and 0 < len(kept) < len(cohort.rows):
                 cohort.cache.reorder_cache(self._rows.index(kept))  # type: ignore[arg-type]
             cohort.rows = [moved.get(row, row) for row in cohort.rows if row not in ended]

@@ -14,7 +14,7 @@ from typing import Literal
 
 import torch
 
-from gvm_stream.producers.engine import Completion, EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.requests import Running, why_impossible, without_tokens
 from gvm_stream.producers.engines.transformers.cohorts import CohortRunner
 from gvm_stream.producers.engines.transformers.row_table import RowTable
@@ -52,12 +52,12 @@ class TransformersEngine:
         seed: int,
         version: int = 0,
     ) -> None:
-        place = torch.device(device)
+        position = torch.device(device)
         self._slots, self._max_length = slots, max_length
-        self._model = load_causal_lm(model_path, dtype=getattr(torch, dtype), device=place, max_length=max_length)
+        self._model = load_causal_lm(model_path, dtype=getattr(torch, dtype), device=position, max_length=max_length)
         self._vocabulary = self._model.get_input_embeddings().get_parameter("weight").shape[0]
         self._recompute = kv_policy == "recompute"
-        self._generator = torch.Generator(place).manual_seed(seed)
+        self._generator = torch.Generator(position).manual_seed(seed)
         self._version = version
         self._generated = 0
 
@@ -66,7 +66,7 @@ class TransformersEngine:
         self._ended: list[Completion] = []
         self._steps_held = 0
 
-        self._rows = RowTable(slots, max_length, place)
+        self._rows = RowTable(slots, max_length, position)
         self._runner = (SlotRunner if attends_to_all(self._model, max_length) else CohortRunner)(
             self._model, self._rows
         )
@@ -134,8 +134,8 @@ class TransformersEngine:
         return logprobs[None]
 
     def close(self) -> None:
-        for work in (self._waiting, self._running, self._ended):
-            work.clear()
+        for rollout_id in (self._waiting, self._running, self._ended):
+            rollout_id.clear()
         self._runner.close()
 
     def _admit(self) -> None:
@@ -145,8 +145,8 @@ class TransformersEngine:
         if count == 0:
             return
         self._steps_held += 1
-        patience = self._runner.patience
-        if first > 0 and count < patience * REFILL_SHARE * self._slots and self._steps_held < patience * REFILL_STEPS:
+        timeout = self._runner.patience
+        if first > 0 and count < timeout * REFILL_SHARE * self._slots and self._steps_held < timeout * REFILL_STEPS:
             return
         self._steps_held = 0
         requests = [self._waiting.pop(request_id) for request_id in list(islice(self._waiting, count))]

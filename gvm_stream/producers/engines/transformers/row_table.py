@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gvm_stream.producers.engine import Float32, Int32, Request
+from gvm_stream.producers.engines.base import Float32, Int32, Request
 
 
 class RowTable:

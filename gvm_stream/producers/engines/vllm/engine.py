@@ -29,7 +29,7 @@ from vllm.v1.request import Request as VllmRequest
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.config.rules import check_engine_options
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.producers.engine import Completion, EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.requests import why_impossible, without_tokens
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.weights.canary import LENGTH
@@ -49,7 +49,7 @@ class Sampled:
 
     request: Request
     key: str
-    """Id of the request in vLLM. It differs from the work id, which may be submitted again before vLLM has forgotten
+    """Id of the request in vLLM. It differs from the rollout id, which may be submitted again before vLLM has forgotten
     its last attempt."""
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
@@ -213,8 +213,8 @@ class VllmEngine:
     def forget(self) -> None:
         """Abort and forget everything that was submitted."""
         self._core.abort_requests(list(self._running))
-        for work in (self._waiting, self._running, self._keys, self._ended):
-            work.clear()
+        for rollout_id in (self._waiting, self._running, self._keys, self._ended):
+            rollout_id.clear()
 
     def _new_key(self, name: object) -> str:
         self._started += 1

@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.errors import ModelError
-from gvm_stream.producers.engine import EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.base import EngineLoad, Float32, Int32, Request
 from gvm_stream.wire.weight_messages import CallName
 
 logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
@@ -40,7 +40,7 @@ class Unreachable(ModelError):
     """A server does not answer, or the connection broke."""
 
 
-class Chunk(msgspec.Struct, frozen=True):
+class StreamChunk(msgspec.Struct, frozen=True):
     """A part of a generation."""
 
     tokens: list[int]
@@ -51,7 +51,7 @@ class Chunk(msgspec.Struct, frozen=True):
     """Tuples (policy version, start, end) over the whole generation, in the last part."""
 
 
-class Server:
+class VllmServer:
     """One server. Every problem with it is raised as a `ModelError` with its URL."""
 
     def __init__(self, url: str, client: httpx2.AsyncClient) -> None:
@@ -62,7 +62,7 @@ class Server:
 
     async def generate(
         self, key: str, request: Request, end_tokens: list[int], salt: str, seed: int
-    ) -> AsyncIterator[Chunk]:
+    ) -> AsyncIterator[StreamChunk]:
         """Yield the parts of a generation until it ends, also when `abort` ends it.
 
         Every request needs a `seed` of its own, because all servers have the same seed unless they are told otherwise,
@@ -238,14 +238,14 @@ class Named:
             raise Unreachable(f"the server {self._url} is not to be reached: {reason}") from error
 
 
-def chunk_of(message: dict[str, Any], url: str) -> Chunk:
+def chunk_of(message: dict[str, Any], url: str) -> StreamChunk:
     """Return the part of a generation in `message`. Raise `ModelError` if the server reports an error."""
     if "error" in message:
         raise ModelError(f"the server {url} broke off a generation: {message['error']}")
     (choice,) = message["choices"]
     content = (choice["logprobs"] or {}).get("content") or []
     spans = choice["weight_versions"] or []
-    return Chunk(
+    return StreamChunk(
         tokens=choice["token_ids"] or [],
         logprobs=[entry["logprob"] for entry in content],
         finish=choice["finish_reason"] or "",

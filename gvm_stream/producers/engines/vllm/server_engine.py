@@ -26,9 +26,9 @@ import trio
 
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.producers.engine import Completion, EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.requests import why_impossible, without_tokens
-from gvm_stream.producers.engines.vllm.server_client import API_KEY, Chunk, Server, Unreachable
+from gvm_stream.producers.engines.vllm.server_client import API_KEY, StreamChunk, Unreachable, VllmServer
 from gvm_stream.weights.canary import LENGTH
 from gvm_stream.weights.causal_lm import Shapes, check_weights_file
 from gvm_stream.weights.files import checksum
@@ -59,7 +59,7 @@ IDLE = EngineLoad(running=0, waiting=0, cache_used=0.0, preemptions=0)
 class Replica:
     """A server, as the engine sees it."""
 
-    server: Server
+    server: VllmServer
     load: EngineLoad = IDLE
     put_back: int = 0
     """Number of requests that a weight update has put back and that the server has not counted as preempted yet."""
@@ -86,11 +86,11 @@ class Sent:
 @dataclass(frozen=True)
 class Came:
     key: str
-    chunk: Chunk
+    chunk: StreamChunk
 
 
 @dataclass(frozen=True)
-class Failed:
+class RequestFailed:
     key: str
     error: ModelError
 
@@ -136,7 +136,7 @@ class VllmServerEngine:
         self._preemptions = 0
         self._home: dict[bytes, Replica] = {}
         """Prompt -> the server that got its last request."""
-        self._news: queue.SimpleQueue[Came | Failed | Exception] = queue.SimpleQueue()
+        self._news: queue.SimpleQueue[Came | RequestFailed | Exception] = queue.SimpleQueue()
         self._open(servers)
         try:
             for number, replica in enumerate(self._replicas):
@@ -247,8 +247,8 @@ class VllmServerEngine:
         return rows
 
     def close(self) -> None:
-        for work in (self._waiting, self._sent, self._by_id, self._ended):
-            work.clear()
+        for rollout_id in (self._waiting, self._sent, self._by_id, self._ended):
+            rollout_id.clear()
         if self._thread.is_alive():
             trio.from_thread.run_sync(self._scope.cancel, trio_token=self._token)
         self._thread.join()
@@ -256,14 +256,14 @@ class VllmServerEngine:
     # --- in the engine's thread ---
 
     @contextmanager
-    def _paused(self, server: Server) -> Iterator[None]:
+    def _paused(self, server: VllmServer) -> Iterator[None]:
         try:
             self._call(partial(server.pause, clear_cache=self._recompute))
             yield
         finally:
             self._call(server.resume)
 
-    def _nccl_weights(self, server: Server, name: str) -> NcclWeights:
+    def _nccl_weights(self, server: VllmServer, name: str) -> NcclWeights:
         return NcclWeights(
             self._stream,
             name,
@@ -307,7 +307,7 @@ class VllmServerEngine:
         sent = self._sent.get(news.key)
         if sent is None:
             return
-        if isinstance(news, Failed):
+        if isinstance(news, RequestFailed):
             self._end_failed(sent, f"request {sent.request.id}: {news.error}")
             return
         sent.tokens += news.chunk.tokens
@@ -319,9 +319,9 @@ class VllmServerEngine:
     def _end_failed(self, sent: Sent, error: str) -> None:
         """End a request whose connection broke. Nobody knows for sure which version the last tokens are of."""
         spans = ((self._version, 0, len(sent.tokens)),)
-        self._end(sent, Chunk(tokens=[], logprobs=[], finish="error", spans=spans), error)
+        self._end(sent, StreamChunk(tokens=[], logprobs=[], finish="error", spans=spans), error)
 
-    def _end(self, sent: Sent, last: Chunk, error: str = "") -> None:
+    def _end(self, sent: Sent, last: StreamChunk, error: str = "") -> None:
         del self._sent[sent.key], self._by_id[sent.request.id]
         known = last.finish in ("stop", "length", "abort")
         self._ended.append(
@@ -366,7 +366,7 @@ class VllmServerEngine:
             trio.open_nursery() as self._nursery,
         ):
             self._scope = self._nursery.cancel_scope
-            self._replicas = [Replica(Server(url, client)) for url in servers]
+            self._replicas = [Replica(VllmServer(url, client)) for url in servers]
             ready.set()
             await trio.sleep_forever()
 
@@ -388,7 +388,7 @@ class VllmServerEngine:
             raise Unreachable(f"the server {server.url} broke off a generation")
         except ModelError as error:
             sent.replica.silent |= isinstance(error, Unreachable)  # until `_look` gets an answer
-            self._news.put(Failed(sent.key, error))
+            self._news.put(RequestFailed(sent.key, error))
 
     async def _abort(self, sent: Sent) -> None:
         while sent.key in self._sent:

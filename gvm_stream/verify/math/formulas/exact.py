@@ -10,11 +10,11 @@ from gvm_stream.verify.extraction.normalise import names
 from gvm_stream.verify.math.formulas.node import Node
 from gvm_stream.verify.math.numbers import decimal
 
-MOST_BITS = 50_000
+MAX_BITS = 50_000
 """Largest size of a numerator or denominator that is computed."""
 LARGEST_FACTORIAL = 4_000
 LARGEST_BINOMIAL = 10_000
-MOST_TERMS = 1_000
+MAX_TERMS = 1_000
 """Largest number of terms that are computed for a sum or product, including those of all series inside it."""
 
 
@@ -97,7 +97,7 @@ def _power(base: Fraction, exponent: Fraction) -> Fraction | None:
             return Fraction(0) if exponent > 0 else Fraction(1) if exponent == 0 else None
         return base if exponent.numerator % 2 else Fraction(1)
     bits = max(base.numerator.bit_length(), base.denominator.bit_length())
-    if abs(exponent.numerator) * bits > MOST_BITS:
+    if abs(exponent.numerator) * bits > MAX_BITS:
         raise TooBig(f"a power with an exponent of {exponent.numerator.bit_length()} bits")
     return base**exponent.numerator
 
@@ -117,10 +117,10 @@ def _series(node: Node, known: Mapping[str, Fraction]) -> Fraction | None:
     if first is None or last is None or first.denominator != 1 or last.denominator != 1:
         return None
     if last - first > most_terms(node):
-        raise TooBig(f"{node.head} of more than {MOST_TERMS} terms")
+        raise TooBig(f"{node.head} of more than {MAX_TERMS} terms")
     total = Fraction(node.head == "prod")
-    for place in range(first.numerator, last.numerator + 1):
-        value = fraction(term, {**known, index.text: Fraction(place)})
+    for position in range(first.numerator, last.numerator + 1):
+        value = fraction(term, {**known, index.text: Fraction(position)})
         if value is None:
             return None
         total = bounded(total + value if node.head == "sum" else total * value)
@@ -130,7 +130,7 @@ def _series(node: Node, known: Mapping[str, Fraction]) -> Fraction | None:
 def most_terms(series: Node) -> int:
     """Return the largest number of terms of one series that keeps it below MOST_TERMS together with those nested in
     it."""
-    return int(MOST_TERMS ** (1 / _nesting(series)))
+    return int(MAX_TERMS ** (1 / _nesting(series)))
 
 
 def _nesting(node: Node) -> int:
@@ -140,7 +140,7 @@ def _nesting(node: Node) -> int:
 def bounded(value: Fraction) -> Fraction:
     """Return the value. Raise TooBig if it has more than MOST_BITS bits."""
     bits = max(value.numerator.bit_length(), value.denominator.bit_length())
-    if bits > MOST_BITS:
+    if bits > MAX_BITS:
         raise TooBig(f"a number of {bits} bits")
     return value
 
@@ -154,5 +154,5 @@ def size(node: Node) -> int:
             return (value.numerator.bit_length() + value.denominator.bit_length()) * 3 // 10
         exponent = fraction(node.args[-1])
         if node.head == "^" and exponent is not None:  # e^-1000 has its first digit 434 places after the point
-            return size(node.args[0]) + min(math.ceil(abs(exponent)), MOST_BITS)
+            return size(node.args[0]) + min(math.ceil(abs(exponent)), MAX_BITS)
     return sum(map(size, node.args))

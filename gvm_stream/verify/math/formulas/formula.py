@@ -14,7 +14,7 @@ RELATIONS = {
     **{"=": "=", "<": "<", ">": ">", "le": "<=", "ge": ">=", "ne": "!=", "approx": "~"},
     **{"equiv": "equiv", "in": "in", "cong": "equiv"},
 }
-MOST_FACTORS = 200
+MAX_FACTORS = 200
 """Largest number of factors of one product that are read. The tree of a longer product would be too deep."""
 
 
@@ -106,7 +106,7 @@ class _Reader(OperandReader):
 
     def _product(self) -> Node:
         node = self._mixed() or self._power()
-        for _ in range(MOST_FACTORS):
+        for _ in range(MAX_FACTORS):
             if self._took("op", "*") or self._took("cmd", "times", "cdot"):
                 operator = self._tokens[self._at - 1].text
                 right = self._factor()
@@ -120,7 +120,7 @@ class _Reader(OperandReader):
                 node = Node("*", (node, self._power()))
             else:
                 return node
-        raise Unreadable(f"a product of more than {MOST_FACTORS} factors")
+        raise Unreadable(f"a product of more than {MAX_FACTORS} factors")
 
     def _factor(self) -> Node:
         if self._took("op", "-"):

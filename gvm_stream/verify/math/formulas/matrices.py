@@ -19,12 +19,12 @@ def carried_out(node: Node) -> Node:
         return _entrywise(node, list(args)) if all(tables) and len({_shape(table) for table in args}) == 1 else node
     if sum(tables) != 1 or (node.head == "/" and tables[1]):
         return node
-    place = tables.index(True)
+    position = tables.index(True)
 
     def scaled(entry: Node) -> Node:
-        return Node(node.head, (*args[:place], entry, *args[place + 1 :]))
+        return Node(node.head, (*args[:position], entry, *args[position + 1 :]))
 
-    return _each_entry(args[place], scaled)
+    return _each_entry(args[position], scaled)
 
 
 def _is_table(node: Node) -> bool:

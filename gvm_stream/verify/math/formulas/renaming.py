@@ -11,7 +11,7 @@ from gvm_stream.verify.math.formulas.values import symbols
 
 _CONSTANT = re.compile(r"[cCkKABD](?:_\d)?")
 _VARIABLES = frozenset(("x", "y", "z", "t", "u", "n", "\\theta"))
-MOST_CONSTANTS = 4
+MAX_CONSTANTS = 4
 
 
 def renamed(gold: Node, answer: Node) -> Iterator[Node]:
@@ -22,7 +22,7 @@ def renamed(gold: Node, answer: Node) -> Iterator[Node]:
         yield answer
     ours, theirs = _free_constants(gold), _free_constants(answer)
     usual = len(ours) > 1 or any(one.text[0] in "cCK" for one in (*ours, *theirs))
-    if usual and len(ours) <= MOST_CONSTANTS and _fit(ours, theirs, answer):
+    if usual and len(ours) <= MAX_CONSTANTS and _fit(ours, theirs, answer):
         yield from (answer.replaced(dict(zip(theirs, order, strict=True))) for order in permutations(ours))
 
 

@@ -60,12 +60,12 @@ def tokenise(text: str) -> list[Token]:
         raise Unreadable(f"a formula of {len(text)} characters is longer than {LONGEST}")
     text = _MODULUS.sub(r"\\pmod{\1}", text)
     tokens: list[Token] = []
-    place, spaced = 0, False
-    while place < len(text):
-        match = _TOKEN.match(text, place)
+    position, spaced = 0, False
+    while position < len(text):
+        match = _TOKEN.match(text, position)
         if match is None:
-            raise Unreadable(f"{text[place]!r} has no meaning in a formula")
-        place = match.end()
+            raise Unreadable(f"{text[position]!r} has no meaning in a formula")
+        position = match.end()
         kind = match.lastgroup or ""
         if kind == "space":
             spaced = True

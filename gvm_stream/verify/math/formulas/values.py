@@ -25,7 +25,7 @@ Real = Any
 
 DIGITS = 50
 """Number of digits of an evaluation. It gets as many more digits as the integers in the formulas have."""
-MOST_DIGITS = 5_000
+MAX_DIGITS = 5_000
 _SCALES = ((0.1, 0.9), (1.1, 2.9), (3.0, 11.0), (0.2, 40.0), (-0.9, 0.9), (-3.0, 3.0), (-20.0, 20.0), (-2.0, 7.0))
 _LARGEST_EXPONENT = 1_000_000
 _LARGEST_ANGLE = 10**9
@@ -167,13 +167,13 @@ def _for_integers(node: Node) -> bool:
 
 def _digits(one: Node, other: Node) -> int:
     digits = DIGITS + size(one) + size(other)
-    if digits > MOST_DIGITS:
+    if digits > MAX_DIGITS:
         raise TooBig(f"{digits} digits")
     return digits
 
 
 def _points(digits: int, *, integers: bool) -> list[_Point]:
-    return [_Point(digits, place, integers=integers) for place in range(len(_SCALES))]
+    return [_Point(digits, position, integers=integers) for position in range(len(_SCALES))]
 
 
 def _context(digits: int) -> MPContext:
@@ -200,7 +200,7 @@ class _Point:
     def __init__(
         self,
         digits: int,
-        place: int = 0,
+        position: int = 0,
         *,
         integers: bool = False,
         known_only: bool = False,
@@ -210,7 +210,7 @@ class _Point:
         self._mp = _contexts.of(digits)
         self._digits = digits
         self._known: dict[str, Real] = {}
-        self._place = place
+        self._place = position
         self._integers = integers
         self._known_only = known_only
 
@@ -353,8 +353,8 @@ class _Point:
             raise TooBig(node.head)
         outer = self._known.get(index.text)
         total = self._mp.mpf(node.head == "prod")
-        for place in range(int(first.real), int(last.real) + 1):
-            self._known[index.text] = self._mp.mpf(place)
+        for position in range(int(first.real), int(last.real) + 1):
+            self._known[index.text] = self._mp.mpf(position)
             total = total + self.value(term) if node.head == "sum" else total * self.value(term)
         self._known.pop(index.text, None)  # an empty series has not set it
         if outer is not None:

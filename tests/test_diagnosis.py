@@ -3,10 +3,10 @@
 import msgspec
 import pytest
 
-from gvm_stream.broker.diagnosis import LEAST_RESPONSES, SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.record import Record
 from gvm_stream.config import EvalSection
+from gvm_stream.diagnosis import MIN_RESPONSES, SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.wire.messages import StepDone
 from tests.support.report_samples import report, step_row
 from tests.support.scripted_peers import config, done, ready
@@ -76,14 +76,14 @@ def test_log_status_and_report_of_a_run_say_it(monkeypatch, caplog):
     assert stage.report()["diagnosis"] == stage.broker.status(stage.now).diagnosis != ""
 
 
-def evaluation(reward, *, cut=0, n=LEAST_RESPONSES, step=0) -> EvalRound:
-    return EvalRound(step, 0, n, 0, [], rewards=[reward] * n, cut=cut)
+def evaluation(reward, *, cut=0, n=MIN_RESPONSES, step=0) -> EvalRound:
+    return EvalRound(step, 0, n, 0, [], rewards=[reward] * n, truncated=cut)
 
 
 @pytest.mark.parametrize(
     ("result", "words"),
     [
-        (evaluation(0.0, cut=LEAST_RESPONSES), "raise sampling.max_tokens = 80"),
+        (evaluation(0.0, cut=MIN_RESPONSES), "raise sampling.max_tokens = 80"),
         (evaluation(0.0), "no response is accepted"),
         (evaluation(1.0), "every response is accepted"),
     ],
@@ -100,14 +100,14 @@ def test_the_first_evaluation_shows_a_fault_before_any_training(result, words):
 
 
 def test_few_or_mixed_responses_and_later_evaluations_show_none():
-    assert evaluation_diagnosis(evaluation(0.0, n=LEAST_RESPONSES - 1), 80) == ""
+    assert evaluation_diagnosis([0.0] * (MIN_RESPONSES - 1), 0.0, 0, 80) == ""
     for rewards in ([0.0, 1.0], [0.6, 0.9]):
-        assert evaluation_diagnosis(EvalRound(0, 0, 0, 0, [], rewards=rewards * LEAST_RESPONSES), 80) == ""
+        assert evaluation_diagnosis(rewards * MIN_RESPONSES, sum(r >= 0.5 for r in rewards) / 2, 0, 80) == ""
     assert not Record().diagnose_evaluation(evaluation(0.0, step=10), 80)
 
 
 def test_the_log_and_the_status_of_a_run_name_a_fault_of_the_first_evaluation(caplog):
-    one_easy_prompt = EvalSection(prompts=1, samples=LEAST_RESPONSES)
+    one_easy_prompt = EvalSection(prompts=1, samples=MIN_RESPONSES)
     stage, _, _ = ready(msgspec.structs.replace(config(steps=5), eval=one_easy_prompt), p=4)
     stage.play()
     assert any("likely wrong: every response is accepted" in record.message for record in caplog.records)

@@ -1,6 +1,6 @@
-"""An open visit to a prompt: which of its rollouts have been launched, which have ended, and which count.
+"""An open group of a prompt: which of its rollouts have been launched, which have ended, and which count.
 
-A visit with a stopping rule reads the outcomes in *launch order*, and decides only on those that it has read. A
+A group with a stopping rule reads the outcomes in *launch order*, and decides only on those that it has read. A
 decision on all outcomes that have arrived would favour short responses, which finish first. A rollout without a verdict
 is replaced by one more at the end of the order, so a round always has as many scored rollouts as the rule says.
 """
@@ -13,7 +13,7 @@ from typing import Any, cast
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.planner import PlannedVisit
+from gvm_stream.allocator.planner import PlannedGroup
 from gvm_stream.allocator.policies import Outcomes
 from gvm_stream.allocator.statistics.risk import RiskRule
 from gvm_stream.allocator.stopping import AcceptedRule, PosteriorRule, Rule
@@ -31,8 +31,8 @@ Entry = Scored | Missing | None
 """Outcome of a launched rollout; None if it has not ended."""
 
 
-class State(Enum):
-    """The state of a visit. States follow each other in this order, but any of them may be skipped."""
+class GroupState(Enum):
+    """The state of a group. States follow each other in this order, but any of them may be skipped."""
 
     PLANNED = auto()
     """None of its rollouts has been launched."""
@@ -41,46 +41,24 @@ class State(Enum):
     """It has ended, and its group may be trained on."""
     CANCELLED = auto()
     """It has ended and is not trained on."""
-    SETTLED = auto()
-    """Its batch has been trained on, or the visit has left its batch. Its results are not needed any more."""
+    COMMITTED = auto()
+    """Its batch has been trained on, or the group has left its batch. Its results are not needed any more."""
 
 
-OVER = (State.COMPLETE, State.CANCELLED, State.SETTLED)
+OVER = (GroupState.COMPLETE, GroupState.CANCELLED, GroupState.COMMITTED)
+_SAVED = (
+    *("assisted", "chance", "failed", "failures", "first", "left", "missing", "number", "pilot", "prior", "prompt"),
+    *("read", "rounds", "shadow", "spread", "step", "stragglers", "successes", "target", "tokens", "tried", "weight"),
+)
+"""Attributes of a group that are saved as they are. Their names are keys of the stored format."""
 
 
-class Visit:
-    """A visit to a prompt, which changes with every outcome. `Visits` owns it."""
+class OpenGroup:
+    """A group of a prompt, which changes with every outcome. `Visits` owns it."""
 
-    __slots__ = (
-        "assisted",
-        "chance",
-        "entries",
-        "failed",
-        "failures",
-        "first",
-        "left",
-        "missing",
-        "number",
-        "pilot",
-        "prior",
-        "prompt",
-        "read",
-        "rounds",
-        "rule",
-        "shadow",
-        "spread",
-        "state",
-        "step",
-        "stragglers",
-        "successes",
-        "target",
-        "tokens",
-        "tried",
-        "weight",
-        "works",
-    )
+    __slots__ = (*_SAVED, "entries", "rollout_ids", "rule", "state")
 
-    def __init__(self, number: int, step: int, plan: PlannedVisit, tried: int = 0) -> None:
+    def __init__(self, number: int, step: int, plan: PlannedGroup, tried: int = 0) -> None:
         self.number, self.step = number, step
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
         self.rule = cast("AnyRule | None", plan.rule)
@@ -89,41 +67,41 @@ class Visit:
         """Number of rollouts to launch, as far as it is decided."""
         self.left = self.target
         """Number of rollouts in `target` that have not ended."""
-        self.works: list[int] = []
-        """Work ids of the launched rollouts, in launch order."""
+        self.rollout_ids: list[int] = []
+        """Rollout ids of the launched rollouts, in launch order."""
         self.entries: list[Entry] = []
         self.tokens = 0
-        """Number of tokens of all rollouts that ended, whatever the outcome. It includes the visits that this one
+        """Number of tokens of all rollouts that ended, whatever the outcome. It includes the groups that this one
         replaced."""
         self.failed = 0
         """Number of rollouts that could not be made."""
         self.pilot = 0
         """Number of rollouts at the beginning that were a pilot and do not count."""
         self.tried = tried
-        """Number of visits that were left out before this one took their place."""
+        """Number of groups that were left out before this one took their place."""
         self.assisted = False
         """True if its rollouts were given a part of the answer. They then say nothing about the acceptance rate of the
         prompt."""
         self.read = self.rounds = self.successes = self.failures = self.missing = 0
         """With a stopping rule: how many entries and complete rounds have been read, and how many successes, failures
         and missing verdicts were among them."""
-        self.state = State.PLANNED
+        self.state = GroupState.PLANNED
         self.stragglers = 0
-        """Number of rollouts that were still running when the visit ended."""
+        """Number of rollouts that were still running when the group ended."""
 
     @property
     def over(self) -> bool:
         return self.state in OVER
 
-    def plan(self) -> PlannedVisit:
-        """Return the plan that the visit began with."""
-        return PlannedVisit(
+    def plan(self) -> PlannedGroup:
+        """Return the plan that the group began with."""
+        return PlannedGroup(
             self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule, self.spread, self.chance
         )
 
-    def launch(self, work: int, *more: int) -> None:
-        self.state = State.SAMPLING
-        self.works += work, *more
+    def launch(self, rollout_id: int, *more: int) -> None:
+        self.state = GroupState.SAMPLING
+        self.rollout_ids += rollout_id, *more
         self.entries += [None] * (1 + len(more))
 
     def record(self, index: int, outcome: Scored | None) -> None:
@@ -136,7 +114,7 @@ class Visit:
         self.left += rollouts
 
     def read_on(self) -> bool:
-        """Read the outcomes that have become readable. Return True if the rule ends the visit."""
+        """Read the outcomes that have become readable. Return True if the rule ends the group."""
         assert self.rule is not None
         while self.read < len(self.entries):
             entry = self.entries[self.read]
@@ -169,37 +147,39 @@ class Visit:
 
     def counted(self) -> list[tuple[int, int, Scored]]:
         """Return (index, work, outcome) of the scored rollouts that count, in launch order."""
-        if self.state is State.CANCELLED:
+        if self.state is GroupState.CANCELLED:
             return []
         end = len(self.entries) if self.rule is None else self.read
         return [
-            (i, self.works[i], entry) for i in range(self.pilot, end) if isinstance(entry := self.entries[i], Scored)
+            (i, self.rollout_ids[i], entry)
+            for i in range(self.pilot, end)
+            if isinstance(entry := self.entries[i], Scored)
         ]
 
     def unused(self) -> tuple[int, ...]:
         """Return the scored work that does not count: that of the pilot, that which was not read, and all of a
-        cancelled visit."""
-        if not (self.pilot or self.rule or self.state is State.CANCELLED):
+        cancelled group."""
+        if not (self.pilot or self.rule or self.state is GroupState.CANCELLED):
             return ()
-        used = {work for _, work, _ in self.counted()}
+        used = {rollout_id for _, rollout_id, _ in self.counted()}
         return tuple(
-            work
-            for work, entry in zip(self.works, self.entries, strict=True)
-            if isinstance(entry, Scored) and work not in used
+            rollout_id
+            for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True)
+            if isinstance(entry, Scored) and rollout_id not in used
         )
 
-    def tokens_of(self, works: tuple[int, ...]) -> int:
+    def tokens_of(self, rollout_ids: tuple[int, ...]) -> int:
         """Return the number of tokens of these scored rollouts."""
-        wanted = set(works)
+        wanted = set(rollout_ids)
         return sum(
             entry.tokens
-            for work, entry in zip(self.works, self.entries, strict=True)
-            if work in wanted and isinstance(entry, Scored)
+            for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True)
+            if rollout_id in wanted and isinstance(entry, Scored)
         )
 
     def known(self, *, drained: bool) -> list[Scored]:
         """Return the outcomes that the estimates may learn from: those launched before the first rollout that has not
-        ended and, with a rule, only those that were read unless the visit was `drained`. Which of the others have ended
+        ended and, with a rule, only those that were read unless the group was `drained`. Which of the others have ended
         depends on their length, so they would bias the estimates."""
         entries = self.entries if drained or self.rule is None else self.entries[: self.read]
         end = entries.index(None) if self.left and None in entries else len(entries)
@@ -222,46 +202,51 @@ class Visit:
 
     def running(self) -> list[int]:
         """Return the work that has been launched and has not ended."""
-        return [work for work, entry in zip(self.works, self.entries, strict=True) if entry is None]
+        return [rollout_id for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True) if entry is None]
 
     # --- state ---
 
     def state_dict(self) -> dict[str, Any]:
-        apart = ("rule", "entries", "works", "state")
-        state = {name: getattr(self, name) for name in self.__slots__ if name not in apart}
-        state |= {"closed": self.over, "dropped": self.state is State.CANCELLED}
-        state["settled"] = self.state is State.SETTLED
+        state = {name: getattr(self, name) for name in _SAVED}
+        state |= {"closed": self.over, "dropped": self.state is GroupState.CANCELLED}
+        state["settled"] = self.state is GroupState.COMMITTED
         state["rule"] = msgspec.to_builtins(self.rule)
         state["entries"] = msgspec.to_builtins(self.entries)
-        state["works"] = list(self.works)
+        state["works"] = list(self.rollout_ids)
         return state
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Visit:
-        visit = cls.__new__(cls)
+    def from_state(cls, state: dict[str, Any]) -> OpenGroup:
+        group = cls.__new__(cls)
         state = {"spread": 0.0, "chance": 1.0, "assisted": False, **state}  # a saved state may lack them
         if state["closed"]:
-            reached = State.SETTLED if state["settled"] else State.CANCELLED if state["dropped"] else State.COMPLETE
+            reached = (
+                GroupState.COMMITTED
+                if state["settled"]
+                else GroupState.CANCELLED
+                if state["dropped"]
+                else GroupState.COMPLETE
+            )
         else:
-            reached = State.SAMPLING if state["works"] else State.PLANNED
-        state["state"] = reached
-        for name in cls.__slots__:
-            setattr(visit, name, state[name])
-        visit.works, visit.prior = list(state["works"]), tuple(state["prior"])
-        visit.rule = msgspec.convert(state["rule"], AnyRule | None)
-        visit.entries = msgspec.convert(state["entries"], list[Entry])
-        return visit
+            reached = GroupState.SAMPLING if state["works"] else GroupState.PLANNED
+        group.state = reached
+        for name in _SAVED:
+            setattr(group, name, state[name])
+        group.rollout_ids, group.prior = list(state["works"]), tuple(state["prior"])
+        group.rule = msgspec.convert(state["rule"], AnyRule | None)
+        group.entries = msgspec.convert(state["entries"], list[Entry])
+        return group
 
 
-class Step(msgspec.Struct):
-    """A batch that is not settled."""
+class OpenBatch(msgspec.Struct):
+    """A batch that is not committed."""
 
     number: int
     min_version: int
     """Oldest policy version that may sample the batch."""
     visits: list[int] = []
     open: int = 0
-    """Number of visits that have not ended."""
+    """Number of groups that have not ended."""
     piloting: int = 0
-    """Number of visits of a two-stage policy whose pilot has not ended."""
+    """Number of groups of a two-stage policy whose pilot has not ended."""
     variance_target: float | None = None

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gvm_stream.allocator.apportionment import SLACK, Plan, allocate, round_to_sum
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.planning import SLACK, Plan, allocate, round_to_sum
 
 
 class Problem(NamedTuple):
@@ -27,7 +27,7 @@ class Problem(NamedTuple):
 
     def plan(self) -> Plan:
         values, cost, budget, least, most, offset = self
-        return allocate(values, cost, budget, least=least, most=most, offset=offset)
+        return allocate(values, cost, budget, min_rollouts=least, max_rollouts=most, offset=offset)
 
     def variance(self, rollouts: Iterable[int]) -> float:
         return math.fsum(v / (n - self.offset) for v, n in zip(self.values, rollouts, strict=True))
@@ -146,7 +146,7 @@ def plan(values: list[float], total: int, least: int, most: int) -> list[int]:
     """Of rollouts that cost the same, with a leave-one-out baseline."""
     budget = Rollouts(rollouts=total / len(values))
     ones = np.ones(len(values))
-    return list(allocate(np.array(values), ones, budget, least=least, most=most, offset=1).rollouts)
+    return list(allocate(np.array(values), ones, budget, min_rollouts=least, max_rollouts=most, offset=1).rollouts)
 
 
 def test_rollouts_grow_with_the_root_of_the_value() -> None:
@@ -179,7 +179,7 @@ def test_tokens_go_where_they_lower_the_variance_most() -> None:
     # The optimum is n proportional to sqrt(v / c), whatever the budget: v = 1, 1, 4 and c = 1, 4, 1.
     values, cost = np.array([1.0, 1.0, 4.0]), np.array([100.0, 400.0, 100.0])
     budget = Tokens(rollouts=8, tokens=(20 * 100 + 10 * 400 + 40 * 100) / 3)
-    assert allocate(values, cost, budget, least=1, most=64, offset=0).rollouts.tolist() == [20, 10, 40]
+    assert allocate(values, cost, budget, min_rollouts=1, max_rollouts=64, offset=0).rollouts.tolist() == [20, 10, 40]
 
 
 def test_a_variance_is_reached_with_fewer_tokens_than_uniform_takes() -> None:
@@ -194,14 +194,14 @@ def test_a_variance_is_reached_with_fewer_tokens_than_uniform_takes() -> None:
 
 def test_the_price_of_a_plan_buys_the_same_plan() -> None:
     values, cost = np.array([0.3, 0.7, 1.9]), np.array([10.0, 20.0, 30.0])
-    planned = allocate(values, cost, Tokens(rollouts=8, tokens=200), least=2, most=32, offset=1)
-    again = allocate(values, cost, Price(rollouts=8, price=planned.price), least=2, most=32, offset=1)
+    planned = allocate(values, cost, Tokens(rollouts=8, tokens=200), min_rollouts=2, max_rollouts=32, offset=1)
+    again = allocate(values, cost, Price(rollouts=8, price=planned.price), min_rollouts=2, max_rollouts=32, offset=1)
     assert again.rollouts.tolist() == planned.rollouts.tolist()
     assert again.price == planned.price
 
 
 def test_the_price_is_that_of_the_least_useful_rollout() -> None:
-    allocated = partial(allocate, np.array([1.0, 4.0]), np.array([2.0, 100.0]), least=2, offset=1)
+    allocated = partial(allocate, np.array([1.0, 4.0]), np.array([2.0, 100.0]), min_rollouts=2, offset=1)
     planned = allocated(Rollouts(rollouts=3.5), most=9)
     assert planned.rollouts.tolist() == [3, 4]
     assert planned.price == pytest.approx(4 / (2 * 3) / 100)  # the other's last is worth 1 / (1 * 2) / 2
@@ -212,7 +212,9 @@ def test_the_price_is_that_of_the_least_useful_rollout() -> None:
 def test_a_price_buys_what_is_worth_it_to_the_last_bit() -> None:
     def bought(value: float, price: float) -> list[int]:
         budget = Price(rollouts=8, price=price)
-        return list(allocate(np.array([0.0, value]), np.ones(2), budget, least=1, most=32, offset=0).rollouts)
+        return list(
+            allocate(np.array([0.0, value]), np.ones(2), budget, min_rollouts=1, max_rollouts=32, offset=0).rollouts
+        )
 
     for value in np.random.default_rng(0).random(20).tolist():
         for n in range(1, 32):
@@ -228,7 +230,7 @@ def test_rollouts_out_of_reach_are_refused(total: int) -> None:
 
 
 def test_other_budgets_out_of_reach_are_refused() -> None:
-    allocated = partial(allocate, np.ones(2), np.array([10.0, 30.0]), least=2, most=8, offset=1)
+    allocated = partial(allocate, np.ones(2), np.array([10.0, 30.0]), min_rollouts=2, max_rollouts=8, offset=1)
     with pytest.raises(ValueError, match="39 tokens per prompt do not pay for 2 rollouts each: 40 would"):
         allocated(Tokens(rollouts=8, tokens=39))
     with pytest.raises(ValueError, match=r"0\.9 times the variance of 8 rollouts each is out of reach"):

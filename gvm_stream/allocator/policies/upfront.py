@@ -9,22 +9,22 @@ import math
 
 import numpy as np
 
+from gvm_stream.allocator.apportionment import Plan, allocate, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.planning import Plan, allocate, round_to_sum
-from gvm_stream.allocator.policies.base import Outcomes, Policy, View, register
+from gvm_stream.allocator.policies.base import Outcomes, Policy, PromptStats, register
 from gvm_stream.allocator.statistics.values import gvm_value
 from gvm_stream.allocator.stopping import PosteriorRule
 
 
-def _total(view: View, budget: AnyBudget) -> int:
+def _total(view: PromptStats, budget: AnyBudget) -> int:
     """Return the number of rollouts of a step, for policies that compute the numbers of rollouts themselves."""
     return round(budget.rollouts * len(view.prompts))
 
 
-def _shares(view: View, budget: AnyBudget, shares: Floats) -> Plan:
+def _shares(view: PromptStats, budget: AnyBudget, shares: Floats) -> Plan:
     """Return numbers in proportion to `shares` within the bounds of a visit, with the exact sum."""
-    return Plan(round_to_sum(shares, _total(view, budget), view.least, view.most), math.nan)
+    return Plan(round_to_sum(shares, _total(view, budget), view.min_rollouts, view.max_rollouts), math.nan)
 
 
 def _check_damping(alpha: float, beta: float) -> None:
@@ -46,22 +46,24 @@ class Uniform(Policy, frozen=True, kw_only=True):
     Raise ValueError if the bounds do not admit that number.
     """
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         count, offset = len(view.prompts), view.offset
         match budget:
             case Rollouts():
                 return _shares(view, budget, np.ones(count))
             case Tokens(tokens=tokens):
-                n = min(math.floor(tokens * count / view.cost.sum()), view.most)
+                n = min(math.floor(tokens * count / view.cost.sum()), view.max_rollouts)
             case Variance(rollouts=rollouts, relative=relative):
-                n = max(math.ceil(offset + (rollouts - offset) / relative), view.least)
+                n = max(math.ceil(offset + (rollouts - offset) / relative), view.min_rollouts)
             case Price(price=price):
                 # The n-th rollouts of all prompts lower the variance by V/(k (k - 1)), with k = n - offset.
                 pairs = float(view.variance().sum() / (price * view.cost.sum()))
                 n = offset + math.floor((1 + math.sqrt(1 + 4 * pairs)) / 2)
-                n = min(max(n, view.least), view.most)
-        if not view.least <= n <= view.most:
-            raise ValueError(f"the budget means {n} rollouts for every prompt, not within {view.least} to {view.most}")
+                n = min(max(n, view.min_rollouts), view.max_rollouts)
+        if not view.min_rollouts <= n <= view.max_rollouts:
+            raise ValueError(
+                f"the budget means {n} rollouts for every prompt, not within {view.min_rollouts} to {view.max_rollouts}"
+            )
         return Plan(np.full(count, n, np.int64), math.nan)
 
 
@@ -70,9 +72,9 @@ class Gvm(Policy, frozen=True, kw_only=True):
     """GVM, online (arXiv 2505.02391, Proposition 1): n_i is proportional to w_i G_i / sqrt(p_i + alpha p_i^(1 - beta)).
     This minimises the bound sum w^2 G^2/(p n) on the variance of RAFT, with damping for hopeless prompts.
 
-    p_i is the posterior mean from earlier visits, where the paper has a pilot, and G_i^2 the expected energy of an
-    accepted rollout. If the budget is a number of rollouts, the formula is used directly; otherwise the same values are
-    allocated with their costs.
+    p_i is the posterior mean from earlier visits, where the paper has a pilot, and G_i^2 the expected squared norm of
+    an accepted rollout. If the budget is a number of rollouts, the formula is used directly; otherwise the same values
+    are allocated with their costs.
     """
 
     alpha: float = 1e-3
@@ -81,10 +83,10 @@ class Gvm(Policy, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         _check_damping(self.alpha, self.beta)
 
-    def values(self, view: View) -> Floats:
+    def values(self, view: PromptStats) -> Floats:
         return view.weight**2 * gvm_value(view.posterior.mean(), view.energy_success, self.alpha, self.beta)
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         if isinstance(budget, Rollouts):
             return _shares(view, budget, np.sqrt(self.values(view)))
         return super().plan(view, budget)
@@ -116,29 +118,33 @@ class Neyman(Policy, frozen=True, kw_only=True):
             raise ValueError(f"round_size = {self.round_size} must be at least 2, the fewest rollouts of a visit")
         _check_damping(self.alpha, 2.0)
 
-    def values(self, view: View) -> Floats:
+    def values(self, view: PromptStats) -> Floats:
         return view.variance(self.alpha)
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return a first round and a `PosteriorRule` for each prompt. Raise ValueError for the coefficient raft, and
         for a round that does not fit the bounds of a visit."""
         if view.coefficient != "rloo":
             raise ValueError("neyman stops rloo visits only; with raft use the policy raft_risk")
-        if not view.least <= self.round_size <= view.most:
-            raise ValueError(f"round_size = {self.round_size} must be from {view.least} to {view.most} rollouts")
+        if not view.min_rollouts <= self.round_size <= view.max_rollouts:
+            raise ValueError(
+                f"round_size = {self.round_size} must be from {view.min_rollouts} to {view.max_rollouts} rollouts"
+            )
         cost = view.charged(budget)
         variance = view.variance()
-        planned = allocate(variance, cost, budget, least=view.least, most=view.most, offset=view.offset)
+        planned = allocate(
+            variance, cost, budget, min_rollouts=view.min_rollouts, max_rollouts=view.max_rollouts, offset=view.offset
+        )
         price = budget.price if isinstance(budget, Price) else planned.price
-        # variance = w^2 E E[q] defines the energy E of a rule. A prompt without variance gets one round. So do all
-        # prompts if the least rollouts use up the budget, because there is no price then.
+        # variance = w^2 E E[q] defines the squared norm E of a rule. A prompt without variance gets one round. So do
+        # all prompts if the least rollouts use up the budget, because there is no price then.
         threshold = np.full(len(cost), math.inf)
         if not math.isnan(price):
             value = price * view.price_factor * cost * view.posterior.reward_variance()
             np.divide(value, variance, out=threshold, where=variance > 0)
         a, b = view.posterior.matched()
         rules = tuple(
-            PosteriorRule.near(self.round_size, view.most // self.round_size, *row)
+            PosteriorRule.near(self.round_size, view.max_rollouts // self.round_size, *row)
             for row in zip(a.tolist(), b.tolist(), threshold.tolist(), strict=True)
         )
         return Plan(np.full(len(cost), self.round_size, np.int64), price, rules)
@@ -162,12 +168,14 @@ class RolloutGdro(Policy, frozen=True, kw_only=True):
         if not self.most_times >= 1:
             raise ValueError(f"most_times = {self.most_times} must be at least 1")
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         bins = np.digitize(view.posterior.mean(), self.edges)
         prompts = np.bincount(bins)
         variance = np.bincount(bins, view.variance()) / np.maximum(prompts, 1)
-        most = min(view.most, math.ceil(self.most_times * budget.rollouts))
-        return Plan(round_to_sum(np.sqrt(variance)[bins], _total(view, budget), view.least, most), math.nan)
+        max_rollouts = min(view.max_rollouts, math.ceil(self.most_times * budget.rollouts))
+        return Plan(
+            round_to_sum(np.sqrt(variance)[bins], _total(view, budget), view.min_rollouts, max_rollouts), math.nan
+        )
 
 
 @register("knapsack")
@@ -180,17 +188,18 @@ class Knapsack(Policy, frozen=True, kw_only=True):
     rule.
     """
 
-    def plan(self, view: View, budget: AnyBudget) -> Plan:
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         count, total = len(view.prompts), _total(view, budget)
-        if not count * view.least <= total <= count * view.most:
+        if not count * view.min_rollouts <= total <= count * view.max_rollouts:
             raise ValueError(
-                f"{total} rollouts cannot be spread over {count} prompts, {view.least} to {view.most} each"
+                f"{total} rollouts cannot be spread over {count} prompts, {view.min_rollouts} to "
+                f"{view.max_rollouts} each"
             )
-        p, n = view.posterior.mean(), np.arange(view.least, view.most)[:, None]
+        p, n = view.posterior.mean(), np.arange(view.min_rollouts, view.max_rollouts)[:, None]
         gains = (p**n * (1 - p) + (1 - p) ** n * p) * p * (1 - p) ** 2
         # The gains are sorted row by row, so that ties go to fewer rollouts, then to the earlier prompt.
-        best = np.argsort(-gains, axis=None, kind="stable")[: total - count * view.least]
-        return Plan(view.least + np.bincount(best % count, minlength=count), math.nan)
+        best = np.argsort(-gains, axis=None, kind="stable")[: total - count * view.min_rollouts]
+        return Plan(view.min_rollouts + np.bincount(best % count, minlength=count), math.nan)
 
 
 @register("reinforce_ada_est")
@@ -212,7 +221,7 @@ class ReinforceAdaEst(Policy, frozen=True, kw_only=True):
         if not (math.isfinite(self.eps) and self.eps > 0):
             raise ValueError(f"eps = {self.eps} must be a finite number above 0")
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         return _shares(view, budget, 1 / np.sqrt(view.posterior.mean() + self.eps))
 
     def coefficients(self, outcomes: Outcomes) -> Floats:
@@ -254,7 +263,8 @@ class GvmTwoStage(Policy, frozen=True, kw_only=True):
     bounds on the rollouts of a visit do not apply.
 
     A prompt without an accepted pilot rollout is left out of the step, which weights prompts by 1 - (1-p)^pilot. G is
-    the root of the expected energy from earlier visits, sqrt(E||g||^2), where the release has the pilot's mean norm.
+    the root of the expected squared norm from earlier visits, sqrt(E||g||^2), where the release has the pilot's mean
+    norm.
     """
 
     designs = ("reference",)
@@ -268,13 +278,13 @@ class GvmTwoStage(Policy, frozen=True, kw_only=True):
         if self.pilot < 1:
             raise ValueError(f"pilot = {self.pilot} must be at least 1 rollout")
 
-    def plan_rounds(self, view: View, budget: AnyBudget) -> Plan:
+    def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return the pilot. Raise ValueError if the budget leaves nothing for the second stage."""
         if budget.rollouts <= self.pilot:
             raise ValueError(f"a pilot of {self.pilot} leaves nothing of {budget.rollouts:g} rollouts per prompt")
         return Plan(np.full(len(view.prompts), self.pilot, np.int64), math.nan)
 
-    def second_stage(self, view: View, pilot: tuple[Outcomes, ...], budget: AnyBudget) -> Ints:
+    def second_stage(self, view: PromptStats, pilot: tuple[Outcomes, ...], budget: AnyBudget) -> Ints:
         accepted = np.array([np.count_nonzero(outcomes.accepted) for outcomes in pilot])
         scored = np.array([len(outcomes.rewards) for outcomes in pilot])
         total = _total(view, budget) - self.pilot * len(pilot)

@@ -1,6 +1,6 @@
 """Keeps a few rollouts of every batch and every evaluation in the run directory, for people to read.
 
-The allocator chooses them at random as they arrive, and `SampleFiles` writes them in a thread. Nothing in a run depends
+The allocator chooses them at random as they arrive, and `RolloutLog` writes them in a thread. Nothing in a run depends
 on them. If the allocator is killed, it chooses anew among the later rollouts of unfinished batches.
 """
 
@@ -31,10 +31,10 @@ EACH = 4
 and so many without a verdict."""
 
 
-class Sample(msgspec.Struct, frozen=True, kw_only=True):
+class LoggedRollout(msgspec.Struct, frozen=True, kw_only=True):
     """A rollout that is kept, with its tokens not decoded yet."""
 
-    work: int
+    rollout_id: int = msgspec.field(name="work")
     prompt: PromptId
     reward: float | None
     """None if it has no verdict."""
@@ -42,7 +42,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     """Why it has no verdict; empty if it has one."""
     length: int
     """Number of response tokens."""
-    cut: bool
+    truncated: bool = msgspec.field(name="cut")
     """True if it was cut off at the length cap."""
     version: int | None
     """Policy version that sampled its oldest token; None if that is not known."""
@@ -50,12 +50,12 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     """Response token ids, int32; empty if the producer did not send them."""
 
 
-class Round(msgspec.Struct, frozen=True, kw_only=True):
+class LoggedRound(msgspec.Struct, frozen=True, kw_only=True):
     """The samples of training batch `step`, or of the evaluation after `step` batches."""
 
     step: int
     evaluation: bool
-    samples: tuple[Sample, ...]
+    samples: tuple[LoggedRollout, ...]
 
     @property
     def file(self) -> str:
@@ -63,30 +63,30 @@ class Round(msgspec.Struct, frozen=True, kw_only=True):
         return f"{'evaluation' if self.evaluation else 'batch'}-{self.step:08d}"
 
 
-class Samples:
+class RolloutReservoir:
     """The samples of the batches and evaluations that go on."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
-        self._kept: defaultdict[tuple[int, bool, str], list[tuple[int, Sample]]] = defaultdict(list)
+        self._kept: defaultdict[tuple[int, bool, str], list[tuple[int, LoggedRollout]]] = defaultdict(list)
         """Maps (step, evaluation, kind of rollout) to samples with their random rank. The lowest ranks are kept."""
         self._changed: set[tuple[int, bool]] = set()
 
     def see(self, rollouts: Iterable[Rollout], state: RunState) -> None:
         """Choose among reported rollouts, before `state` takes them. This takes less than a microsecond for most."""
-        settled = state.allocator.settled_steps
+        committed = state.allocator.committed_steps
         for rollout in rollouts:
-            outcome, work = rollout.outcome, rollout.work
+            outcome, rollout_id = rollout.outcome, rollout.rollout_id
             if type(outcome) is Scored:
                 kind = "cut" if outcome.truncated else "complete"
             elif type(outcome) is Unscorable:
                 kind = "unscorable"
             else:
                 continue
-            evaluation, item = kind_of(work) is SampleKind.EVALUATION, state.item(work)
-            if item is None or item.attempt != rollout.attempt or (item.step < settled and not evaluation):
+            evaluation, item = kind_of(rollout_id) is SampleKind.EVALUATION, state.item(rollout_id)
+            if item is None or item.attempt != rollout.attempt or (item.step < committed and not evaluation):
                 continue
-            kept, rank = self._kept[item.step, evaluation, kind], hash((self._seed, work))
+            kept, rank = self._kept[item.step, evaluation, kind], hash((self._seed, rollout_id))
             if len(kept) == EACH and rank > kept[-1][0]:
                 continue
             if (sample := _sample(rollout, outcome, item.prompt)) is not None:
@@ -94,10 +94,10 @@ class Samples:
                 del kept[EACH:]
                 self._changed.add((item.step, evaluation))
 
-    def take(self, state: RunState) -> list[Round]:
+    def take(self, state: RunState) -> list[LoggedRound]:
         """Return the batches and evaluations with new samples since the last call, and forget those that are over."""
         rounds = [
-            Round(
+            LoggedRound(
                 step=step,
                 evaluation=evaluation,
                 samples=tuple(
@@ -107,30 +107,30 @@ class Samples:
             for step, evaluation in sorted(self._changed)
         ]
         self._changed.clear()
-        settled, current = state.allocator.settled_steps, state.evaluation.current
+        committed, current = state.allocator.committed_steps, state.evaluation.current
         for key in list(self._kept):
             step, evaluation, _ = key
-            if (current is None or step != current.step) if evaluation else step < settled:
+            if (current is None or step != current.step) if evaluation else step < committed:
                 del self._kept[key]
         return rounds
 
 
-class SampleFiles:
+class RolloutLog:
     """The folder with the samples of a run. It has a file for each batch and each evaluation."""
 
-    def __init__(self, run: Path, most_bytes: int) -> None:
-        """Create the folder if it does not exist. It never has more than `most_bytes`."""
-        self._folder, self._most_bytes = run / FOLDER, most_bytes
+    def __init__(self, run: Path, max_bytes: int) -> None:
+        """Create the folder if it does not exist. It never has more than `max_bytes`."""
+        self._folder, self._max_bytes = run / FOLDER, max_bytes
         self._folder.mkdir(exist_ok=True)
         self._sizes = {path.name: path.stat().st_size for path in self._folder.iterdir()}
 
-    def write(self, rounds: Sequence[Round]) -> None:
+    def write(self, rounds: Sequence[LoggedRound]) -> None:
         """Write these samples, and delete the oldest files if they are too many. Raise StreamError if that fails."""
         for found in rounds:
             content = msgspec.msgpack.encode(found)
             write_atomically(self._folder / found.file, content)
             self._sizes[found.file] = len(content)
-        excess = sum(self._sizes.values()) - self._most_bytes
+        excess = sum(self._sizes.values()) - self._max_bytes
         for name in sorted(self._sizes):
             if excess <= 0:
                 break
@@ -138,7 +138,7 @@ class SampleFiles:
             excess -= self._sizes.pop(name)
 
 
-def read_samples(run: Path) -> list[Round]:
+def read_samples(run: Path) -> list[LoggedRound]:
     """Return the samples in the directory of a run, oldest first. Raise DataError if it has none."""
     folder = run / FOLDER
     if not folder.is_dir():
@@ -148,7 +148,7 @@ def read_samples(run: Path) -> list[Round]:
     rounds = []
     for path in folder.glob("[be]*"):
         try:
-            rounds.append(msgspec.msgpack.decode(path.read_bytes(), type=Round))
+            rounds.append(msgspec.msgpack.decode(path.read_bytes(), type=LoggedRound))
         except FileNotFoundError:  # the run has just deleted it
             continue
         except (OSError, msgspec.DecodeError) as error:
@@ -156,7 +156,7 @@ def read_samples(run: Path) -> list[Round]:
     return sorted(rounds, key=lambda found: (found.step, not found.evaluation))
 
 
-def _sample(rollout: Rollout, outcome: Scored | Unscorable, prompt: PromptId) -> Sample | None:
+def _sample(rollout: Rollout, outcome: Scored | Unscorable, prompt: PromptId) -> LoggedRollout | None:
     """Return what is kept of a rollout, or None if the allocator cannot use it."""
     ((_, problem),) = open_rollouts([rollout])
     if problem:
@@ -165,13 +165,13 @@ def _sample(rollout: Rollout, outcome: Scored | Unscorable, prompt: PromptId) ->
     with suppress(msgspec.MsgspecError, RecursionError):  # without a verdict, there may be no payload
         tokens = bytes(unpack(rollout.payload).tokens)
     scored = outcome if isinstance(outcome, Scored) else None
-    return Sample(
-        work=rollout.work,
+    return LoggedRollout(
+        rollout_id=rollout.rollout_id,
         prompt=prompt,
         reward=None if scored is None else scored.reward,
         reason="" if isinstance(outcome, Scored) else outcome.reason,
         length=outcome.tokens,
-        cut=scored is not None and scored.truncated,
+        truncated=scored is not None and scored.truncated,
         version=None if scored is None else scored.oldest_version,
         tokens=tokens,
     )

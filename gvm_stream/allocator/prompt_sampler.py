@@ -9,7 +9,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats, Ints
 
 
-class Turns:
+class WeightedPromptSampler:
     """The time of a prompt of frequency f is divided into windows of length 1/f. It is visited once in each of them, at
     a random moment. With equal frequencies, a window is an epoch."""
 

@@ -1,4 +1,4 @@
-"""A model of the energy (squared gradient norm) of rollouts by class and length, learned from all prompts."""
+"""A model of the squared norm (squared gradient norm) of rollouts by class and length, learned from all prompts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats
 
 MAX_RATIO = 30.0
-"""An energy counts as at most MAX_RATIO times, and at least 1 / MAX_RATIO times, what its length predicts."""
+"""A squared norm counts as at most MAX_RATIO times, and at least 1 / MAX_RATIO times, what its length predicts."""
 MEMORY = 4096
 """Number of rollouts after which the weight of one has decayed to 1/e; for the spread, number of visits."""
 BORROWED = 4.0
@@ -20,16 +20,16 @@ alone."""
 RIDGE = 1.0
 """Weight of slope 1 in squared log lengths, which is that of about four rollouts of usual spread."""
 LOG_MAX_RATIO = log(MAX_RATIO)
-LEAST = 1e-30
-LOG_LEAST = log(LEAST)
+MIN_NORM = 1e-30
+LOG_MIN = log(MIN_NORM)
 SHRINKAGE_RANGE = (0.1, 20.0)
 
-Energy = tuple[bool, int, float]
-"""A rollout: whether it succeeded, its tokens, its energy."""
+GradNormObservation = tuple[bool, int, float]
+"""A rollout: whether it succeeded, its tokens, its squared norm."""
 
 
 class Line(NamedTuple):
-    """Typical energy exp(intercept) * tokens^slope, and the mean ratio of energies to it.
+    """Typical squared norm exp(intercept) * tokens^slope, and the mean ratio of squared norms to it.
 
     A line through logarithms predicts a median. Times the mean ratio it predicts the mean, whatever the distribution
     (the smearing estimate of Duan 1983).
@@ -40,31 +40,32 @@ class Line(NamedTuple):
     mean_ratio: float
 
     def mean(self, tokens: Floats) -> Floats:
-        """Return the mean energy at these lengths, which are above 0."""
+        """Return the mean squared norm at these lengths, which are above 0."""
         return np.asarray(self.mean_ratio * np.exp(self.intercept + self.slope * np.log(tokens)))
 
     def at(self, tokens: float) -> float:
-        """Return the mean energy at one length."""
+        """Return the mean squared norm at one length."""
         return self.mean_ratio * exp(self.intercept + self.slope * log(tokens))
 
 
-class EnergyModel:
-    """Regression of log energy on log length in each class, by discounted sums. It takes O(1) per rollout.
+class GradNormModel:
+    """Regression of log squared norm on log length in each class, by discounted sums. It takes O(1) per rollout.
 
-    The regression is shrunk to slope 1, that is energy in proportion to length, because a gradient is a sum over tokens
-    whose terms are uncorrelated.
+    The regression is shrunk to slope 1, that is squared norm in proportion to length, because a gradient is a sum over
+    tokens whose terms are uncorrelated.
     """
 
     def __init__(self) -> None:
-        # The sums begin with a millionth of a rollout that has one token and energy 1. So before any rollout is
-        # observed, the predicted energy is the number of tokens.
+        # The sums begin with a millionth of a rollout that has one token and squared norm 1. So before any rollout is
+        # observed, the predicted squared norm is the number of tokens.
         nothing = [1e-6, 0.0, 0.0, 0.0, 0.0, 1e-6]
         self._sums = {True: nothing, False: nothing.copy()}
-        """Discounted sums of 1, x, y, xx, xy and ratios for each class, where x = log tokens and y = log energy."""
+        """Discounted sums of 1, x, y, xx, xy and ratios for each class, where x = log tokens and y = log squared
+        norm."""
         self._visits, self._within, self._around = 8.0, 1.0, 1.5
-        """Discounted number of visits, and over these the variance of energies relative to their prediction: within a
-        visit, and around 1. The initial values stand for a variance of 1 within a prompt and of 1/2 between prompts of
-        equal length."""
+        """Discounted number of visits, and over these the variance of squared norms relative to their prediction:
+        within a visit, and around 1. The initial values stand for a variance of 1 within a prompt and of 1/2 between
+        prompts of equal length."""
 
     def line(self, success: bool) -> Line:
         """Return the line of a class; O(1)."""
@@ -79,28 +80,32 @@ class EnergyModel:
 
     @property
     def shrinkage(self) -> float:
-        """Number of rollouts of predicted energy that a prompt starts with. It is the variance of energies within a
-        visit over that between prompts, both relative to what the length predicts (empirical Bayes)."""
+        """Number of rollouts of predicted squared norm that a prompt starts with. It is the variance of squared norms
+        within a visit over that between prompts, both relative to what the length predicts (empirical Bayes)."""
         low, high = SHRINKAGE_RANGE
         return min(max(self._within / max(self._around - self._within, self._within / high), low), high)
 
-    def observe(self, visit: Sequence[Energy]) -> list[float]:
-        """Count the rollouts of a visit. Return their energies, limited to between 1 / MAX_RATIO and MAX_RATIO times
-        what their lengths predict."""
-        keep = (1 - 1 / MEMORY) ** len(visit)
-        least = {}
+    def observe(self, group: Sequence[GradNormObservation]) -> list[float]:
+        """Count the rollouts of a visit. Return their squared norms, limited to between 1 / MAX_RATIO and MAX_RATIO
+        times what their lengths predict."""
+        keep = (1 - 1 / MEMORY) ** len(group)
+        lowest = {}
         for success, sums in self._sums.items():
-            # Logarithms are not robust against very small values, and a memorised response has next to no energy. So it
-            # counts as at least one part in MAX_RATIO of the typical energy per token.
-            least[success] = (sums[2] - sums[1]) / sums[0] - LOG_MAX_RATIO
+            # Logarithms are not robust against very small values, and a memorised response has next to no squared norm.
+            # So it counts as at least one part in MAX_RATIO of the typical squared norm per token.
+            lowest[success] = (sums[2] - sums[1]) / sums[0] - LOG_MAX_RATIO
             sums[:] = [keep * total for total in sums]
         logs = []
-        for success, tokens, energy in visit:  # no min and max, because the allocator's speed depends on this loop
+        for (
+            success,
+            tokens,
+            grad_sq_norm,
+        ) in group:  # no min and max, because the allocator's speed depends on this loop
             x = log(tokens) if tokens > 1 else 0.0
-            y = log(energy) if energy > LEAST else LOG_LEAST
+            y = log(grad_sq_norm) if grad_sq_norm > MIN_NORM else LOG_MIN
             logs.append((x, y))
-            if y < x + least[success]:
-                y = x + least[success]
+            if y < x + lowest[success]:
+                y = x + lowest[success]
             sums = self._sums[success]
             sums[0] += 1
             sums[1] += x
@@ -109,20 +114,20 @@ class EnergyModel:
             sums[4] += x * y
         lines = {True: self.line(True), False: self.line(False)}
         clipped, ratios = [], []
-        for (x, y), (success, _, energy) in zip(logs, visit, strict=True):
+        for (x, y), (success, _, grad_sq_norm) in zip(logs, group, strict=True):
             line = lines[success]
             typical = line.intercept + line.slope * x
             ratio = y - typical
             if -LOG_MAX_RATIO <= ratio <= LOG_MAX_RATIO:
                 ratio = exp(ratio)
-                clipped.append(energy)
+                clipped.append(grad_sq_norm)
             else:
                 ratio = MAX_RATIO if ratio > 0 else 1 / MAX_RATIO
                 clipped.append(ratio * exp(typical))
             self._sums[success][5] += ratio
             ratios.append(ratio)
         mean = {True: self._mean_ratio(True), False: self._mean_ratio(False)}
-        self._observe_spread([ratio / mean[success] for ratio, (success, _, _) in zip(ratios, visit, strict=True)])
+        self._observe_spread([ratio / mean[success] for ratio, (success, _, _) in zip(ratios, group, strict=True)])
         return clipped
 
     def _mean_ratio(self, success: bool) -> float:

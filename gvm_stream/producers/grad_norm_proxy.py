@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 
 
-def energy_proxy(logprobs: npt.NDArray[np.float32]) -> float:
+def grad_sq_norm_proxy(logprobs: npt.NDArray[np.float32]) -> float:
     """Return sum_t (1 - pi(y_t))^2, a proxy of ||grad log pi(y)||^2, from the log-probs [T] of the sampled tokens in
     nats.
 

@@ -15,29 +15,32 @@ from gvm_stream.allocator.arrays import Floats
 from gvm_stream.errors import TrainingError
 from gvm_stream.estimators.advantages import Allocated, Group, Opob, Raft, Rloo, Shrunken
 from gvm_stream.estimators.losses import Gvpo
-from gvm_stream.learner.batch import PASS, Row, copies, pack, padding_share, plan_batch
+from gvm_stream.learner.batch_plan import copies
+from gvm_stream.models.packing import PASS, pack, padding_share
+from gvm_stream.sample import Sample
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
-from tests.support.train_groups import RLOO, float32, group, int32, rollout
+from gvm_stream.wire.samples import decode_group
+from tests.support.samples import sample, token_ids
+from tests.support.train_groups import RLOO, float32, group, int32, planned, rollout
 
 
-def row(length: int, response: int = 1, work: int = 0) -> Row:
-    logprobs = np.full(response, -0.5, np.float32)
-    return Row(0, work, length - response, np.arange(1, length + 1, dtype=np.int32), logprobs, 1.0, 1.0)
+def row(length: int, response: int = 1, work: int = 0) -> Sample:
+    return sample(range(1, length + 1), length - response, work, logprob=-0.5)
 
 
 def test_each_group_is_centred_by_itself_whatever_its_size() -> None:
     mixed = group(1, rollout(1, 1.0), rollout(2, 0.0), rollout(3, 0.0))
-    plan = plan_batch([mixed, group(2, rollout(4, 1.0), rollout(5, 1.0))], RLOO, 1)
-    assert [(r.work, r.advantage) for r in plan.rows] == [(1, 1.0), (2, -0.5), (3, -0.5)]
+    plan = planned([mixed, group(2, rollout(4, 1.0), rollout(5, 1.0))], RLOO, 1)
+    assert [(r.rollout_id, r.advantage) for r in plan.rows] == [(1, 1.0), (2, -0.5), (3, -0.5)]
     assert plan.fates == {"trained": (1, 2, 3), "zero_signal": (4, 5), "stale": ()}
     assert plan.zero_signal_groups == 1
 
 
 def test_rollouts_without_signal_count_in_the_coefficients_of_the_others() -> None:
     groups = [group(1, rollout(1, 1.0), rollout(2, 0.0)), group(2, rollout(3, 1.0), rollout(4, 1.0))]
-    assert [r.coefficient for r in plan_batch(groups, RLOO, 1).rows] == [0.25, 0.25]
+    assert [r.loss_weight for r in planned(groups, RLOO, 1).rows] == [0.25, 0.25]
     raft = replace(RLOO, advantage=Raft())
-    assert [(r.work, r.coefficient) for r in plan_batch(groups[:1], raft, 1).rows] == [(1, 0.5)]
+    assert [(r.rollout_id, r.loss_weight) for r in planned(groups[:1], raft, 1).rows] == [(1, 0.5)]
 
 
 def test_weights_of_prompts_reach_the_coefficients() -> None:
@@ -45,13 +48,13 @@ def test_weights_of_prompts_reach_the_coefficients() -> None:
         group(1, rollout(1, 1.0), rollout(2, 0.0), weight=3.0),
         group(2, *(rollout(w, w % 2, 1) for w in range(3, 7))),
     ]
-    assert [r.coefficient for r in plan_batch(groups, RLOO, 1).rows] == [3 / 8] * 2 + [1 / 16] * 4
+    assert [r.loss_weight for r in planned(groups, RLOO, 1).rows] == [3 / 8] * 2 + [1 / 16] * 4
 
 
 def test_rollouts_that_the_allocator_left_out_are_not_trained_on() -> None:
     members = [rollout(1, 1.0, coefficient=0.5), rollout(2, 1.0), rollout(3, 0.0, coefficient=-0.5), rollout(4, 0.0)]
-    plan = plan_batch([group(1, *members)], replace(RLOO, advantage=Allocated()), 1)
-    assert [(r.work, r.advantage * r.coefficient) for r in plan.rows] == [(1, 0.5), (3, -0.5)]
+    plan = planned([group(1, *members)], replace(RLOO, advantage=Allocated()), 1)
+    assert [(r.rollout_id, r.advantage * r.loss_weight) for r in plan.rows] == [(1, 0.5), (3, -0.5)]
     assert plan.fates == {"trained": (1, 3), "zero_signal": (2, 4), "stale": ()}
 
 
@@ -61,31 +64,31 @@ def test_what_a_rollout_was_allocated_stays_its_advantage_when_others_are_too_ol
         rollout(2, 0.0, coefficient=-1 / 6),
         rollout(3, 0.0, lag=3, coefficient=-1 / 6),
     ]
-    plan = plan_batch([group(1, *members)], replace(RLOO, advantage=Allocated()), max_lag=2)
+    plan = planned([group(1, *members)], replace(RLOO, advantage=Allocated()), max_lag=2)
     assert [r.advantage for r in plan.rows] == [1.0, -0.5]
-    assert [r.coefficient for r in plan.rows] == [0.5, 0.5]
+    assert [r.loss_weight for r in plan.rows] == [0.5, 0.5]
 
 
 def test_the_prior_of_a_group_reaches_its_baseline() -> None:
-    plan = plan_batch([group(1, rollout(1, 1.0), prior=(1, 3))], replace(RLOO, advantage=Shrunken()), 1)
+    plan = planned([group(1, rollout(1, 1.0), prior=(1, 3))], replace(RLOO, advantage=Shrunken()), 1)
     assert [r.advantage for r in plan.rows] == [0.75]
 
 
 def test_a_loss_may_want_rollouts_without_advantage_if_others_have_one() -> None:
     gvpo = replace(RLOO, loss=Gvpo())
     silent = group(2, rollout(3, 1.0), rollout(4, 1.0))
-    plan = plan_batch([group(1, rollout(1, 1.0), rollout(2, 0.0)), silent], gvpo, 1)
-    assert [(r.work, r.advantage) for r in plan.rows] == [(1, 1.0), (2, -1.0), (3, 0.0), (4, 0.0)]
+    plan = planned([group(1, rollout(1, 1.0), rollout(2, 0.0)), silent], gvpo, 1)
+    assert [(r.rollout_id, r.advantage) for r in plan.rows] == [(1, 1.0), (2, -1.0), (3, 0.0), (4, 0.0)]
     assert (plan.fates["trained"], plan.zero_signal_groups) == ((1, 2, 3, 4), 1)
-    assert plan_batch([silent], gvpo, 1).rows == ()
+    assert planned([silent], gvpo, 1).rows == ()
 
 
 def test_advantages_that_are_measured_get_whole_groups_but_those_without_signal() -> None:
     """The second rollout has the mean of the others, until measured."""
     members = [rollout(1, 1.0), rollout(2, 0.5), rollout(3, 0.0), rollout(4, 0.0, lag=9)]
-    plan = plan_batch([group(1, *members), group(2, rollout(5, 1.0))], replace(RLOO, advantage=Opob()), 1)
+    plan = planned([group(1, *members), group(2, rollout(5, 1.0))], replace(RLOO, advantage=Opob()), 1)
     assert plan.fates == {"trained": (1, 2, 3), "zero_signal": (5,), "stale": (4,)}
-    assert [(g, c.works, c.group.rewards.tolist()) for g, c in plan.compared.items()] == [(1, (1, 2, 3), [1, 0.5, 0])]
+    assert [([s.rollout_id for s in of], g.rewards.tolist()) for g, of in plan.compared] == [([1, 2, 3], [1, 0.5, 0])]
 
 
 class OfTheFirst(Rloo, frozen=True):
@@ -96,39 +99,39 @@ class OfTheFirst(Rloo, frozen=True):
 def test_an_advantage_of_your_own_is_one_number_for_each_rollout() -> None:
     own = replace(RLOO, advantage=OfTheFirst())
     with pytest.raises(TrainingError, match=r"\(OfTheFirst\) gave an array of shape \[1\] for a group of 2 rollouts, "):
-        plan_batch([group(1, rollout(1, 1.0), rollout(2, 0.0))], own, max_lag=1)
+        planned([group(1, rollout(1, 1.0), rollout(2, 0.0))], own, max_lag=1)
 
 
 def test_stale_rollouts_leave_the_group_before_its_advantages() -> None:
     fresh = (rollout(1, 1.0), rollout(2, 0.0, lag=2))
     old = (rollout(3, 0.0, lag=3), rollout(4, 0.0, lag=3))
-    plan = plan_batch([group(1, *fresh, *old)], RLOO, max_lag=2)
+    plan = planned([group(1, *fresh, *old)], RLOO, max_lag=2)
     assert plan.fates == {"trained": (1, 2), "zero_signal": (), "stale": (3, 4)}
     assert [r.advantage for r in plan.rows] == [1.0, -1.0]
-    assert [r.coefficient for r in plan.rows] == [0.5, 0.5]
+    assert [r.loss_weight for r in plan.rows] == [0.5, 0.5]
     assert plan.lags == (0, 2, 3, 3)
 
 
 def test_an_empty_response_changes_nothing_for_the_others() -> None:
     seven = [rollout(w, w % 2) for w in range(7)]
-    with_empty = plan_batch([group(1, *seven, rollout(7, 1.0, length=0))], RLOO, 1)
-    without = plan_batch([group(1, *seven)], RLOO, 1)
-    assert [(r.advantage, r.coefficient) for r in with_empty.rows] == [
-        (r.advantage, r.coefficient) for r in without.rows
+    with_empty = planned([group(1, *seven, rollout(7, 1.0, length=0))], RLOO, 1)
+    without = planned([group(1, *seven)], RLOO, 1)
+    assert [(r.advantage, r.loss_weight) for r in with_empty.rows] == [
+        (r.advantage, r.loss_weight) for r in without.rows
     ]
     assert with_empty.fates["zero_signal"] == (7,)
 
 
 def test_rows_hold_the_sampled_tokens_after_the_prompt() -> None:
-    (first, _) = plan_batch([group(1, rollout(1, 1.0), rollout(2, 0.0))], RLOO, 1).rows
-    assert first.tokens.tolist() == [1, 2, 3, 10, 11]
-    assert first.prompt_length == 3
+    (first, _) = planned([group(1, rollout(1, 1.0), rollout(2, 0.0))], RLOO, 1).rows
+    assert token_ids(first).tolist() == [1, 2, 3, 10, 11]
+    assert first.prompt_ids.size == 3
     assert first.logprobs.tolist() == [-0.5, -0.5]
 
 
 def test_micro_batches_align_responses_and_pad_on_the_right() -> None:
     (batch,) = pack([row(3, response=1), row(6, response=4)], 100)
-    assert batch.tokens.tolist() == [[1, 2, 3, 4, 5, 6], [1, 2, 3, 0, 0, 0]]
+    assert batch.token_ids.tolist() == [[1, 2, 3, 4, 5, 6], [1, 2, 3, 0, 0, 0]]
     assert batch.mask.tolist() == [[True] * 4, [True, False, False, False]]
     assert batch.logprobs.tolist() == [[-0.5] * 4, [-0.5, 0, 0, 0]]
     assert [index.tolist() for index in batch.index] == [[0, 0, 0, 0, 1], [0, 1, 2, 3, 0], [2, 3, 4, 5, 2]]
@@ -138,28 +141,28 @@ def test_micro_batches_align_responses_and_pad_on_the_right() -> None:
 def test_packing_keeps_every_row_and_the_token_limit(lengths: list[int], limit: int) -> None:
     rows = [row(length, work=work) for length, work in zip(lengths, count(), strict=False)]
     batches = pack(rows, limit)
-    assert sorted(int((tokens != 0).sum()) for b in batches for tokens in b.tokens) == sorted(lengths)
-    assert all(b.tokens.numel() <= limit or len(b.tokens) == 1 for b in batches)
-    total = sum(b.tokens.numel() for b in batches)
-    assert padding_share(rows, batches) == pytest.approx((total - sum(lengths)) / total)
+    assert sorted(int((tokens != 0).sum()) for b in batches for tokens in b.token_ids) == sorted(lengths)
+    assert all(b.token_ids.numel() <= limit or len(b.token_ids) == 1 for b in batches)
+    total = sum(b.token_ids.numel() for b in batches)
+    assert padding_share(batches) == pytest.approx((total - sum(lengths)) / total)
 
 
 def test_rows_of_like_length_share_a_micro_batch() -> None:
     rows = [row(n) for n in (2, 100, 2, 100)]
     batches = pack(rows, 200)
-    assert [tuple(b.tokens.shape) for b in batches] == [(2, 100), (2, 2)]
-    assert padding_share(rows, batches) == 0
+    assert [tuple(b.token_ids.shape) for b in batches] == [(2, 100), (2, 2)]
+    assert padding_share(batches) == 0
 
 
 def test_a_little_padding_is_better_than_another_pass() -> None:
     few, many = ([row(20)] * n + [row(10)] * n for n in (PASS // 10, PASS // 10 + 1))
-    assert [tuple(b.tokens.shape) for b in pack(few, 10_000)] == [(24, 20)]
-    assert [tuple(b.tokens.shape) for b in pack(many, 10_000)] == [(13, 20), (13, 10)]
+    assert [tuple(b.token_ids.shape) for b in pack(few, 10_000)] == [(24, 20)]
+    assert [tuple(b.token_ids.shape) for b in pack(many, 10_000)] == [(13, 20), (13, 10)]
 
 
 @given(st.lists(st.integers(2, 200), min_size=1, max_size=8), st.integers(100, 1000))
 def test_no_other_split_takes_less_time(lengths: list[int], limit: int) -> None:
-    found = [b.tokens.shape for b in pack([row(length) for length in lengths], limit)]
+    found = [b.token_ids.shape for b in pack([row(length) for length in lengths], limit)]
     descending = sorted(lengths, reverse=True)
     costs = []
     for cuts in product([False, True], repeat=len(lengths) - 1):
@@ -176,7 +179,7 @@ def test_responses_as_in_the_arithmetic_task_waste_a_tenth_at_most() -> None:
     steps = random.choice(np.arange(1, 7), 32, p=1 / np.arange(1, 7) / np.sum(1 / np.arange(1, 7)))
     lengths = (4 + 2 * steps.repeat(8)) + np.minimum(80, 4 + 8 * steps.repeat(8) + random.integers(-3, 4, 256))
     rows = [row(int(length)) for length in lengths]
-    assert padding_share(rows, pack(rows, 4096)) < 0.1
+    assert padding_share(pack(rows, 4096)) < 0.1
 
 
 def broken(
@@ -215,25 +218,25 @@ def broken(
 )
 def test_a_rollout_that_breaks_the_protocol_is_named(bad: TrainRollout, complaint: str) -> None:
     with pytest.raises(TrainingError, match=f"group 5, work 8.*{complaint}"):
-        plan_batch([group(5, rollout(1, 1.0), bad)], RLOO, 1)
+        planned([group(5, rollout(1, 1.0), bad)], RLOO, 1)
 
 
 @pytest.mark.parametrize("weight", [0.0, -1.0, math.nan, math.inf])
 def test_a_weight_that_is_no_weight_is_refused(weight: float) -> None:
     with pytest.raises(TrainingError, match="group 5 has weight"):
-        plan_batch([group(5, rollout(1, 1.0), weight=weight)], RLOO, 1)
+        planned([group(5, rollout(1, 1.0), weight=weight)], RLOO, 1)
 
 
 @pytest.mark.parametrize("prior", [(0.0, 1.0), (1.0, math.nan), (math.inf, 1.0)])
 def test_a_prior_that_is_no_distribution_is_refused(prior: tuple[float, float]) -> None:
     with pytest.raises(TrainingError, match=r"group 5 has prior .* two finite numbers above 0"):
-        plan_batch([group(5, rollout(1, 1.0), prior=prior)], RLOO, 1)
+        planned([group(5, rollout(1, 1.0), prior=prior)], RLOO, 1)
 
 
 def test_a_group_without_a_prompt_is_refused() -> None:
     bare = TrainGroup(group=5, prompt="p", prompt_tokens=b"", weight=1.0, prior=(1, 1), rollouts=())
     with pytest.raises(TrainingError, match=r"group 5 \(p\) has 0 bytes of prompt tokens"):
-        plan_batch([bare], RLOO, 1)
+        planned([bare], RLOO, 1)
 
 
 def test_copies_are_equal_responses_that_chance_does_not_give() -> None:
@@ -245,6 +248,8 @@ def test_copies_are_equal_responses_that_chance_does_not_give() -> None:
     short, long = [5, 6], [*range(40)]
     likely = [response(work, short, -1.0) for work in range(4)]
     unlikely = [response(work, long, -1.0) for work in range(4, 7)]
-    assert copies(group(0, *likely)) == 0
-    assert copies(group(0, *likely, *unlikely)) == 2
-    assert copies(group(0, response(0, long, -0.1), response(1, long, -0.1))) == 0  # a model that is sure of itself
+    assert copies(decode_group(group(0, *likely))) == 0
+    assert copies(decode_group(group(0, *likely, *unlikely))) == 2
+    assert (
+        copies(decode_group(group(0, response(0, long, -0.1), response(1, long, -0.1)))) == 0
+    )  # a model that is sure of itself

@@ -36,7 +36,7 @@ LOST = (anyio.BrokenResourceError, anyio.EndOfStream, anyio.IncompleteRead, anyi
 _VERDICTS: msgspec.msgpack.Decoder[Verdict] = msgspec.msgpack.Decoder(Verdict)
 
 
-class Worker:
+class WorkerProcess:
     """A process that judges items. It is killed through a file descriptor, because another process may have got its
     process id after its end."""
 
@@ -111,7 +111,7 @@ class Template:
                     await self._tell(self._process, new)
         return bool(new)
 
-    async def fork(self) -> Worker:
+    async def fork(self) -> WorkerProcess:
         """Return a new worker that is ready to judge. Raise ClosedResourceError after `close`, and StreamError if the
         processes do not start in time."""
         async with self._talking:
@@ -177,10 +177,10 @@ class Template:
         for kind in sorted(kinds):
             await process.stdin.send(frame(kind))
 
-    async def _connect(self) -> Worker:
+    async def _connect(self) -> WorkerProcess:
         with anyio.fail_after(START_S):
             stream = await anyio.connect_unix(self._address)
-            worker = Worker(stream)
+            worker = WorkerProcess(stream)
             try:
                 await worker.greet()
             except BaseException:

@@ -26,7 +26,9 @@ class Plan(NamedTuple):
     """Sequential and reference designs: the stopping rule of every visit. None if a visit ends after `rollouts`."""
 
 
-def allocate(values: Floats, cost: Floats, budget: AnyBudget, *, least: int, most: int, offset: int) -> Plan:
+def allocate(
+    values: Floats, cost: Floats, budget: AnyBudget, *, min_rollouts: int, max_rollouts: int, offset: int
+) -> Plan:
     """Return the rollouts n per prompt [B], least <= n <= most, that minimise sum_i values_i / (n_i - offset) within
     the budget.
 
@@ -38,32 +40,39 @@ def allocate(values: Floats, cost: Floats, budget: AnyBudget, *, least: int, mos
     plan is uniform if all values are 0.
 
     The price is the least decrease of variance per token of any prompt's last rollout, NaN if all have only the least.
-    Raise ValueError for a budget out of reach, a `least` that is not above `offset`, and values that are negative or
-    not finite.
+    Raise ValueError for a budget out of reach, a `min_rollouts` that is not above `offset`, and values that are
+    negative or not finite.
     """
-    if least <= offset:
-        raise ValueError(f"a prompt needs at least {offset + 1} rollouts, not {least}")
+    if min_rollouts <= offset:
+        raise ValueError(f"a prompt needs at least {offset + 1} rollouts, not {min_rollouts}")
     if not np.all(np.isfinite(values)) or np.any(values < 0):
         raise ValueError("the value of a prompt must be a finite number of at least 0")
-    count, low, high = len(values), least - offset, most - offset  # from here on, m stands for n - offset
+    count, low, high = (
+        len(values),
+        min_rollouts - offset,
+        max_rollouts - offset,
+    )  # from here on, m stands for n - offset
     per_token = values / cost
     match budget:
         case Rollouts(rollouts=mean):
             total = round(mean * count)
-            _check_total(total, count, least, most)
-            m = _grant(values, lambda i, m: m.astype(np.float64), total - count * least, low, high)
+            _check_total(total, count, min_rollouts, max_rollouts)
+            m = _grant(values, lambda i, m: m.astype(np.float64), total - count * min_rollouts, low, high)
         case Tokens(tokens=mean):
-            spare = count * mean * (1 + SLACK) - least * float(cost.sum())
+            spare = count * mean * (1 + SLACK) - min_rollouts * float(cost.sum())
             if spare < 0:
-                needed = least * cost.mean()
-                raise ValueError(f"{mean:g} tokens per prompt do not pay for {least} rollouts each: {needed:g} would")
+                needed = min_rollouts * cost.mean()
+                raise ValueError(
+                    f"{mean:g} tokens per prompt do not pay for {min_rollouts} rollouts each: {needed:g} would"
+                )
             m = _grant(per_token, lambda i, m: cost[i] * m, spare, low, high)
         case Variance(rollouts=mean, relative=relative):
             variance = float(values.sum())
             target = relative * variance / min(max(mean - offset, low), high) * (1 + SLACK)
             if variance / high > target:
                 raise ValueError(
-                    f"{relative:g} times the variance of {mean:g} rollouts each is out of reach with at most {most}"
+                    f"{relative:g} times the variance of {mean:g} rollouts each is out of reach with at most "
+                    f"{max_rollouts}"
                 )
             # The first rollout that uses up `excess` is still needed.
             excess = variance / low - target
@@ -73,25 +82,25 @@ def allocate(values: Floats, cost: Floats, budget: AnyBudget, *, least: int, mos
     return Plan(m + offset, _price(per_token, m, low))
 
 
-def round_to_sum(shares: Floats, total: int, least: int, most: int) -> Ints:
-    """Return integers [B] from `least` to `most` with the sum `total`, as proportional to `shares` [B] as the bounds
-    allow. The largest remainders are rounded up; of equal ones, the first. Prompts with a share of 0 get, in equal
-    parts, what the others cannot take.
+def round_to_sum(shares: Floats, total: int, min_rollouts: int, max_rollouts: int) -> Ints:
+    """Return integers [B] from `min_rollouts` to `max_rollouts` with the sum `total`, as proportional to `shares` [B]
+    as the bounds allow. The largest remainders are rounded up; of equal ones, the first. Prompts with a share of 0 get,
+    in equal parts, what the others cannot take.
 
     Raise ValueError for a sum out of reach, and for shares that are negative or not finite.
     """
     if not np.all(np.isfinite(shares)) or np.any(shares < 0):
         raise ValueError("a share must be a finite number of at least 0")
-    _check_total(total, len(shares), least, most)
-    shares = _zeros_last(shares, 1e-9 / most)
+    _check_total(total, len(shares), min_rollouts, max_rollouts)
+    shares = _zeros_last(shares, 1e-9 / max_rollouts)
     # The sum grows with the scale, so bisection finds the scale to the last bit.
-    low, high = 0.0, most / shares.min()
+    low, high = 0.0, max_rollouts / shares.min()
     while low < (scale := (low + high) / 2) < high:
-        if np.clip(scale * shares, least, most).sum() <= total:
+        if np.clip(scale * shares, min_rollouts, max_rollouts).sum() <= total:
             low = scale
         else:
             high = scale
-    exact = np.clip(low * shares, least, most)
+    exact = np.clip(low * shares, min_rollouts, max_rollouts)
     integers = exact.astype(np.int64)
     remainders = (exact - integers).round(9)  # so that remainders that differ only by rounding are equal
     up = np.argsort(-remainders, kind="stable")[: total - integers.sum()]
@@ -99,9 +108,11 @@ def round_to_sum(shares: Floats, total: int, least: int, most: int) -> Ints:
     return integers
 
 
-def _check_total(total: int, count: int, least: int, most: int) -> None:
-    if not count * least <= total <= count * most:
-        raise ValueError(f"{total} rollouts cannot be spread over {count} prompts with {least} to {most} each")
+def _check_total(total: int, count: int, min_rollouts: int, max_rollouts: int) -> None:
+    if not count * min_rollouts <= total <= count * max_rollouts:
+        raise ValueError(
+            f"{total} rollouts cannot be spread over {count} prompts with {min_rollouts} to {max_rollouts} each"
+        )
 
 
 def _zeros_last(values: Floats, factor: float) -> Floats:

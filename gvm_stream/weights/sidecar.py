@@ -25,7 +25,7 @@ READY = "ready"
 
 
 @contextmanager
-def beside(module: str, *arguments: str) -> Iterator[None]:
+def sidecar(module: str, *arguments: str) -> Iterator[None]:
     """Run `python -m MODULE ARGUMENTS` for as long as the `with` block runs. Raise `StreamError` with the error message
     of the process if it cannot start."""
     command = [sys.executable, "-m", module, *arguments]
@@ -42,10 +42,10 @@ def beside(module: str, *arguments: str) -> Iterator[None]:
             process.wait()
 
 
-def run_beside(
+def run_sidecar(
     name: str, address: str, key: str, stream: StreamSection, serve: Callable[[ZmqSocket], Awaitable[None]]
 ) -> int:
-    """Run the process that `beside` starts: call `serve` with a socket that listens on `address` (configured as `key`)
+    """Run the process that `sidecar` starts: call `serve` with a socket that listens on `address` (configured as `key`)
     until standard input is closed. Return the exit status."""
     set_up_logging(name, "learner")
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the learner, which still needs this process

@@ -1,0 +1,406 @@
+"""The groups of the batches under way, from their opening to their settlement.
+
+A group ends when its planned rollouts have ended, or when its stopping rule says so. Its outcomes then go into the
+estimates. Once its batch is committed, its error and its cost go into the measured gain.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gvm_stream.allocator.account import ByAcceptance, TokenAccount
+from gvm_stream.allocator.closing import close_group, learn
+from gvm_stream.allocator.ledger import Ledger
+from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
+from gvm_stream.allocator.planner import PlannedGroup, Planner
+from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.selection.signal import SignalMeter
+from gvm_stream.allocator.statistics.calibration import Calibration
+from gvm_stream.allocator.statistics.gain import GainMeter
+from gvm_stream.allocator.types import (
+    Cancelled,
+    ClosedGroup,
+    Disposition,
+    Exit,
+    Expired,
+    Failed,
+    Member,
+    Outcome,
+    Scored,
+    Unscorable,
+    WorkItem,
+)
+
+DISPOSITION_OF: dict[type[Outcome], Disposition] = {
+    Scored: Disposition.PENDING,
+    Unscorable: Disposition.UNSCORABLE,
+    Cancelled: Disposition.CANCELLED,
+    Failed: Disposition.FAILED,
+    Expired: Disposition.FAILED,
+}
+"""Disposition of the tokens of an attempt that ends with this outcome."""
+
+UNMADE = (Failed, Expired)
+"""Outcomes after which another attempt may succeed."""
+
+
+class GroupScheduler:
+    """The groups that are not committed or have rollouts running, and the batches that they belong to."""
+
+    def __init__(
+        self,
+        planner: Planner,
+        prompts: Prompts,
+        ledger: Ledger,
+        account: TokenAccount,
+        replacement: Callable[[frozenset[int]], list[int]],
+    ) -> None:
+        """`replacement(exclude)` returns another prompt to group in place of one without signal, or an empty list if
+        there is none."""
+        self._settings = planner.settings
+        self._planner, self._prompts, self._ledger, self._account = planner, prompts, ledger, account
+        self._replacement = replacement
+        self.version = 0
+        """Policy version after the newest committed batch."""
+        self.steps: dict[int, OpenBatch] = {}
+        """Batches that are not committed, by number."""
+        self.visits: dict[int, OpenGroup] = {}
+        """Groups that are not committed or have rollouts running, by number."""
+        self._closed: dict[int, ClosedGroup] = {}
+        self._next_group = 0
+        self._busy: Counter[int] = Counter()
+        """Number of entries in `visits` for each prompt."""
+        self._launch: list[tuple[int, int]] = []
+        """Heap of (step, group) of the groups with rollouts to issue. The oldest step is the most urgent."""
+        self._pending: dict[int, tuple[int, float | None]] = {}
+        """Maps scored work whose disposition is open to (group, squared norm that was reported after the verdict, or
+        None)."""
+        self.gain = GainMeter()
+        self.signal = SignalMeter()
+        self.calibration = Calibration()
+        self.by_acceptance = ByAcceptance()
+        self.variance = math.nan
+        """Variance of the mean gradient of the newest committed batch, computed from its squared norms and
+        coefficients."""
+        self.variance_target: float | None = None
+
+    # --- opening and launching ---
+
+    def open_step(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
+        step = self.steps[number] = OpenBatch(number=number, min_version=min_version)
+        step.variance_target = self._planner.variance_target
+        for p in planned:
+            if p.rollouts:
+                self._open(step, p)
+
+    def next_to_launch(self) -> OpenGroup | None:
+        """Return the group whose rollouts are issued next, or None if there is nothing to issue."""
+        while self._launch:
+            number = self._launch[0][1]
+            if self._wants_launch(number):
+                return self.visits[number]
+            heappop(self._launch)
+        return None
+
+    def is_open(self, number: int) -> bool:
+        group = self.visits.get(number)
+        return group is not None and not group.over
+
+    def is_busy(self, prompt: int) -> bool:
+        """Return whether a group of the prompt is not committed or has rollouts running."""
+        return self._busy[prompt] > 0
+
+    # --- outcomes ---
+
+    def record(self, item: WorkItem, outcome: Outcome) -> tuple[bool, tuple[ClosedGroup, ...]]:
+        """Record the end of the last attempt at a rollout. Return whether the rollout is kept, and the groups of the
+        groups that ended with it."""
+        group = self.visits[item.group]
+        if group.over:
+            self._straggler(group, item, outcome)
+            return False, ()
+        self._account.add(DISPOSITION_OF[type(outcome)], outcome.tokens)
+        group.tokens += outcome.tokens
+        if not isinstance(outcome, Scored):
+            group.failed += isinstance(outcome, UNMADE)
+            group.record(item.index, None)
+            return False, self._advance(group)
+        self._pending[item.rollout_id] = (group.number, None)
+        group.record(item.index, outcome)
+        return True, () if group.left and group.rule is None else self._advance(group)
+
+    def attempt_failed(self, item: WorkItem, outcome: Outcome) -> None:
+        """Record the end of an attempt that will be followed by another one."""
+        self._account.add(DISPOSITION_OF[type(outcome)], outcome.tokens)
+        self.visits[item.group].tokens += outcome.tokens
+
+    def observe_grad_sq_norm(self, rollout_id: int, grad_sq_norm: float) -> bool:
+        if rollout_id not in self._pending:
+            return False
+        number, known = self._pending[rollout_id]
+        group = self.visits[number]
+        entry = group.entries[group.rollout_ids.index(rollout_id)]
+        if known is not None or not isinstance(entry, Scored) or entry.grad_sq_norm is not None:
+            return False
+        self._pending[rollout_id] = (number, grad_sq_norm)
+        self._planner.estimates.observe_grad_sq_norms(group.prompt, [(entry.accepted, entry.tokens, grad_sq_norm)])
+        return True
+
+    def drop(self, number: int, reason: str) -> tuple[ClosedGroup, ...]:
+        if not self.is_open(number):
+            raise KeyError(f"group {number} is not open")
+        group = self.visits[number]
+        piloting = self._is_pilot(group) and group.left > 0
+        closed: tuple[ClosedGroup, ...] = self._close(group, "dropped", reason, dropped=True)
+        return closed + self._pilot_ended(group) if piloting else closed
+
+    # --- batches ---
+
+    def batch(self, step: int) -> tuple[ClosedGroup, ...] | None:
+        if step not in self.steps or self.steps[step].open:
+            return None
+        closed = (self._closed[number] for number in self.steps[step].visits)
+        return tuple(group for group in closed if group.members)
+
+    def commit(self, step: int, version: int, dispositions: list[tuple[Disposition, int, int]]) -> None:
+        """Commit a batch. `dispositions` has (disposition, work, tokens) of every rollout in its groups."""
+        self._measure(self.steps[step])
+        for _, rollout_id, _ in dispositions:
+            del self._pending[rollout_id]
+        for disposition in dict.fromkeys(disposition for disposition, _, _ in dispositions):
+            tokens = [tokens for of, _, tokens in dispositions if of is disposition]
+            self._account.move(Disposition.PENDING, disposition, sum(tokens), len(tokens))
+        for number in self.steps.pop(step).visits:
+            del self._closed[number]
+            self._committed(self.visits[number])
+        self.version = version
+
+    # --- state ---
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "version": self.version,
+            "steps": msgspec.to_builtins(list(self.steps.values())),
+            "visits": [group.state_dict() for group in self.visits.values()],
+            "closed": msgspec.to_builtins(list(self._closed.values())),
+            "next_visit": self._next_group,
+            # `next_to_launch` removes outdated entries. They are left out here, because reading the queue must not
+            # change the state.
+            "launch": [list(entry) for entry in sorted({e for e in self._launch if self._wants_launch(e[1])})],
+            "pending": [[rollout_id, *entry] for rollout_id, entry in self._pending.items()],
+            "gain": msgspec.to_builtins(self.gain),
+            "signal": msgspec.to_builtins(self.signal),
+            "calibration": msgspec.to_builtins(self.calibration),
+            "by_acceptance": msgspec.to_builtins(self.by_acceptance),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.version = state["version"]
+        self.steps = {step.number: step for step in msgspec.convert(state["steps"], list[OpenBatch])}
+        self.visits = {open_group.number: open_group for open_group in map(OpenGroup.from_state, state["visits"])}
+        self._closed = {group.group: group for group in msgspec.convert(state["closed"], list[ClosedGroup])}
+        self._next_group = state["next_visit"]
+        self._launch = [(step, open_group) for step, open_group in state["launch"]]
+        self._pending = {
+            rollout_id: (open_group, grad_sq_norm) for rollout_id, open_group, grad_sq_norm in state["pending"]
+        }
+        self._busy = Counter(open_group.prompt for open_group in self.visits.values())
+        self.gain = msgspec.convert(state["gain"], GainMeter)
+        self.signal = msgspec.convert(state.get("signal", {}), SignalMeter)
+        self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
+        self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)
+
+    def redo(self) -> None:
+        """Start every uncommitted batch again, with the same prompts and plans."""
+        lost, self.visits = self.visits, {}
+        self._closed.clear()
+        self._launch.clear()
+        self._pending.clear()
+        self._busy.clear()
+        for step in self.steps.values():
+            numbers, step.visits = step.visits, []
+            step.open = step.piloting = 0
+            for v in map(lost.__getitem__, numbers):
+                self._open(step, v.plan(), v.tried)
+
+    # --- inside ---
+
+    def _wants_launch(self, number: int) -> bool:
+        """Return whether the group is open and has rollouts to issue."""
+        return self.is_open(number) and len(self.visits[number].rollout_ids) < self.visits[number].target
+
+    def _open(self, step: OpenBatch, plan: PlannedGroup, tried: int = 0) -> OpenGroup:
+        group = OpenGroup(self._next_group, step.number, plan, tried)
+        if group.rule is not None:
+            group.extend(group.wanted(self._settings.rounds_ahead))
+        self._next_group += 1
+        self.visits[group.number] = group
+        self._busy[group.prompt] += 1
+        step.visits.append(group.number)
+        step.open += 1
+        step.piloting += self._planner.two_stage and not group.shadow
+        heappush(self._launch, (step.number, group.number))
+        return group
+
+    def _advance(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
+        """Ask for more rollouts, end the group, or do nothing yet, depending on the outcomes. Return the groups
+        closed."""
+        if group.rule is not None:
+            return self._advance_by_rule(group)
+        if group.left:
+            return ()
+        if self._is_pilot(group):
+            return self._pilot_ended(group)
+        if self._planner.refills and self._wants_refill(group) and self._refill(group):
+            return self._close(group, "no_signal", "no signal: another prompt takes its place", dropped=True)
+        return self._close(group, "all_ended", f"all {group.target} rollouts have ended")
+
+    def _advance_by_rule(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
+        if group.read_on():
+            return self._close(group, "rule", f"the rule: {group.successes} successes, {group.failures} failures")
+        if group.missing > self._settings.max_rollouts:
+            return self._close(group, "missing_verdicts", f"{group.missing} rollouts without a verdict", dropped=True)
+        more = group.wanted(self._settings.rounds_ahead)
+        if more > 0:
+            group.extend(more)
+            heappush(self._launch, (group.step, group.number))
+        return ()
+
+    def _is_pilot(self, group: OpenGroup) -> bool:
+        """Return whether the group is in the first of two stages."""
+        return self._planner.two_stage and not group.shadow and not group.pilot
+
+    def _pilot_ended(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
+        step = self.steps[group.step]
+        step.piloting -= 1
+        visits = [v for v in map(self.visits.__getitem__, step.visits) if not (v.shadow or v.over)]
+        return self._second_stage(step, visits) if visits and not step.piloting else ()
+
+    def _second_stage(self, step: OpenBatch, visits: list[OpenGroup]) -> tuple[ClosedGroup, ...]:
+        prompts, pilot = [v.prompt for v in visits], tuple(v.outcomes() for v in visits)
+        sizes = self._planner.second_stage(prompts, pilot, step.number, self.version)
+        closed: tuple[ClosedGroup, ...] = ()
+        for group, size in zip(visits, sizes, strict=True):
+            group.begin_second_stage(size)
+            if size:
+                heappush(self._launch, (group.step, group.number))
+            else:
+                closed += self._close(group, "empty_stage", "nothing in the second stage")
+        return closed
+
+    def _wants_refill(self, group: OpenGroup) -> bool:
+        return not group.shadow and self._planner.policy.refill(group.outcomes(), group.tried)
+
+    def _refill(self, group: OpenGroup) -> bool:
+        """Open a group of another prompt in place of this one. Return False if there is no other prompt."""
+        step = self.steps[group.step]
+        exclude = frozenset(self.visits[number].prompt for number in step.visits) | {group.prompt}
+        prompts = self._replacement(exclude)
+        if not prompts:
+            return False
+        position = step.visits.index(group.number)
+        stand_in = self._planner.stand_in(prompts[0], group.first, self.version)
+        # The measured gain counts the tokens of the replaced group as a cost of the new one.
+        self._open(step, stand_in, group.tried + 1).tokens = group.tokens
+        step.visits[position] = step.visits.pop()
+        return True
+
+    def _close(self, open_group: OpenGroup, exit: Exit, reason: str, *, dropped: bool = False) -> tuple[ClosedGroup]:
+        attempts = ((rollout_id, self._ledger.attempt_of(rollout_id)) for rollout_id in open_group.running())
+        running = tuple((rollout_id, attempt) for rollout_id, attempt in attempts if attempt is not None)
+        drain = self._settings.on_close == "drain"
+        open_group.state, open_group.stragglers = GroupState.CANCELLED if dropped else GroupState.COMPLETE, len(running)
+        cancel = () if drain else running
+        group = close_group(open_group, self._prompts.ids[open_group.prompt], self._planner, exit, reason, cancel)
+        for rollout_id in group.unused:
+            del self._pending[rollout_id]
+        if group.unused:
+            self._account.move(
+                Disposition.PENDING, Disposition.ZERO_SIGNAL, open_group.tokens_of(group.unused), len(group.unused)
+            )
+        step = self.steps[open_group.step]
+        step.open -= 1
+        if not (drain and running):
+            learn(open_group, self._planner, self._prompts, self.version)
+        if (
+            open_group.failed and open_group.failed == open_group.ended >= open_group.first
+        ):  # with a rule, `target` may count running rollouts, too
+            self._prompts.quarantine(open_group.prompt)
+        if dropped and open_group.number not in step.visits:
+            self._committed(open_group)
+        else:
+            self._closed[open_group.number] = group
+        return (group,)
+
+    def _straggler(self, group: OpenGroup, item: WorkItem, outcome: Outcome) -> None:
+        """Record the outcome of a rollout whose group had already ended."""
+        drain = self._settings.on_close == "drain"
+        disposition = DISPOSITION_OF[type(outcome)]
+        if disposition is Disposition.PENDING:
+            disposition = Disposition.ZERO_SIGNAL if drain else Disposition.CANCELLED
+        self._account.add(disposition, outcome.tokens)
+        group.tokens += outcome.tokens
+        group.record(item.index, outcome if isinstance(outcome, Scored) else None)
+        group.stragglers -= 1
+        if not group.stragglers:
+            if drain:
+                learn(group, self._planner, self._prompts, self.version)
+            if group.state is GroupState.COMMITTED:
+                self._forget(group)
+
+    def _committed(self, group: OpenGroup) -> None:
+        """Mark the group as committed, and forget it unless some of its rollouts are running."""
+        group.state = GroupState.COMMITTED
+        if not group.stragglers:
+            self._forget(group)
+
+    def _forget(self, group: OpenGroup) -> None:
+        del self.visits[group.number]
+        self._busy[group.prompt] -= 1
+
+    def _measure(self, step: OpenBatch) -> None:
+        """Add the errors and costs of a batch's groups of the measured gain, and adjust the price to what they took."""
+        visits = rollouts = tokens = 0
+        variance = 0.0
+        for number in step.visits:
+            group = self.visits[number]
+            if group.state is GroupState.COMPLETE:
+                error = self._error(group, self._closed[number].members)
+                variance += error
+                if self._planner.measures_signal:
+                    self.signal.observe(self._closed[number], group.chance, graded=self._settings.coefficient == "rloo")
+                self.gain.observe(group.shadow, error + group.spread, group.tokens + self._visit_cost(group))
+                self.by_acceptance.observe(self._closed[number], group.tokens)
+                if not group.assisted:
+                    self.calibration.observe(self._closed[number], group.first)
+            if group.rule is not None:
+                visits, rollouts, tokens = visits + 1, rollouts + len(group.rollout_ids), tokens + group.tokens
+        self.variance = variance / len(step.visits) ** 2 if step.visits else math.nan
+        self.variance_target = step.variance_target
+        if visits and self._planner.design == "sequential":
+            self._planner.spent(visits, rollouts, tokens)
+
+    def _visit_cost(self, group: OpenGroup) -> float:
+        """Return the cost of a group before its first rollout. It is 0 unless the policy chooses the number of prompts,
+        because it makes no difference otherwise."""
+        if not self._planner.spreads:
+            return 0.0
+        return float(self._planner.estimates.visit_costs(np.array([group.prompt]))[0])
+
+    def _error(self, group: OpenGroup, members: tuple[Member, ...]) -> float:
+        error = 0.0
+        for member in members:
+            entry = group.entries[member.index]
+            assert isinstance(entry, Scored)
+            grad_sq_norm = entry.grad_sq_norm
+            if grad_sq_norm is None:
+                grad_sq_norm = self._pending[member.rollout_id][1]
+            error += member.coefficient**2 * (member.tokens if grad_sq_norm is None else grad_sq_norm)
+        return group.weight**2 * error / (self._planner.estimates.rewards.unit or 1)

@@ -1,0 +1,34 @@
+"""Classes of a user, which a configuration names as module:Class."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gvm_stream.allocator import Policy
+from gvm_stream.producers.engines.transformers.engine import TransformersEngine
+from gvm_stream.verify.verdict import VerdictScored, Verifier
+
+
+class ByVariance(Policy, frozen=True, kw_only=True):
+    power: float = 1.0
+
+    def values(self, view):
+        return view.variance() ** self.power
+
+
+class LastWord(Verifier, frozen=True):
+    prize: float = 1.0
+
+    def verify(self, item):
+        return VerdictScored(self.prize * (item.response.rpartition("####")[2].strip() == item.answer))
+
+
+class Careless(Verifier, frozen=True):
+    def verify(self, item):
+        return 1.0
+
+
+class Signing(TransformersEngine):
+    def __init__(self, path, *, signature, **arguments):
+        super().__init__(path, **arguments)
+        Path(signature).write_text(arguments["dtype"])
