@@ -1,4 +1,4 @@
-"""A small mixture of experts for the main job's task: the example's model with four copies of every MLP."""
+"""A small mixture of experts for the arithmetic example's task: the example's model with four copies of every MLP."""
 
 from __future__ import annotations
 

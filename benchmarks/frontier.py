@@ -68,7 +68,7 @@ COCHRAN = {
     "learner.advantage": "allocated",
 }
 METHODS: dict[str, dict[str, Any]] = {
-    "release": {
+    "neyman": {
         **GROUPS,
         "run.steps": 130,
         "allocation.policy": "neyman",
@@ -95,10 +95,10 @@ METHODS: dict[str, dict[str, Any]] = {
     "lag_4": {"allocation.max_lag": 4},
     "muon": {"learner.optimizer": "muon", "learner.muon_lr": 2.5e-4, "learner.lr": 3e-4, "learner.mini_batches": 8},
 }
-"""What a method changes of `ONE_EACH`. `release`: the main job as it was at 1b29820. `cochran` is told to give eight
+"""What a method changes of `ONE_EACH`. `cochran` is told to give eight
 rollouts to each of eight prompts, and decides for itself how many prompts share them."""
-COMPARED = ("release", "grpo", "one_each", "cochran", "four_each", "one_step")
-BASES = ("release", "grpo")
+COMPARED = ("neyman", "grpo", "one_each", "cochran", "four_each", "one_step")
+BASES = ("neyman", "grpo")
 FEW_PROMPTS = Path(__file__).parents[1] / "examples" / "arithmetic" / "train.jsonl"
 """1,024 of them, so that every method meets them more than once."""
 

@@ -1,4 +1,5 @@
-"""Published methods on the main job's task, with equal generated tokens. The table goes into docs/benchmarks.md.
+"""Published methods on the arithmetic example's task, with equal generated tokens. The table goes into
+docs/benchmarks.md.
 
 Every method changes a few keys of a recipe that was measured before (`FAMILIES`): single rollouts, of which the
 accepted ones are trained on, or groups with GRPO's advantages. Its hyper-parameters are the published ones unless

@@ -1,6 +1,6 @@
 """What lets batches of single rollouts flow: batches in flight, and how often weights are published. Real runs of the
-main job, in turns, so that a machine whose speed changes is as fast for all; batches a second, without the first ten,
-over those with `allocation.max_lag = 1` and weights after every batch.
+arithmetic example, in turns, so that a machine whose speed changes is as fast for all; batches a second, without the
+first ten, over those with `allocation.max_lag = 1` and weights after every batch.
 
     python -m benchmarks.pacing --json [--rounds 3] [--steps 80]
 """

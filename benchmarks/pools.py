@@ -56,7 +56,8 @@ THIRDS: dict[str, tuple[Draw, Draw, Draw]] = {
 
 
 def write_pool(name: str, folder: Path) -> Path:
-    """Return the JSON Lines file of a pool, which is written to `folder` unless it is that of the main job."""
+    """Return the JSON Lines file of a pool, which is written to `folder` unless it is that of the arithmetic
+    example."""
     if name == "plain":
         return Path(__file__).parents[1] / "examples" / "arithmetic" / "train_more.jsonl"
     rng = random.Random(name)

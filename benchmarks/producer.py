@@ -5,16 +5,16 @@ Three processes that take turns on the same machine, in one run:
   async      vLLM's AsyncLLM, the same;
   producer   `gvm-stream producer`: orders come in over ZeroMQ, rollouts go out with tokens, log-probs, version spans
              and their verdict. This process plays the allocator; it gives and takes messages and does nothing else.
-All sample the same prompts of the main job, eight times each, with the log-probs of the sampled tokens. `ratio` is
-producer over the better of the other two, medians of rounds.
+All sample the same prompts of the arithmetic example, eight times each, with the log-probs of the sampled tokens.
+`ratio` is producer over the better of the other two, medians of rounds.
 
 Then the producer works without end while new weights are announced every five seconds: `update_stall_share` is the
 time that generation stands still for them (loading, and the canary), over all time.
 
     python -m benchmarks.producer --json [--prompts 768] [--repeats 5] [--config FILE --cache-gib 1]
 
-Another configuration than that of the main job is measured with its own model and data. On a GPU, the three engines
-share it, and each has `--cache-gib` for its keys and values.
+Another configuration than that of the arithmetic example is measured with its own model and data. On a GPU, the three
+engines share it, and each has `--cache-gib` for its keys and values.
 """
 
 from __future__ import annotations

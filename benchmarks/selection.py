@@ -1,8 +1,8 @@
 """What the allocator saves: policy `elimination` against one rollout for each prompt, through the whole stream.
 
-Both have the learner of the main job, the same model, prompts and seeds. `benchmarks.pools` describes the pools, and
-`benchmarks.frontier` how tokens are read off a curve. Times mean something with `--jobs 1`. With `--folder`, a
-benchmark that was interrupted goes on.
+Both have the learner of the arithmetic example, the same model, prompts and seeds. `benchmarks.pools` describes the
+pools, and `benchmarks.frontier` how tokens are read off a curve. Times mean something with `--jobs 1`. With `--folder`,
+a benchmark that was interrupted goes on.
 
     python -m benchmarks.selection --json [--pools plain,mixed] [--methods NAMES] [--seeds 0,1,2,3,4]
         [--rates 5e-5,1e-4] [--jobs 2] [--folder DIR]
@@ -75,7 +75,9 @@ def main() -> None:
     arguments.add_argument("--pools", default=",".join(POOLS))
     arguments.add_argument("--methods", default="one_each,elimination", help=f"of {', '.join(METHODS)}")
     arguments.add_argument("--seeds", default="0,1,2,3,4")
-    arguments.add_argument("--rates", default="", help="learning rates to try instead of that of the main job")
+    arguments.add_argument(
+        "--rates", default="", help="learning rates to try instead of that of the arithmetic example"
+    )
     arguments.add_argument("--jobs", type=int, default=2, help="runs at a time")
     arguments.add_argument("--folder", type=Path, metavar="DIR", help="where runs are kept")
     options = arguments.parse_args()

@@ -1,6 +1,6 @@
 """What the stream costs: tokens/s through the whole stream over tokens/s of the bare engine, on the same work.
 
-Three measurements in one run, on the prompts of the main job with eight rollouts each:
+Three measurements in one run, on the prompts of the arithmetic example with eight rollouts each:
   bare      the transformers engine alone in this process: submit everything, step until done;
   paused    allocator, producer, verifier worker and learner as real processes; the learner is stopped (SIGSTOP) once
             it has published, and `max_lag` is large enough that it holds up nobody;

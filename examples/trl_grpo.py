@@ -1,4 +1,4 @@
-"""TRL's GRPOTrainer with and without gvm-stream's allocator, on the arithmetic task of the main job:
+"""TRL's GRPOTrainer with and without gvm-stream's allocator, on the arithmetic example:
 
     pip install "gvm-stream[trl]"
     python examples/trl_grpo.py                 # three seeds of each in minutes, without a GPU

@@ -16,11 +16,24 @@ pytest.register_assert_rewrite("tests.support")
 settings.register_profile("repeatable", deadline=None, derandomize=True)
 settings.load_profile("repeatable")
 
+HEAVY = (
+    *("end_to_end/", "environments/", "integrations/", "learner/test_distributed", "producers/test_episodes"),
+    *("commands/test_cli", "commands/test_doctor", "commands/test_report_page", "commands/test_verify"),
+    *("data/test_tasks", "data/test_prompt_estimates", "metrics/test_trackers", "models/test_adapters"),
+    *("verify/test_code.", "verify/test_constants", "verify/test_pool", "verify/test_reward_functions"),
+    *("allocator/policies/test_cochran", "allocator/policies/test_elimination", "allocator/test_properties"),
+    *("verify/test_blocking", "wire/test_fuzz", "learner/test_variance", "commands/test_top", "commands/test_status"),
+)
+"""Beginnings of the files that `make test-fast` leaves out."""
 
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """vLLM warns of things in itself and below."""
     for item in items:
-        if "vllm" in item.keywords:
+        if item.nodeid.removeprefix("tests/").startswith(HEAVY):
+            item.add_marker(pytest.mark.heavy)
+        if item.get_closest_marker("vllm"):
             item.add_marker(pytest.mark.filterwarnings("ignore"))
 
 

@@ -85,7 +85,7 @@ def test_the_processes_name_no_optional_method():
 
 
 def test_signs_of_ids_and_of_span_versions_are_read_at_the_wire_only():
-    sign = re.compile(r"(rollout_id|\.work|\.id) (<|>|>=) 0|in [\w.]*spans if")
+    sign = re.compile(r"(rollout_id|\.work|\.id) (<|>|>=) 0|spans if (v|version) ")
     assert {folder_of(path) for path, text in SOURCES.items() if sign.search(text)} <= {"sample", "wire"}
 
 

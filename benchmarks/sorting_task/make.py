@@ -3,9 +3,9 @@
     python -m benchmarks.sorting_task.make FOLDER [--seed 0] [--steps 600]
     gvm-stream run FOLDER/run.toml
 
-Model, warm start and settings are those of the main job, examples/arithmetic.toml; only the task differs. So a recipe
-that is tuned there can be checked here as it is. The same seed gives the same files on the same machine and library
-versions.
+Model, warm start and settings are those of the arithmetic example, examples/arithmetic.toml; only the task differs. So
+a recipe that is tuned there can be checked here as it is. The same seed gives the same files on the same machine and
+library versions.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from examples.arithmetic.make import HELDOUT_PROMPTS, TRAIN_PROMPTS, report, war
 from examples.arithmetic.model import build_model, build_tokenizer
 
 MAIN_JOB = Path(__file__).parents[2] / "examples" / "arithmetic.toml"
-HEADER = """# A tiny model learns to sort letters by reinforcement, with the settings of the main job.
+HEADER = """# A tiny model learns to sort letters by reinforcement, with the settings of the arithmetic example.
 # Made by `python -m benchmarks.sorting_task.make`.
 
 """
@@ -41,7 +41,7 @@ def careless_word(rng: random.Random) -> tuple[str, str]:
 
 
 def configuration() -> str:
-    """The main job's file with the paths of this task, which are relative to the file."""
+    """The arithmetic example's file with the paths of this task, which are relative to the file."""
     text = MAIN_JOB.read_text(encoding="utf-8")
     settings = text[text.index("[run]") :]
     for main_job, own in (('"arithmetic/', '"'), ('"train_more.', '"train.'), ('"runs/arithmetic"', '"runs/sorting"')):

@@ -26,7 +26,7 @@ from examples.arithmetic.model import PAD_ID, build_model, build_tokenizer, prom
 HERE = Path(__file__).parent
 TRAIN_PROMPTS = 1024
 MORE_PROMPTS = 3072
-"""For the main job, which learns more when it meets fewer prompts twice."""
+"""For the arithmetic example, which learns more when it meets fewer prompts twice."""
 HELDOUT_PROMPTS = 400
 BATCH = 32
 BUCKETED_BATCHES = 16

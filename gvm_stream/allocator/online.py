@@ -277,11 +277,11 @@ class OnlineAllocator:
         """
         groups = self.batch(step)
         if step != self.committed_steps or groups is None:
-            raise ValueError(f"batch {step} cannot be committed: the next complete one would be {self.committed_steps}")
+            raise ValueError(f"batch {step} cannot be settled: the next complete one would be {self.committed_steps}")
         if version < self._versions[-1]:
             raise ValueError(f"policy version {version} is older than {self._versions[-1]}")
         if Disposition.PENDING in dispositions:
-            raise ValueError("pending is not the disposition of a committed rollout")
+            raise ValueError("pending is not the fate of a settled rollout")
         tokens = {member.rollout_id: member.tokens for group in groups for member in group.members}
         named = [
             (disposition, rollout_id) for disposition, rollout_ids in dispositions.items() for rollout_id in rollout_ids

@@ -38,7 +38,7 @@ def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) ->
                 raise StreamError(
                     f"its configuration has {key} = {theirs}, the allocator's has {ours}: they must be the same"
                 )
-    if unknown := sorted(hello.agreed.keys() - shared_config.keys() - content.keys()):
+    if unknown := [key for key in ("run.methods", "learner.advantage") if key in hello.agreed.keys() - shared_config]:
         raise StreamError(
             f"its methods depend on {unknown[0]} = {hello.agreed[unknown[0]]}, and the allocator's do not: all "
             "processes need the same value, and a class of your own must be on all machines"

@@ -139,6 +139,9 @@ class Supervisor:
                             child.terminate()
                     for child in (self._learner, *self._producers):
                         await child.wait()
+                    failed = await self._learner.wait() > 0 and not (self.exit_status or self.problem)
+                    if failed and not (words := self._learner.last_words()).startswith("interrupted"):
+                        self.problem = f"the learner cannot go on: {words}"  # its goodbye was lost with its connection
                 nursery.cancel_scope.cancel()
         finally:
             for child in children:

@@ -10,7 +10,7 @@ import os
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,6 +33,7 @@ from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.models.tokens import load_tokenizer as load_tokenizer
 from gvm_stream.program import run_program
 from gvm_stream.verify.code import shared_sandbox
+from gvm_stream.verify.golds import require_settings
 from gvm_stream.verify.reward_function import row_context
 
 if TYPE_CHECKING:
@@ -236,6 +237,9 @@ def main(arguments: Sequence[str]) -> int:
             raise ConfigError(f"gvm_stream.data.prepare takes CONFIG_JSON and OUT, got {len(arguments)} arguments")
         config_path, out = arguments
         config = _read_config(Path(config_path))
+        for kind in used_kinds(config.verifier):  # first, since the user's code may need transformers with torch
+            with suppress(ConfigError):  # the first row says so
+                require_settings(config.verifier, kind)
         with without_torch():
             tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
             end_tokens = end_token_ids(tokenizer, config.model.source)

@@ -413,7 +413,7 @@ TABLE: tuple[Spec, ...] = (
         "learner",
         "histogram",
         "gvm_publish_seconds",
-        "Time to gather, write and announce weights. Training stands still during this time.",
+        "Time that training stands still to gather weights. A background thread writes and announces them.",
         buckets=SECONDS,
         unit="seconds",
     ),
@@ -514,7 +514,7 @@ TABLE: tuple[Spec, ...] = (
         "learner",
         "gauge",
         "gvm_effective_sample_size",
-        "Effective sample size of the importance weights, as a share of the rollouts.",
+        "Effective sample size of the importance weights, as a share of the tokens.",
         start=UNKNOWN,
     ),
 )

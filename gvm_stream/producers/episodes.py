@@ -27,7 +27,7 @@ ANSWER_S = 5.0
 
 
 class Episode:
-    """A rollout that goes on."""
+    """State of an episode in flight."""
 
     def __init__(self, request: Request) -> None:
         self.request = request

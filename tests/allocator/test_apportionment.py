@@ -202,11 +202,11 @@ def test_the_price_of_a_plan_buys_the_same_plan() -> None:
 
 def test_the_price_is_that_of_the_least_useful_rollout() -> None:
     allocated = partial(allocate, np.array([1.0, 4.0]), np.array([2.0, 100.0]), min_rollouts=2, offset=1)
-    planned = allocated(Rollouts(rollouts=3.5), most=9)
+    planned = allocated(Rollouts(rollouts=3.5), max_rollouts=9)
     assert planned.rollouts.tolist() == [3, 4]
     assert planned.price == pytest.approx(4 / (2 * 3) / 100)  # the other's last is worth 1 / (1 * 2) / 2
-    assert math.isnan(allocated(Rollouts(rollouts=2), most=9).price)
-    assert math.isnan(allocated(Price(rollouts=8, price=1.0), most=9).price)
+    assert math.isnan(allocated(Rollouts(rollouts=2), max_rollouts=9).price)
+    assert math.isnan(allocated(Price(rollouts=8, price=1.0), max_rollouts=9).price)
 
 
 def test_a_price_buys_what_is_worth_it_to_the_last_bit() -> None:

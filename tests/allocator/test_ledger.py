@@ -120,10 +120,10 @@ def test_two_ledgers_of_opposite_stride_share_no_identity() -> None:
     assert [issue(up).work for _ in range(3)] == [1, 2, 3]
     assert [issue(down).work for _ in range(3)] == [-1, -2, -3]
     end = Failed(reason="error")
-    assert down.commit(1, 0, end).reception is Reception.UNKNOWN
-    assert down.commit(-4, 0, end).reception is Reception.UNKNOWN
-    assert down.commit(-3, 0, end).reception is Reception.ACCEPTED
-    assert up.commit(0, 0, end).reception is down.commit(0, 0, end).reception is Reception.UNKNOWN
+    assert down.finish(1, 0, end).reception is Reception.UNKNOWN
+    assert down.finish(-4, 0, end).reception is Reception.UNKNOWN
+    assert down.finish(-3, 0, end).reception is Reception.ACCEPTED
+    assert up.finish(0, 0, end).reception is down.finish(0, 0, end).reception is Reception.UNKNOWN
 
 
 Move = tuple[str, Disposition, Disposition, int]
@@ -183,7 +183,7 @@ def test_a_loaded_ledger_goes_on_where_the_saved_one_was() -> None:
     assert loaded.running() == [third]
     assert (loaded.attempt_of(third.work), loaded.attempt_of(first.work)) == (0, None)
     assert (loaded.item(third.work), loaded.item(first.work), loaded.tokens) == (third, None, 9)
-    assert loaded.commit(first.work, 0, Failed(reason="late", tokens=9)) == Receipt(Reception.DUPLICATE, None, 2)
+    assert loaded.finish(first.work, 0, Failed(reason="late", tokens=9)) == Receipt(Reception.DUPLICATE, None, 2)
     assert issue(loaded).work == 4
 
 

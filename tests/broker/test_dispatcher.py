@@ -121,7 +121,7 @@ def test_load_is_spread_over_producers_in_chunks() -> None:
     d.training(first := producer("first", slots=4))
     assert not first.credits
     a, b, idle = producer("a"), producer("b", slots=20), producer("c", version=-1)
-    sent = [(peer.name, len(work.orders)) for peer, work in d.work.dispatch([a, b, idle], 0.0)]
+    sent = [(peer.name, len(work.orders)) for peer, work in d.dispatcher.dispatch([a, b, idle], 0.0)]
     assert sent == [("a", ORDER_CHUNK), ("b", ORDER_CHUNK), ("a", 48 - 4 - 2 * ORDER_CHUNK)]
     assert (len(a.leases), len(b.leases), len(idle.leases)) == (28, 16, 0)
 
@@ -129,7 +129,7 @@ def test_load_is_spread_over_producers_in_chunks() -> None:
 def test_a_batch_has_its_rollouts_in_launch_order_with_their_payload() -> None:
     d, peer = Desk(config()), producer()
     got = d.training(peer)
-    assert d.work.batch(0) is None
+    assert d.dispatcher.batch(0) is None
     for order in reversed(got):
         d.tell(peer, rollout_of(order, reward=order.work % 2, tokens=order.work))
     d.commit()
@@ -162,18 +162,18 @@ def test_payloads_stay_until_a_checkpoint_covers_their_batch() -> None:
     d, peer = Desk(config()), producer()
     for order in d.training(peer):
         d.tell(peer, rollout_of(order))
-    batch = d.work.batch(0)
+    batch = d.dispatcher.batch(0)
     assert batch is not None
-    with pytest.raises(ValueError, match="'eaten' is not a valid Fate"):
-        d.work.commit(msgspec.structs.replace(done(batch, 1), fates={"eaten": (1,)}), 1.0)
-    d.work.commit(done(batch, 1), 1.0)
+    with pytest.raises(ValueError, match="'eaten' is not a valid Disposition"):
+        d.dispatcher.commit(msgspec.structs.replace(done(batch, 1), fates={"eaten": (1,)}), 1.0)
+    d.dispatcher.commit(done(batch, 1), 1.0)
     assert [step for step, _ in d.commit().committed] == [0]
     assert (len(d.spool.rollouts(0)), d.state.rollouts_trained) == (6, 6)
     assert d.state.allocator.account.rollouts == Counter(
         {Disposition.EVALUATION: 4, Disposition.TRAINED: 5, Disposition.ZERO_SIGNAL: 1}
     )
-    d.work.cover([1, 3])
-    d.work.cover([0])  # older news changes nothing
+    d.dispatcher.cover([1, 3])
+    d.dispatcher.cover([0])  # older news changes nothing
     d.commit()
     assert (d.spool.rollouts(0), d.spool.batch(0), d.state.oldest_checkpoint_step) == ({}, None, 1)
 
@@ -196,7 +196,7 @@ def test_rollouts_whose_visit_is_over_are_to_be_cancelled_and_their_results_are_
             d.tell(peer, rollout_of(order, reward=i % 2))
     rest = [order for mine in groups.values() for order in mine[4:]]
     assert len(rest) == 8
-    assert d.work.cancel == {(order.work, 0) for order in rest}
+    assert d.dispatcher.cancel == {(order.work, 0) for order in rest}
     d.commit()
     assert [[r.coefficient for r in group.rollouts] for group in d.batch().groups] == [[-0.25, 0.25, 0, 0]] * 2
     d.tell(peer, rollout_of(rest[0]))  # it crossed the cancellation
@@ -231,11 +231,11 @@ def test_energies_come_from_the_learner_or_from_producers_never_from_both() -> N
         d, peer = Desk(msgspec.structs.replace(config(), learner=section)), producer()
         for order in d.training(peer):
             d.tell(peer, with_outcome(energy=1e6)(rollout_of(order)))
-        batch = d.work.batch(0)
+        batch = d.dispatcher.batch(0)
         assert batch is not None
         works = rollout_ids_of(batch)
         told = dict.fromkeys(works, 7.0) | {works[0]: math.nan}
-        d.work.commit(msgspec.structs.replace(done(batch, 1), energies=told), 1.0)
+        d.dispatcher.commit(msgspec.structs.replace(done(batch, 1), energies=told), 1.0)
         assert d.counted("gvm_messages_refused_total") == 1
         seen[energies] = d.state.allocator.explain(batch.groups[0].prompt).energy_success
     assert seen["off"] > 1e5
@@ -292,13 +292,13 @@ def test_expired_work_goes_to_another_producer_and_the_late_result_is_not_used()
         d.tell(stuck, rollout_of(order))
     stuck.hear({1: 2}, 5.0)
     stalled = stuck.stalled(100.0, 60.0)
-    d.work.expire(stuck, stalled, "no new token", 100.0)
+    d.dispatcher.expire(stuck, stalled, "no new token", 100.0)
     assert d.orders(stuck) == []  # with credits, but it still has the first attempt
     (again,) = d.orders(stuck, other)
     assert (again.work, again.attempt, sorted(other.leases), stuck.leases) == (1, 1, [1], {})
     assert d.tell(stuck, rollout_of(got[0], reward=0.0, tokens=9)) == []
     assert (stuck.owed, d.state.allocator.ledger.duplicates) == (set(), 1)
-    assert d.work.batch(0) is None
+    assert d.dispatcher.batch(0) is None
     d.tell(other, rollout_of(again, reward=1.0, tokens=4))
     d.commit()
     first = d.batch().groups[0].rollouts[0]
@@ -310,7 +310,7 @@ def test_expired_work_goes_to_another_producer_and_the_late_result_is_not_used()
 def test_a_stalled_rollout_comes_back_before_its_producer_gets_more() -> None:
     d, peer = Desk(config()), producer(slots=2)
     first, _ = d.orders(peer)
-    d.work.expire(peer, [peer.leases[first.work]], "no new token", 9.0)
+    d.dispatcher.expire(peer, [peer.leases[first.work]], "no new token", 9.0)
     peer.slots += 1
     assert d.orders(peer) == []
     d.tell(peer, m.Rollout(work=first.work, attempt=0, outcome=Cancelled(reason="cancelled", tokens=5)))
@@ -322,7 +322,7 @@ def test_released_work_keeps_the_tokens_last_heard_of() -> None:
     d, dead, other = Desk(config()), producer("dead", slots=3), producer("other", slots=3)
     d.orders(dead)
     dead.hear({-1: 5, -2: 7}, 1.0)
-    d.work.release(dead, "silent for 10 s", 9.0)
+    d.dispatcher.release(dead, "silent for 10 s", 9.0)
     assert (dead.leases, d.state.num_running, d.state.owners) == ({}, 0, {})
     assert of_tokens(d) == {Disposition.FAILED: 12}
     assert [(order.work, order.attempt) for order in d.orders(other)] == [(-1, 1), (-2, 1), (-3, 1)]
@@ -372,7 +372,7 @@ def test_a_question_that_finds_nothing_is_not_written_down() -> None:
     d.training(peer)
     d.commit()
     assert d.orders(peer) == []
-    assert d.work.take_changes() is None
+    assert d.dispatcher.take_changes() is None
 
 
 def test_without_a_spool_only_payloads_are_kept() -> None:
@@ -404,7 +404,7 @@ def test_solutions_go_to_the_learner_only_if_a_method_takes_them(method: str, se
     solved = tuple(msgspec.structs.replace(prompt, solution=b"\x07\x00\x00\x00") for prompt in prompts.train)
     d, peer = Desk(settings, prompts=msgspec.structs.replace(prompts, train=solved)), producer()
     d.tell(peer, *map(rollout_of, d.training(peer)))
-    batch = d.work.batch(0)
+    batch = d.dispatcher.batch(0)
     assert batch is not None
     assert [group.solution for group in batch.groups] == [sent, sent]
 
@@ -418,7 +418,7 @@ def test_rollouts_start_after_a_part_of_the_solution_that_the_learner_has_in_the
     d, peer = Desk(settings, prompts=msgspec.structs.replace(prompts, train=solved)), producer()
     orders = d.training(peer)
     d.tell(peer, *map(rollout_of, orders))
-    batch = d.work.batch(0)
+    batch = d.dispatcher.batch(0)
     assert batch is not None
     sent = {order.prompt: order.prompt_tokens for order in orders}
     assert len({order.prompt_tokens for order in orders}) == len(sent) == 2

@@ -27,7 +27,15 @@ MODEL = ROOT / "examples" / "arithmetic" / "model"
 
 
 def sample(**changes):
-    plain = {"work": 1, "prompt": "train-1", "reward": 1.0, "reason": "", "length": 2, "cut": False, "version": 3}
+    plain = {
+        "rollout_id": 1,
+        "prompt": "train-1",
+        "reward": 1.0,
+        "reason": "",
+        "length": 2,
+        "truncated": False,
+        "version": 3,
+    }
     return LoggedRollout(**{**plain, "tokens": np.array([5, 6], "<i4").tobytes(), **changes})
 
 
@@ -45,7 +53,7 @@ def test_some_rollouts_of_every_batch_and_evaluation_are_kept(tmp_path):
     for found in rounds:
         for kept in found.samples:
             assert kept.prompt.startswith("heldout" if found.evaluation else "train")
-            assert kept.tokens == np.full(3, kept.work, "<i4").tobytes()
+            assert kept.tokens == np.full(3, kept.rollout_id, "<i4").tobytes()
     assert stage.broker.samples.take(stage.broker.dispatcher.state) == []
 
 
@@ -74,7 +82,8 @@ def test_the_choice_depends_on_the_seed_alone():
         stage, _, _ = ready(msgspec.structs.replace(settings, run=run), p=4)
         stage.play()
         return [
-            [kept.work for kept in found.samples] for found in stage.broker.samples.take(stage.broker.dispatcher.state)
+            [kept.rollout_id for kept in found.samples]
+            for found in stage.broker.samples.take(stage.broker.dispatcher.state)
         ]
 
     assert works(1) == works(1) != works(2)
@@ -152,7 +161,7 @@ def keep(run, *rounds):
 
 
 def test_the_newest_the_worst_the_cut_and_those_of_a_prompt_are_shown(run, capsys):
-    keep(run, (sample(reward=0.5), sample(reward=0.0, cut=True)), (sample(prompt="train-2"), sample(reward=0.25)))
+    keep(run, (sample(reward=0.5), sample(reward=0.0, truncated=True)), (sample(prompt="train-2"), sample(reward=0.25)))
 
     def rewards(*arguments):
         return [json.loads(line)["reward"] for line in shown(run, capsys, "--json", *arguments).splitlines()]
@@ -166,7 +175,7 @@ def test_the_newest_the_worst_the_cut_and_those_of_a_prompt_are_shown(run, capsy
 
 def test_a_rollout_is_shown_with_its_prompt_answer_response_and_verdict(run, capsys):
     ids = AutoTokenizer.from_pretrained(MODEL)("1+1=2\n####2")["input_ids"]
-    keep(run, (sample(tokens=np.array(ids, "<i4").tobytes(), length=len(ids), cut=True),))
+    keep(run, (sample(tokens=np.array(ids, "<i4").tobytes(), length=len(ids), truncated=True),))
     assert shown(run, capsys).splitlines() == [
         f"batch 0, train-1: reward 1, {len(ids)} tokens, cut off",
         "  prompt    1+1=",

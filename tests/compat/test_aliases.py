@@ -67,7 +67,7 @@ def test_a_loop_with_the_released_names_and_keywords_works():
     assert allocator.observe_energy(work=items[0].work, energy=2.0)
     allocator.settle(step=0, version=1, fates={Fate.TRAINED: [item.work for item in items]})
     assert allocator.settled_steps == 1
-    done = BatchAllocator(Settings()).settle(["a", "a"], [1.0, 0.0], [3, 3], energies=[1.0, 2.0])
+    done = BatchAllocator(Settings(), seed=0).settle(["a", "a"], [1.0, 0.0], [3, 3], energies=[1.0, 2.0])
     assert isinstance(done, Settled)
 
 

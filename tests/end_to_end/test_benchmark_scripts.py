@@ -33,7 +33,7 @@ def test_floating_point_operations_by_hand() -> None:
     """Two layers of 4 x 64 x 64 for attention and 3 x 64 x 128 for the MLP, two norms each and one at the end."""
     (row,) = gpu_learner.make_rows(1, 10, 1, 512)
     model = gpu_learner.make_model("tiny", "cpu")
-    length, response = row.tokens.size, row.logprobs.size
+    length, response = row.length, row.logprobs.size
     body = 2 * (4 * 64 * 64 + 3 * 64 * 128 + 2 * 64) + 64
     assert gpu_learner.flops(model, [row]) == 6 * (body * length + 512 * 64 * response + 64 * 2 * length**2)
 

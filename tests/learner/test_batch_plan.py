@@ -242,7 +242,7 @@ def test_a_group_without_a_prompt_is_refused() -> None:
 def test_copies_are_equal_responses_that_chance_does_not_give() -> None:
     def response(work: int, tokens: list[int], logprob: float) -> TrainRollout:
         return msgspec.structs.replace(
-            rollout(work, 0.0), tokens=int32(*tokens), logprobs=float32(*[logprob] * len(tokens))
+            rollout(work, 0.0, len(tokens)), tokens=int32(*tokens), logprobs=float32(*[logprob] * len(tokens))
         )
 
     short, long = [5, 6], [*range(40)]

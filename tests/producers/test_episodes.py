@@ -67,7 +67,7 @@ async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest
         episodes.submit([request(10, "blocks")])
         blocked = (await ended(episodes, 1))[10]
         assert blocked.verdict == VerdictUnscorable("environment: no reply within 6 s", "timeout")
-        monkeypatch.setattr(episodes, "_patience_s", 60.0)
+        monkeypatch.setattr(episodes, "_timeout_s", 60.0)
         episodes.submit([request(11, "exits")])
         lost = (await ended(episodes, 1))[11]
         assert (lost.finish, lost.error) == ("error", "the environment's process has ended")

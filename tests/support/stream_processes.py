@@ -32,7 +32,7 @@ def free_address() -> str:
 
 
 def overrides(folder: Path, **settings: str) -> list[str]:
-    """A small run of the main job in `folder`, changed by section__key=value."""
+    """A small run of the arithmetic example in `folder`, changed by section__key=value."""
     small = {
         "run__dir": str(folder / "run"),
         "stream__address": free_address(),

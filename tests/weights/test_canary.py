@@ -51,7 +51,7 @@ def test_tokens_are_always_the_same_and_far_from_the_ends_of_the_vocabulary(voca
 def test_they_are_the_log_probs_that_the_learner_trains_on(family: str) -> None:
     model = tiny_model(family, seed=1).train(False)
     tokens = canary_tokens(VOCABULARY)
-    row = sample(tokens, 1)
+    row = sample(tokens.tolist(), 1)
     (batch,) = pack([row], LENGTH)
     trained_on = response_logprobs(model, batch, temperature=1.0)[0]
     torch.testing.assert_close(canary_logprobs(model, tokens), trained_on, atol=1e-5, rtol=0)

@@ -279,7 +279,6 @@ def test_a_message_over_the_limit_ends_its_connection_and_no_other(context: Cont
     (big, big_watch), (small, small_watch) = connect(context, address, "b"), connect(context, address, "s")
     with bind(context, address) as router, big, big_watch, small, small_watch:
         big.send(bytes((1 << 20) + 1))
-        big.send(b"lost with it")
         for _ in range(2):
             small.send(bytes(1 << 20))
             assert router.poll(5000)

@@ -50,7 +50,7 @@ MISMATCH = graph(
 )
 ESS = graph(
     "Effective sample size",
-    "Of the importance weights, as a share of the rollouts. Low: the batch is too far from the policy.",
+    "Of the importance weights, as a share of the tokens. Low: the batch is too far from the policy.",
     SHARE,
     Curve("gvm_effective_sample_size", "share"),
 )

@@ -200,7 +200,7 @@ def test_what_is_known_of_energies_and_cost_survives_a_change_point() -> None:
     visit(e, 0, 8, 0, tokens=900)
     assert e.change_points == 1
     assert e.costs(FIRST)[0] > 800
-    assert e.energies(FIRST)[0][0] > 800
+    assert e.grad_sq_norms(FIRST)[0][0] > 800
 
 
 # The prior
@@ -291,7 +291,7 @@ def test_cost_never_exceeds_the_cap() -> None:
 def test_before_any_energy_is_observed_both_classes_have_the_expected_tokens() -> None:
     e = estimates(2)
     visit(e, 0, 4, 4, tokens=200)
-    accepted, rejected = e.energies(np.array([0, 1]))
+    accepted, rejected = e.grad_sq_norms(np.array([0, 1]))
     assert accepted.tolist() == rejected.tolist() == pytest.approx(e.costs(np.array([0, 1])).tolist())
 
 
@@ -305,7 +305,7 @@ def test_a_prompt_with_stronger_gradients_than_its_length_explains_is_told_apart
             noise = rng.lognormal(-0.125, 0.5, 2)
             e.observe_grad_sq_norms(prompt, [(True, 400, float(3 * 400 * factor[prompt] * noise[0]))])
             e.observe_grad_sq_norms(prompt, [(False, 600, float(600 * noise[1]))])
-    accepted, rejected = e.energies(np.arange(40))
+    accepted, rejected = e.grad_sq_norms(np.arange(40))
     assert accepted / (1200 * factor) == pytest.approx(np.ones(40), abs=0.45)  # 64 rollouts of relative sd .53
     assert rejected == pytest.approx(np.full(40, 600.0), rel=0.45)
 
@@ -316,7 +316,7 @@ def test_the_energies_of_a_few_rollouts_are_shrunk_to_what_their_lengths_predict
         visit(e, prompt, 1, 1, tokens=500)
         e.observe_grad_sq_norms(prompt, [(True, 500, 500.0)])
     e.observe_grad_sq_norms(0, [(True, 500, 10 * 500.0)])
-    usual, strong = e.energies(np.array([1, 0]))[0].tolist()
+    usual, strong = e.grad_sq_norms(np.array([1, 0]))[0].tolist()
     assert usual == pytest.approx(500, rel=0.1)
     ratio = (2 + 1 + 10) / (2 + 2)  # the prompt's, shrunk to 1 by two rollouts
     assert strong == pytest.approx(500 * (8 * ratio + 1 + 10) / (8 + 2), rel=0.1)
@@ -328,10 +328,10 @@ def test_old_energies_are_forgotten_with_the_slow_memory() -> None:
         visit(e, prompt, 50, 50, tokens=500)
         for _ in range(100):
             e.observe_grad_sq_norms(prompt, [(True, 500, energy)])
-    before = e.energies(np.array([0, 1]))[0]
+    before = e.grad_sq_norms(np.array([0, 1]))[0]
     for prompt in (0, 1):
         visit(e, prompt, 50, 50, tokens=500, version=1000)  # ten memories later
-    after = e.energies(np.array([0, 1]))[0]
+    after = e.grad_sq_norms(np.array([0, 1]))[0]
     assert before[0] / before[1] > 3.5
     assert after[0] / after[1] < 1.02
 
@@ -344,7 +344,7 @@ def test_energies_and_costs_are_positive_and_finite_whatever_happens(
     e.observe(0, successes=completed, failures=0, tokens=50 * completed, completed=completed, version=0)
     for success, tokens, energy in rollouts:
         e.observe_grad_sq_norms(0, [(success, tokens, energy)])
-    for values in (*e.energies(np.array([0, 1])), e.costs(np.array([0, 1]))):
+    for values in (*e.grad_sq_norms(np.array([0, 1])), e.costs(np.array([0, 1]))):
         assert bool(np.all((values > 0) & np.isfinite(values)))
 
 
@@ -402,7 +402,7 @@ def test_saved_and_loaded_estimates_go_on_to_the_same_bits() -> None:
     assert loaded.state_dict() == e.state_dict()
     everyone = np.arange(8)
     assert loaded.posterior(everyone, 70).mean().tobytes() == e.posterior(everyone, 70).mean().tobytes()
-    assert loaded.energies(everyone)[1].tobytes() == e.energies(everyone)[1].tobytes()
+    assert loaded.grad_sq_norms(everyone)[1].tobytes() == e.grad_sq_norms(everyone)[1].tobytes()
 
 
 def test_a_state_from_before_entropies_has_all_the_rest() -> None:
