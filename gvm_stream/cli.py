@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import argparse
 import errno
-import io
 import logging
 import os
 import select
@@ -15,6 +14,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from gvm_stream.commands.config import add_command as add_config_command
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
 from gvm_stream.commands.init.commands import add_command as add_init_command
 from gvm_stream.commands.keys import add_commands as add_keys_commands
@@ -24,7 +24,7 @@ from gvm_stream.commands.rollouts import add_command as add_rollouts_command
 from gvm_stream.commands.simulate.commands import add_command as add_simulate_command
 from gvm_stream.commands.verify.commands import add_commands as add_verify_commands
 from gvm_stream.commands.watch.commands import add_status_command, add_top_command
-from gvm_stream.errors import ConfigError, GvmStreamError, plain
+from gvm_stream.errors import ConfigError, GvmStreamError
 from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
@@ -146,10 +146,7 @@ def _parser() -> argparse.ArgumentParser:
     add_top_command(verbs.add_parser("top", help="watch a run in progress live", epilog=OVERRIDES))
 
     config = verbs.add_parser("config", help="print the resolved configuration and what it implies", epilog=OVERRIDES)
-    config.add_argument("file", nargs="?", type=Path, help="configuration file, TOML")
-    config.add_argument("--config", type=Path, metavar="FILE", dest="config", help="the same as the argument")
-    config.add_argument("--json", action="store_true", help="print one JSON object")
-    config.set_defaults(command=_config)
+    add_config_command(config)
     return parser
 
 
@@ -237,28 +234,4 @@ def _eval(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.eval import evaluate
 
     sys.stdout.write(evaluate(config, options.checkpoint, as_json=options.json) + "\n")
-    return 0
-
-
-def _config(options: argparse.Namespace, overrides: list[str]) -> int:
-    import msgspec
-
-    from gvm_stream.commands.preflight import preflight
-    from gvm_stream.config import derived
-    from gvm_stream.config.file import documented, load_config
-
-    path = options.file or options.config
-    if path is None:
-        raise ConfigError("give a configuration file")
-    config = load_config(path, overrides)
-    preflight(config)
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(encoding="utf-8")  # TOML and JSON are, whatever the locale is
-    implied = msgspec.to_builtins(derived(config))
-    if options.json:
-        sys.stdout.write(plain(msgspec.json.encode({"config": config, "derived": implied}).decode()) + "\n")
-        return 0
-    sys.stdout.write(documented(config))
-    sys.stdout.write("\n# What follows from it\n")
-    sys.stdout.writelines(f"# {key.replace('_', ' ')}: {value}\n" for key, value in implied.items())
     return 0

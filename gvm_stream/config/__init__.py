@@ -76,6 +76,12 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
             "0: none are kept.",
         ),
     ] = 64
+    recipe: Annotated[
+        str,
+        Meta(
+            description="Name of a set of keys that belong together, such as grpo. Keys that are given explicitly win."
+        ),
+    ] = ""
     methods: Annotated[
         tuple[str, ...],
         Meta(description="Methods of your own, as module:Class. Every process imports them (docs/extending.md)."),
