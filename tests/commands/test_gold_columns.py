@@ -6,6 +6,7 @@ import pytest
 from datasets import Dataset, Features, Value
 
 from gvm_stream.commands.doctor import content
+from gvm_stream.commands.init.decisions import decide
 from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config import DataSection
 from gvm_stream.config.file import load_config
@@ -15,12 +16,13 @@ from gvm_stream.errors import DataError
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
-from tests.support.init_command import init, table
+from tests.support.init_command import MODEL, init, table
 
 REWARDS = """\
 def short(response): return len(response) < 5
 def counted(response, words): return len(response.split()) == int(words)
 def equal(response, answer): return response == answer
+def brief(completions, **kwargs): return [-len(completion) for completion in completions]
 """
 
 
@@ -73,3 +75,14 @@ def test_a_column_that_the_reward_takes_or_a_key_names_must_be_there(tmp_path):
     for override in (f"verifier.function={file}:equal", "data.answer_column=gold"):
         with pytest.raises(DataError, match="has no column"):
             check_rows(load_config(out, [override]))
+
+
+@pytest.mark.parametrize("option", ["function=FILE:brief", 'functions={"FILE:brief" = 1.0, "FILE:short" = 1.0}'])
+def test_the_decisions_are_a_function_that_writes_and_prints_nothing(tmp_path, monkeypatch, capsys, option):
+    monkeypatch.chdir(tmp_path)
+    file, data = tmp_path / "goldless.py", tmp_path / "rows.jsonl"
+    file.write_text(REWARDS)
+    data.write_text(json.dumps([{"prompt": [{"role": "user", "content": str(n)}], "id": n} for n in range(20)]))
+    config = decide(str(MODEL), str(data), [f"verifier.{option}".replace("FILE", str(file))]).config()
+    assert (check_rows(config).rows, check_rows(config).refused) == (20, [])
+    assert (capsys.readouterr().out, list(tmp_path.glob("*.toml"))) == ("", [])

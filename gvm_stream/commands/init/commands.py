@@ -27,7 +27,7 @@ def _init(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(f"{out} exists and is not overwritten; give another name with --out")
     from gvm_stream.commands.init.decisions import decide
 
-    text = decide(options.model, options.data, out, overrides).text()
+    text = decide(options.model, options.data, overrides, out=out).text()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with out.open("x", encoding="utf-8") as file:

@@ -63,8 +63,9 @@ THINKING_TOKENS = 4096
 """Room for the reasoning of a model whose chat template has it think before it answers."""
 
 
-def decide(model: str, data: str, out: Path, overrides: Sequence[str]) -> Draft:
-    """Return the configuration for a model and a data set, which is to be written to `out`."""
+def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = Path("run.toml")) -> Draft:
+    """Return the configuration for a model and a data set, as it would be written to `out`. Nothing is written or
+    printed. `overrides` have the form "section.key=value", and their values are final."""
     import torch
 
     if out.parent != Path():  # relative paths would be taken for those of its folder
