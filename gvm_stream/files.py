@@ -1,4 +1,4 @@
-"""Writing of files that are either complete or not there at all."""
+"""Reading of files up to a size, and writing of files that are either complete or not there at all."""
 
 from __future__ import annotations
 
@@ -6,7 +6,23 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from gvm_stream.errors import StreamError
+from gvm_stream.errors import ConfigError, StreamError
+
+
+def read_limited(path: Path, max_bytes: int, what: str) -> bytes:
+    """Return the content of `path`, which may be a pipe or a device. Raise ConfigError if it cannot be read or has more
+    than `max_bytes`. The message begins with `what`, such as "configuration file", and the path."""
+    try:
+        with path.open("rb") as file:
+            if os.fstat(file.fileno()).st_size <= max_bytes and len(content := file.read(max_bytes + 1)) <= max_bytes:
+                return content
+    except FileNotFoundError:
+        raise ConfigError(f"{what} {path} does not exist") from None
+    except IsADirectoryError:
+        raise ConfigError(f"{what} {path} is a folder, expected a file") from None
+    except OSError as error:
+        raise ConfigError(f"{what} {path} cannot be read: {error.strerror}") from error
+    raise ConfigError(f"{what} {path} is larger than {max_bytes / 2**20:g} MiB, the most that is read")
 
 
 def write_atomically(path: Path, content: bytes) -> None:

@@ -3,23 +3,43 @@ and the file."""
 
 from __future__ import annotations
 
+import copy
 import difflib
+import functools
+import json
+import logging
 import math
 import os
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from gvm_stream.config import Config
+from gvm_stream.config import Config, ModelSection
+from gvm_stream.config.recipes import recipe_keys
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError, plain
+from gvm_stream.files import read_limited
 from gvm_stream.models.content import model_content
 from gvm_stream.models.tokens import read_template
 
+log = logging.getLogger(__name__)
+
+MAX_BYTES = 2 << 20
+"""Greatest size of a configuration: of its file, of an override, and of the config.json that a run makes of them."""
+MAX_DEPTH = 32
+"""Greatest nesting of tables and lists."""
+TOO_DEEP = f"is nested more than {MAX_DEPTH} levels deep, the most that is read"
+DEEP_KEY = re.compile(
+    r"""(?:^|[\[{,])[ \t]*+(?:(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+)""" + f"{{{MAX_DEPTH}}}",
+    re.MULTILINE,
+)
+"""A dotted key of TOML with too many parts. Time and memory of tomllib grow with the square of their number."""
+MAX_QUOTED = 200
+"""Greatest number of characters of a key or value that a message repeats."""
 SHARED_KEYS = (
     "model.path",
     "model.dtype",
@@ -97,31 +117,61 @@ MODEL = "model: "
 
 
 def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
-    """Read `path` (TOML, or the config.json of a run), apply `overrides` and return the configuration.
+    """Read `path` (TOML, the directory of a run, or its config.json), apply `overrides` and return the configuration.
 
     An override has the form "section.key=value", with the value as in TOML or as plain text. Relative paths of data,
-    model and keys refer to the folder of the file if they exist there. Raise ConfigError if something is wrong.
+    model and keys refer to the folder of the file if they exist there. With a directory, `run.dir` is that directory,
+    wherever the run was started. Raise ConfigError if something is wrong.
     """
-    try:
-        text = path.read_text(encoding="utf-8")
-        raw = msgspec.json.decode(text, type=dict[str, Any]) if path.suffix == ".json" else tomllib.loads(text)
-    except FileNotFoundError:
-        raise ConfigError(f"configuration file {path} does not exist") from None
-    except IsADirectoryError:
-        raise ConfigError(f"configuration file {path} is a folder, expected a TOML file") from None
-    except OSError as error:
-        raise ConfigError(f"configuration file {path} cannot be read: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path} cannot be understood: {error}") from error
+    if os.path.isdir(path):
+        if os.access(path, os.X_OK) and not os.path.exists(path / "config.json"):
+            raise ConfigError(f"{path} is a folder without config.json; expected a TOML file or the directory of a run")
+        return load_config(path / "config.json", [f"run.dir={_toml(str(path))}", *overrides])
+    raw, typed = _read(path), dict[str, Any]()
+    for override in overrides:
+        apply_override(typed, override)
+    recipe = dotted(typed).get("run.recipe")
+    switched = recipe not in (None, dotted(raw).get("run.recipe"))
+    if switched and path.suffix == ".json":  # it has every key, so that another recipe would set none
+        raw = nested(_own_keys(dotted(raw)))
     for override in overrides:
         apply_override(raw, override)
-    config = parse_config(raw, str(path), overrides)
-    return _resolve_paths(config, path.parent)
+    config = _resolve_paths(parse_config(raw, str(path), overrides), path.parent)
+    if len(written(config)) > MAX_BYTES:
+        raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
+    if switched:
+        _warn_of_hidden_keys(dotted(raw), dotted(typed), path)
+    return config
+
+
+def _read(path: Path) -> dict[str, Any]:
+    content = read_limited(path, MAX_BYTES, "configuration file")
+    try:
+        text = re.sub("\r\n?", "\n", content.decode(json.detect_encoding(content)))
+        raw = msgspec.json.decode(text, type=dict[str, Any]) if path.suffix == ".json" else _from_toml(text)
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{path} is not encoded as UTF-8 in line {line}; save it as UTF-8") from None
+    except RecursionError:
+        raise ConfigError(f"{path} {TOO_DEEP}") from None
+    except (tomllib.TOMLDecodeError, msgspec.DecodeError) as error:
+        raise ConfigError(f"{path} cannot be understood: {_short(str(error))}") from error
+    except ValueError:  # Python converts no more than 4,300 digits
+        raise ConfigError(f"{path} has a whole number of more than 64 bits") from None
+    _check_values(raw, (), lambda _: f"in {path}")
+    return raw
+
+
+def _from_toml(text: str) -> dict[str, Any]:
+    if DEEP_KEY.search(text):
+        raise RecursionError
+    return tomllib.loads(text)
 
 
 def parse_config(raw: dict[str, Any], source: str, overrides: Sequence[str] = ()) -> Config:
-    """Check a parsed file and convert it to a `Config`. Error messages name `source`, the file, or the command line for
-    the keys of `overrides`, which have been applied to `raw`. Raise ConfigError if something is wrong."""
+    """Check a parsed file, add the keys of its recipe and convert it to a `Config`. Error messages name `source`, the
+    file, or the command line for the keys of `overrides`, which have been applied to `raw`. Raise ConfigError if
+    something is wrong."""
     given = [f"{override.partition('=')[0].removeprefix('--')}." for override in overrides]
 
     def place(key: str) -> str:
@@ -129,18 +179,104 @@ def parse_config(raw: dict[str, Any], source: str, overrides: Sequence[str] = ()
         typed = any(key.startswith(name) or name.startswith(key) for name in given)
         return f"on the command line for {source}" if typed else f"in {source}"
 
+    _check_values(raw, (), place)
     for key, known in _unknown_keys(raw, Config, ""):
         if key in REFUSED:
             raise ConfigError(f"{key} {place(key)} {REFUSED[key]}")
         nearest = _nearest(key.rpartition(".")[2], known)
         hint = f'did you mean "{nearest}"?' if nearest else f"there are {', '.join(known)}"
-        raise ConfigError(f'unknown key "{key}" {place(key)}; {hint}')
+        raise ConfigError(f'unknown key "{_short(key)}" {place(key)}; {hint}')
     for key, value in _not_finite(raw, ""):
         raise ConfigError(f"{key} = {value} {place(key)}: expected a finite number")
+    explicit = dotted(raw)
+    recipe = recipe_keys(explicit, place("run.recipe"))
+    raw = _merged(copy.deepcopy(nested(recipe)), raw)
     try:
         return msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:
-        raise ConfigError(_sentence(error, raw, source, place)) from None
+        sentence = _sentence(error, raw, source, place)
+        named = {key for key in recipe.keys() - explicit if re.search(rf"\b{key.rpartition('.')[2]} = ", sentence)}
+        if named:
+            keys = " and ".join(sorted(named))
+            sentence += f' (run.recipe = "{explicit["run.recipe"]}" sets {keys})'
+        raise ConfigError(sentence) from None
+
+
+def dotted(raw: Mapping[str, Any], section: type[msgspec.Struct] = Config) -> dict[str, Any]:
+    """Return the values of a parsed file by their dotted keys. A table that is no section is one value."""
+    sections, values = _sections(section), {}
+    for name, value in raw.items():
+        if name in sections and isinstance(value, dict):
+            values |= {f"{name}.{key}": one for key, one in dotted(value, sections[name]).items()}
+        else:
+            values[name] = value
+    return values
+
+
+def nested(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables that have these dotted keys."""
+    raw: dict[str, Any] = {}
+    for key, value in values.items():
+        for name in reversed(key.split(".")):
+            value = {name: value}
+        raw = _merged(raw, value)
+    return raw
+
+
+def values_of(config: Config) -> dict[str, Any]:
+    """Return the values of all keys as JSON has them, by their dotted keys."""
+    return dotted(msgspec.json.decode(msgspec.json.encode(config)))
+
+
+@functools.cache
+def defaults() -> Mapping[str, Any]:
+    """Return the default of every key that has one, as JSON has it."""
+    sections = {field.name: field.default for field in msgspec.structs.fields(Config)}
+    sections["model"] = ModelSection(path="")
+    return dotted(msgspec.json.decode(msgspec.json.encode(sections)))
+
+
+@functools.cache
+def _sections(section: type[msgspec.Struct]) -> dict[str, type[msgspec.Struct]]:
+    hints = get_type_hints(section).items()
+    return {name: hint for name, hint in hints if isinstance(hint, type) and issubclass(hint, msgspec.Struct)}
+
+
+def _merged(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
+    tables = [name for name in below if isinstance(below[name], dict) and isinstance(above.get(name), dict)]
+    return below | above | {name: _merged(below[name], above[name]) for name in tables}
+
+
+def _own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of all keys that have neither the value of their recipe nor, where it has none, their default."""
+    implied = {**defaults(), **recipe_keys(values)}
+    return {key: value for key, value in values.items() if key not in implied or value != implied[key]}
+
+
+def _warn_of_hidden_keys(given: Mapping[str, Any], typed: Mapping[str, Any], path: Path) -> None:
+    """Say which keys of a file take the place of those of a recipe that is named on the command line."""
+    hidden = [
+        f"{key} = {_toml(given[key])} instead of {_toml(value)}"
+        for key, value in recipe_keys(given).items()
+        if key not in typed and given.get(key, value) != value
+    ]
+    if hidden:
+        log.warning('%s has keys that win over run.recipe = "%s": %s', path, given["run.recipe"], ", ".join(hidden))
+
+
+def _check_values(value: object, names: tuple[object, ...], place: Callable[[str], str]) -> None:
+    """Raise ConfigError if `value`, which stands under `names`, is nested too deeply or has too large a number."""
+    deep = len(names) > MAX_DEPTH
+    if deep or (isinstance(value, int) and not -(2**63) <= value < 2**64):
+        key = _short(".".join(name for name in names[:3] if isinstance(name, str)))
+        raise ConfigError(f"{key} {place(key)} {TOO_DEEP if deep else 'has a whole number of more than 64 bits'}")
+    members = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list | tuple) else ()
+    for name, member in members:
+        _check_values(member, (*names, name), place)
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= MAX_QUOTED else f"{text[: MAX_QUOTED // 2]} ... {text[-MAX_QUOTED // 2 :]}"
 
 
 def _nearest(name: str, known: Sequence[str]) -> str:
@@ -193,7 +329,7 @@ def documented(config: Config) -> str:
 
 def _document(section: Any, name: str, lines: list[str]) -> None:  # noqa: ANN401
     hints = get_type_hints(type(section), include_extras=True)
-    nested: list[tuple[str, Any]] = []
+    inside: list[tuple[str, Any]] = []
     if name:
         lines += ["", f"[{name}]"]
     for field in msgspec.structs.fields(type(section)):
@@ -201,12 +337,12 @@ def _document(section: Any, name: str, lines: list[str]) -> None:  # noqa: ANN40
         entries = value if isinstance(value, dict) and _entry_type(hints[field.name]) else {}
         if isinstance(value, msgspec.Struct) or entries:
             inner = f"{name}.{field.name}".lstrip(".")
-            nested += [(f"{inner}.{entry}", one) for entry, one in entries.items()] or [(inner, value)]
+            inside += [(f"{inner}.{entry}", one) for entry, one in entries.items()] or [(inner, value)]
             continue
         (meta,) = getattr(hints[field.name], "__metadata__", (None,))
         lines.append(f"# {meta.description}" if meta is not None and meta.description else "#")
         lines.append(f"{field.name} = {_toml(value)}")
-    for key, value in nested:
+    for key, value in inside:
         _document(value, key, lines)
 
 
@@ -226,11 +362,19 @@ def apply_override(raw: dict[str, Any], override: str) -> None:
     key = key.removeprefix("--")
     if not equals or "." not in key:
         raise ConfigError(f"override {override!r} must look like --section.key=value")
+    *sections, name = key.split(".")
+    where = f"{_short(key)} on the command line"
+    if len(override) > MAX_BYTES:
+        raise ConfigError(f"{where} is larger than {MAX_BYTES >> 20} MiB, the most that is read")
     try:
-        value = tomllib.loads(f"value = {text}")["value"]
+        value = _from_toml(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
         value = text
-    *sections, name = key.split(".")
+    except RecursionError:
+        raise ConfigError(f"{where} {TOO_DEEP}") from None
+    except ValueError:
+        raise ConfigError(f"{where} has a whole number of more than 64 bits") from None
+    _check_values(value, (*sections, name), lambda _: "on the command line")
     table = raw
     for section in sections:
         table = table.setdefault(section, {})
@@ -298,7 +442,7 @@ def _sentence(error: msgspec.ValidationError, raw: dict[str, Any], source: str, 
     if own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
         names = [*map(_toml, own[1].split("|")), "a class as module:Class"]
     expected = f"expected {' or '.join(names)}" if names else text[0].lower() + text[1:]
-    return f"{key} = {_toml(value)} {place(key)}: {expected}"
+    return f"{key} = {_short(_toml(value))} {place(key)}: {expected}"
 
 
 def _with_name(key: str, raw: dict[str, Any]) -> str:

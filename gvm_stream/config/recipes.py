@@ -1,0 +1,170 @@
+"""Recipes: the keys of a method under one name, `run.recipe`. Keys that are given explicitly win.
+
+A recipe sets no paths, devices, learning rates or sizes of batches, which depend on the model and the machine. All keys
+here are dotted, and a table of options is one value.
+"""
+
+from __future__ import annotations
+
+import difflib
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from gvm_stream.config import AllocationSection, SamplingSection
+from gvm_stream.errors import ConfigError
+
+
+class Recipe(NamedTuple):
+    description: str
+    keys: Mapping[str, Any]
+
+
+_RAFT_PP = {
+    "allocation.coefficient": "raft",
+    "allocation.min_rollouts": 1,
+    "learner.advantage": "raft",
+    "learner.loss": "ppo_clip",
+    "learner.aggregate": "token_mean",
+    "learner.kl_coefficient": 1e-3,
+    "learner.kl_estimator": "k3",
+}
+_ONE_ROLLOUT = {
+    "allocation.coefficient": "reinforce",
+    "allocation.rollouts_per_prompt": 1,
+    "allocation.min_rollouts": 1,
+}
+_SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
+
+RECIPES = {
+    "recommended": Recipe(
+        "groups of four on average, few of them for solved and hopeless prompts, and many small steps",
+        {
+            "allocation.policy": "elimination",
+            "allocation.coefficient": "rloo",
+            "allocation.rollouts_per_prompt": 4,
+            "learner.advantage": "allocated",
+            "learner.loss": "pg",
+            **_SMALL_STEPS,
+        },
+    ),
+    "single": Recipe(
+        "one rollout a prompt, few for solved and hopeless prompts, and many small steps on the accepted ones",
+        {
+            "allocation.policy": "elimination",
+            **_ONE_ROLLOUT,
+            "learner.advantage": "allocated",
+            "learner.loss": "pg",
+            **_SMALL_STEPS,
+        },
+    ),
+    "gvm_raft_pp": Recipe(
+        "GVM-RAFT++ (arXiv 2505.02391): RAFT++ with the rollouts allocated for the least variance, without a pilot",
+        {
+            "allocation.policy": "gvm",
+            "allocation.options": {"alpha": 1e-3, "beta": 2.0},
+            "allocation.rollouts_per_prompt": 8,
+            **_RAFT_PP,
+            "learner.loss_options": {"low": 0.2, "high": 0.4},
+        },
+    ),
+    "reinforce_ada": Recipe(
+        "Reinforce-Ada (arXiv 2510.04996): rounds of eight rollouts until there are two right and two wrong ones",
+        {
+            "allocation.policy": "reinforce_ada_balance",
+            "allocation.shadow_uniform": 0.0,
+            "allocation.coefficient": "rloo",
+            "learner.advantage": "allocated",
+            "learner.loss": "ppo_clip",
+            "learner.loss_options": {"low": 0.2, "high": 0.28, "dual": 10.0},
+            "learner.aggregate": "token_mean",
+        },
+    ),
+    "raft_pp": Recipe(
+        "RAFT++ (arXiv 2504.11343): groups of four, and a clipped loss on the accepted rollouts",
+        {
+            "allocation.policy": "uniform",
+            "allocation.rollouts_per_prompt": 4,
+            **_RAFT_PP,
+            "learner.loss_options": {"low": 0.2, "high": 0.28},
+        },
+    ),
+    "grpo": Recipe(
+        "GRPO (arXiv 2402.03300): groups of eight with standardised rewards, a clipped loss and a KL penalty",
+        {
+            "allocation.policy": "uniform",
+            "allocation.coefficient": "rloo",
+            "allocation.rollouts_per_prompt": 8,
+            "learner.advantage": "grpo",
+            "learner.loss": "ppo_clip",
+            "learner.loss_options": {"low": 0.2, "high": 0.2},
+            "learner.aggregate": "seq_mean",
+            "learner.kl_coefficient": 0.04,
+            "learner.kl_estimator": "k3",
+        },
+    ),
+    "dapo": Recipe(
+        "DAPO (arXiv 2503.14476): groups of 16, replaced if their rewards are equal, a higher clip, a length penalty",
+        {
+            "allocation.policy": "dapo",
+            "allocation.shadow_uniform": 0.0,
+            "allocation.coefficient": "rloo",
+            "allocation.rollouts_per_prompt": 16,
+            "verifier.overlong.mode": "penalty",
+            "verifier.overlong.penalty": 0.5,  # published as 1, for rewards of -1 and 1
+            "learner.advantage": "grpo",
+            "learner.loss": "ppo_clip",
+            "learner.loss_options": {"low": 0.2, "high": 0.28, "dual": 10.0},
+            "learner.aggregate": "token_mean",
+        },
+    ),
+    "rloo": Recipe(
+        "RLOO (arXiv 2402.14740): groups of four, and the policy gradient with a leave-one-out baseline",
+        {
+            "allocation.policy": "uniform",
+            "allocation.coefficient": "rloo",
+            "allocation.rollouts_per_prompt": 4,
+            "learner.advantage": "rloo",
+            "learner.loss": "pg",
+            "learner.aggregate": "seq_sum",
+        },
+    ),
+    "distill": Recipe(
+        "on-policy distillation (arXiv 2603.25562) from learner.teacher, with one rollout a prompt",
+        {"allocation.policy": "uniform", **_ONE_ROLLOUT, "learner.loss": "distill_top_k", **_SMALL_STEPS},
+    ),
+}
+
+BELONGS_TO = {
+    "allocation.options": "allocation.policy",
+    "allocation.shadow_uniform": "allocation.policy",
+    "learner.loss_options": "learner.loss",
+    "verifier.overlong.buffer_tokens": "verifier.overlong.mode",
+    "verifier.overlong.penalty": "verifier.overlong.mode",
+}
+"""Keys of a recipe that hold only with the recipe's own value of another key."""
+OVERLONG_PARTS = 5
+"""DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
+
+
+def recipe_keys(given: Mapping[str, Any], place: str = "in the configuration") -> dict[str, Any]:
+    """Return the keys of the recipe that `given` names, as they go with the other keys in `given`, whose types need not
+    be right. Raise ConfigError if there is no such recipe; `place` says where its name stands."""
+    name = given.get("run.recipe")
+    if not name or not isinstance(name, str):
+        return {}
+    if name not in RECIPES:
+        spelled = name.lower().replace("++", "_pp").replace("-", "_")
+        nearest = difflib.get_close_matches(spelled, RECIPES, 1)
+        hint = f'did you mean "{nearest[0]}"?' if nearest else f"there are {', '.join(RECIPES)}"
+        raise ConfigError(f'run.recipe = "{name}" {place} is unknown; {hint}')
+    keys = dict(RECIPES[name].keys)
+    length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
+    if "verifier.overlong.mode" in keys and isinstance(length, int):
+        keys["verifier.overlong.buffer_tokens"] = max(1, length // OVERLONG_PARTS)
+    rollouts = given.get("allocation.rollouts_per_prompt")
+    fixed = keys["allocation.policy"] in ("uniform", "dapo")
+    if isinstance(rollouts, int | float) and rollouts > AllocationSection().max_rollouts and fixed:
+        keys["allocation.max_rollouts"] = math.ceil(rollouts)
+    replaced = {key for key, value in keys.items() if given.get(key, value) != value}
+    return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
