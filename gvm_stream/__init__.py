@@ -1,5 +1,22 @@
+"""Spend rollouts well in reinforcement learning with verifiable rewards. `train` starts a run."""
+
 import sys
+from typing import TYPE_CHECKING
 
 from gvm_stream.compat.finder import OldNames
+
+if TYPE_CHECKING:
+    from gvm_stream.api.train import TrainResult as TrainResult
+    from gvm_stream.api.train import train as train
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import `train` only when it is used: the allocator library works without the packages that it needs."""
+        if name not in ("train", "TrainResult"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from gvm_stream.api import train
+
+        return getattr(train, name)
+
 
 sys.meta_path.insert(0, OldNames())

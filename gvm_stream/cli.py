@@ -14,8 +14,12 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from gvm_stream.commands.arguments import add_config_argument, config_path, require_access
+from gvm_stream.commands.compare.commands import add_command as add_compare_command
 from gvm_stream.commands.config import add_command as add_config_command
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
+from gvm_stream.commands.export import add_command as add_export_command
+from gvm_stream.commands.export import checkpoint_of
 from gvm_stream.commands.init.commands import add_command as add_init_command
 from gvm_stream.commands.keys import add_commands as add_keys_commands
 from gvm_stream.commands.prompts import add_command as add_prompts_command
@@ -53,7 +57,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for what Python still writes at its end
         return 130
     except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS):
             raise
         sys.stderr.write(f"error: {error.strerror}{f': {error.filename}' if error.filename else ''}\n")
         return 1
@@ -98,7 +102,7 @@ def _parser() -> argparse.ArgumentParser:
         verbs.add_parser("init", help="write a configuration for your model and your data", epilog=OVERRIDES)
     )
     run = verbs.add_parser("run", help="run allocator, learner and producers on this machine", epilog=OVERRIDES)
-    run.add_argument("file", nargs="?", type=Path, help="configuration file, TOML")
+    run.add_argument("file", nargs="?", type=Path, help="configuration in TOML, or a run directory to continue")
     run.add_argument("--example", metavar="NAME", help="run an example of this package, such as arithmetic")
     run.add_argument("--resume", type=Path, metavar="DIR", help="continue the run in this directory")
     run.add_argument("--plain", action="store_true", help="print plain lines instead of live progress")
@@ -110,7 +114,7 @@ def _parser() -> argparse.ArgumentParser:
         ("producer", _producer, "run a producer; start as many as you like"),
     ):
         verb = verbs.add_parser(name, help=text, epilog=OVERRIDES)
-        verb.add_argument("--config", type=Path, required=True, metavar="FILE", help="configuration file, TOML")
+        add_config_argument(verb)
         if name == "producer":
             verb.add_argument("--name", default="", help="name of this producer (default: host and process id)")
         else:
@@ -120,8 +124,13 @@ def _parser() -> argparse.ArgumentParser:
         verb.set_defaults(command=command)
 
     evaluate = verbs.add_parser("eval", help="measure the held-out accuracy of a checkpoint", epilog=OVERRIDES)
-    evaluate.add_argument("--config", type=Path, required=True, metavar="FILE", help="configuration file, TOML")
-    evaluate.add_argument("--checkpoint", type=Path, metavar="DIR", help="model or adapter (default: model.path)")
+    add_config_argument(evaluate)
+    evaluate.add_argument(
+        "--checkpoint",
+        type=Path,
+        metavar="DIR",
+        help="model or adapter (default: the last of a run directory, or model.path)",
+    )
     evaluate.add_argument("--json", action="store_true", help="print one JSON object")
     evaluate.set_defaults(command=_eval)
 
@@ -139,6 +148,8 @@ def _parser() -> argparse.ArgumentParser:
         verbs.add_parser("status", help="print the current state of a run in progress", epilog=OVERRIDES)
     )
     add_report_command(verbs.add_parser("report", help="write an HTML page about a run that has ended"))
+    add_compare_command(verbs.add_parser("compare", help="compare runs: accuracy over tokens and time, with intervals"))
+    add_export_command(verbs.add_parser("export", help="write the model of a run for serving", epilog=OVERRIDES))
     add_rollouts_command(
         verbs.add_parser("rollouts", help="show prompts of a run with their responses and verdicts", epilog=OVERRIDES)
     )
@@ -170,6 +181,15 @@ def split_overrides(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     return rest, overrides
 
 
+def _load(path: Path, overrides: list[str]) -> Config:
+    from gvm_stream.config.file import load_config
+
+    config = load_config(path, overrides)
+    for source in filter(None, (config.model.path, config.learner.teacher)):
+        require_access(Path(source))
+    return config
+
+
 def _logging(name: str, role: str, config: Config) -> None:
     from gvm_stream.logs import set_up_logging
 
@@ -178,7 +198,6 @@ def _logging(name: str, role: str, config: Config) -> None:
 
 def _run(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.run import example_file, run
-    from gvm_stream.config.file import load_config
 
     if [options.file, options.example, options.resume].count(None) != 2:
         raise ConfigError(
@@ -189,24 +208,24 @@ def _run(options: argparse.Namespace, overrides: list[str]) -> int:
     handler = logging.StreamHandler()
     handler.setFormatter(PlainFormatter())
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
-    path = options.resume / "config.json" if options.resume else options.file or example_file(options.example)
-    return run(load_config(path, overrides), resume=options.resume, plain=options.plain)
+    resume = options.resume or (options.file if options.file and options.file.is_dir() else None)
+    path = resume / "config.json" if resume else options.file or example_file(options.example)
+    return run(_load(path, overrides), resume=resume, plain=options.plain)
 
 
 def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.broker.main import main as run_allocator
-    from gvm_stream.config.file import load_config
 
-    config = load_config(options.config, overrides)
+    config = _load(config_path(options), overrides)
+    require_access(Path(config.run.dir) / "allocator", write=True)
     _logging("allocator", "allocator", config)
     run_allocator(config, resume=options.resume, supervised=options.supervised)
     return 0
 
 
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.config.file import load_config
-
-    config = load_config(options.config, overrides)
+    config = _load(config_path(options), overrides)
+    require_access(Path(config.run.dir) / "checkpoints")
     _logging("learner", "learner", config)
     from gvm_stream.commands.preflight import preflight
     from gvm_stream.learner.main import main as run_learner
@@ -217,9 +236,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.config.file import load_config
-
-    config = load_config(options.config, overrides)
+    config = _load(config_path(options), overrides)
     _logging(options.name or "producer", "producer", config)
     from gvm_stream.producers.main import main as run_producer
 
@@ -228,10 +245,12 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _eval(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.config.file import load_config
-
-    config = load_config(options.config, overrides)
+    config = _load(config_path(options), overrides)
     from gvm_stream.commands.eval import evaluate
 
-    sys.stdout.write(evaluate(config, options.checkpoint, as_json=options.json) + "\n")
+    path = config_path(options)
+    checkpoint = options.checkpoint or (checkpoint_of(path) if path.is_dir() else None)
+    if checkpoint:
+        require_access(checkpoint)
+    sys.stdout.write(evaluate(config, checkpoint, as_json=options.json) + "\n")
     return 0

@@ -53,12 +53,18 @@ async def meanwhile(function: Callable[[], T]) -> AsyncIterator[Callable[[], Awa
         nursery.cancel_scope.cancel()
 
 
-async def set_on_signal(event: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-    """Set `event` on the first SIGINT or SIGTERM, and end the process at once on the second."""
+async def set_on_signal(
+    event: trio.Event,
+    scope: trio.CancelScope | None = None,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Set `event` on the first SIGINT or SIGTERM, and on the second cancel `scope`, or else end the process."""
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         task_status.started()
         async for number in signals:
-            if event.is_set():
+            if event.is_set() and scope:
+                scope.cancel()
+            elif event.is_set():
                 signal.signal(number, signal.SIG_DFL)
                 os.kill(os.getpid(), number)
             event.set()

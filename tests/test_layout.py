@@ -13,7 +13,7 @@ SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 TREES = {path: ast.parse(text) for path, text in SOURCES.items()}
 DOWNWARDS = (
     "compat",
-    "cli vllm_plugin",
+    "cli api vllm_plugin",
     "commands",
     "producers learner broker",
     "diagnosis",

@@ -191,8 +191,11 @@ class Broker:
             log.warning("%s %s refused: %s", hello.role, hello.name, error)
             self._send(identity, m.Refused(reason=str(error)))
             return
-        committed = self.dispatcher.state.allocator.committed_steps
-        self._send(identity, m.Welcome(run=self.run, next_step=next_step, settled=committed, weights=self.weights))
+        state = self.dispatcher.state
+        committed, steps = state.allocator.committed_steps, state.steps if state.last else None
+        self._send(
+            identity, m.Welcome(run=self.run, next_step=next_step, settled=committed, weights=self.weights, steps=steps)
+        )
         if hello.role == "producer":
             peer.last_seq = self.dispatcher.state.last_seq.get(peer.key, 0)
             self._take_over(peer, replaced, hello, now)
@@ -277,7 +280,7 @@ class Broker:
         once."""
         if not self._reporting:
             return
-        interrupted = self.stopping is not None and not self.stopping.final
+        interrupted = self.stopping is not None and (not self.stopping.final or bool(self.dispatcher.state.last))
         for peer in self._reporting.values():
             if peer.last_seq > self.dispatcher.state.last_seq.get(peer.key, 0):  # also for a message without rollouts
                 reports, peer.reports = peer.reports, []
@@ -352,11 +355,12 @@ class Broker:
         if self.stopping or self.weights is None:
             return
         learners = self.peers.of("learner")
-        trained = self.config.run.steps == allocator.committed_steps
+        steps = dispatcher.state.steps
+        trained = steps == allocator.committed_steps
         if allocator.exhausted and not trained:
             self.fail("no rollout of any prompt can be made: all prompts are quarantined (see the log)", now)
             return
-        if trained and dispatcher.state.evaluation.current is None and self.config.run.steps in self.checkpoints:
+        if trained and dispatcher.state.evaluation.current is None and steps in self.checkpoints:
             self.dispatcher.end()
             self._end(now)
             return
@@ -364,10 +368,14 @@ class Broker:
         for peer, order in dispatcher.dispatch(self.peers.of("producer"), now):
             self._send(peer.identity, order)
         # The result of the previous batch may still be on its way, or lost. The learner repeats it while it waits.
-        batch = dispatcher.batch(self.wanted) if learners and self.wanted == allocator.committed_steps else None
+        batch = (
+            dispatcher.batch(self.wanted)
+            if learners and not trained and self.wanted == allocator.committed_steps
+            else None
+        )
         if batch is not None:
             self.wanted = None
-            self._send(learners[0].identity, batch)
+            self._send(learners[0].identity, dispatcher.hand_out(batch, self.seconds(now)))
 
     def _cancel_what_is_over(self) -> None:
         """Tell producers to cancel the rollouts whose visit has ended."""
@@ -397,7 +405,8 @@ class Broker:
         if problem := self.dispatcher.state.record.hopeless(min_judged=1):
             self.fail(problem, now)
             return
-        self._begin_stop("all batches are done", now, final=True)
+        last = self.dispatcher.state.last
+        self._begin_stop(last.reason if last else "all batches are done", now, final=True)
 
     def _begin_stop(self, reason: str, now: float, *, final: bool = False) -> None:
         stop = m.Stop(reason=reason, final=final, evaluated=self.dispatcher.state.record.best())

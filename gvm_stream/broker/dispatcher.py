@@ -31,6 +31,7 @@ from gvm_stream.broker.journal import (
     AttemptResult,
     CheckpointsAdvanced,
     Entry,
+    LastBatchChosen,
     Lost,
     Reported,
     Restarted,
@@ -43,7 +44,7 @@ from gvm_stream.broker.peers import Lease, Peer
 from gvm_stream.broker.run_state import Effects, RunState, recover
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.broker.tally import Tally
-from gvm_stream.config import Config
+from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.features import features_of
 from gvm_stream.data.prompts import Prompt, PromptSet, measured, set_of
 from gvm_stream.metrics import Metrics
@@ -76,6 +77,8 @@ class Dispatcher:
         self._prompts: dict[str, Prompt] = {p.id: p for p in (*prompts.train, *prompts.heldout)}
         self._metrics = metrics
         self._max_tokens = config.sampling.max_tokens
+        self._eval_max_tokens = config.eval_sampling.max_tokens
+        self._has_budget = any(getattr(config.run, key) for key in BUDGETS)
         self._learner_measures = config.learner.energies != "off"
         """True if the learner measures gradient norms. The producers' estimates are then not used, because they are
         in another unit."""
@@ -108,7 +111,7 @@ class Dispatcher:
             recover(state, saved.snapshot, saved.journal)
             self.state.continue_from(state)
             self._entries = self._entries_per_snapshot  # the journal before this point needs the other configuration
-        if self.state.allocator.committed_steps < self._config.run.steps:
+        if self.state.allocator.committed_steps < self.state.steps:
             self.state.ended = False
         entry = Restarted()
         self.state.apply(entry)
@@ -167,11 +170,12 @@ class Dispatcher:
         for rollout, (payload, problem) in zip(rollouts, open_rollouts(rollouts), strict=True):
             rollout_id, digest = rollout.rollout_id, 0
             outcome: Outcome = rollout.outcome
-            if outcome.tokens > self._max_tokens:
-                problem = f"{outcome.tokens} tokens, sampling.max_tokens is {self._max_tokens}"
+            max_tokens = self._max_tokens if self._max_tokens == self._eval_max_tokens else self._limit(rollout_id)
+            if outcome.tokens > max_tokens:
+                problem = f"{outcome.tokens} tokens, sampling.max_tokens is {max_tokens}"
             if problem:
                 problems.append(f"work {rollout_id} of {peer.label}: {problem}")
-                outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, self._max_tokens)))
+                outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, max_tokens)))
             elif payload is not None:
                 digest = xxhash.xxh3_64_intdigest(payload.tokens)
                 assert isinstance(outcome, Scored), "only a scored rollout has a payload"
@@ -200,7 +204,9 @@ class Dispatcher:
         """End these leases, because the producer is dead or stuck. Their work can be issued again."""
         if not leases:
             return
-        items = ((lease.rollout_id, lease.attempt, min(lease.tokens, self._max_tokens)) for lease in leases)
+        items = (
+            (lease.rollout_id, lease.attempt, min(lease.tokens, self._limit(lease.rollout_id))) for lease in leases
+        )
         entry = Lost(why, tuple(items), seconds)
         effects = self.state.apply_lost(entry)
         self._note(entry)
@@ -232,6 +238,18 @@ class Dispatcher:
                 step=step, groups=tuple(map(self._train_group, groups)), evaluated=self.state.record.best()
             )
         return self._batch
+
+    def hand_out(self, batch: m.Batch, seconds: float) -> m.Batch:
+        """Return a batch as the learner gets it: marked as the last one if a budget or the target is reached."""
+        state = self.state
+        if self._has_budget and not state.last:
+            reason = state.spent(seconds, len(batch.groups)).reached(self._config.run)
+            if reason:
+                log.info("batch %d is the last: %s", batch.step, reason)
+                entry = LastBatchChosen(batch.step + 1, reason)
+                state.apply(entry)
+                self._note(entry)
+        return msgspec.structs.replace(batch, last=True) if state.last else batch
 
     def commit(self, done: m.StepDone, seconds: float) -> None:
         """Commit a batch that the learner has finished. Raise ValueError if the dispositions in `done` do not fit the
@@ -271,6 +289,9 @@ class Dispatcher:
         self._note(entry)
 
     # --- internal ---
+
+    def _limit(self, rollout_id: int) -> int:
+        return self._eval_max_tokens if kind_of(rollout_id) is SampleKind.EVALUATION else self._max_tokens
 
     def _note(self, entry: Entry) -> None:
         if not self._durable:

@@ -88,11 +88,20 @@ class RunEnded(_Entry, tag="end", frozen=True, array_like=True, gc=False):
     left."""
 
 
+class LastBatchChosen(_Entry, tag="last", frozen=True, array_like=True, gc=False):
+    """A budget or the target is reached, so the run ends after `steps` batches, which are all complete."""
+
+    steps: int
+    reason: str
+
+
 class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
     """The allocator was started again at this point."""
 
 
-Entry = Asked | Reported | Lost | WeightsPublished | Trained | CheckpointsAdvanced | RunEnded | Restarted
+Entry = (
+    Asked | Reported | Lost | WeightsPublished | Trained | CheckpointsAdvanced | RunEnded | Restarted | LastBatchChosen
+)
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)

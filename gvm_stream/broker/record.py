@@ -107,6 +107,11 @@ class Record(msgspec.Struct):
     """Number of responses judged, and of those without a verdict, when the allocator was last started again."""
     rewards: RewardHistory = msgspec.field(default_factory=RewardHistory)
 
+    @property
+    def groups(self) -> int:
+        """Number of groups in all committed batches."""
+        return sum(row.stats.groups for row in self.steps)
+
     def restarted(self) -> None:
         """Count a restart of the allocator. The verifier may have been repaired meanwhile."""
         self.restarts += 1
@@ -230,9 +235,9 @@ def build_report(
     faults: dict[str, int],
     environment: dict[str, Any],
     config: dict[str, Any],
+    epochs: float = 0.0,
 ) -> dict[str, Any]:
-    """Return the content of report.json. Accuracies are shares of successes on held-out prompts at the sampling
-    temperature."""
+    """Return the content of report.json. Accuracies are shares of successes on held-out prompts."""
     before, after = record.accuracy_at(0), record.accuracy_at(steps)
     wait = sum(row.stats.wait_seconds for row in record.steps)
     trained = [row.stats for row in record.steps if row.trained]
@@ -247,6 +252,7 @@ def build_report(
         "heldout_pass_at_k": [row and row.pass_at_k for row in (before, after)],
         "steps": len(record.steps),
         "steps_planned": steps,
+        "epochs": epochs,
         "policy_versions": len({row.version for row in record.steps if row.trained}),
         "final_version": final_version,
         "rollouts": sum(rollouts.values()),

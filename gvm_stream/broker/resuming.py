@@ -11,8 +11,9 @@ from typing import Any
 
 import msgspec
 
+from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
-from gvm_stream.config import Config
+from gvm_stream.config import BUDGETS, Config
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.files import checkpoint_folders
 
@@ -72,8 +73,11 @@ def fixed_changes(before: Config, now: Config) -> dict[str, str]:
 def nothing_left(config: Config, folder: Path) -> str:
     """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty text."""
     committed, steps = (batches_in(folder / SPOOL) or (0, 0))[0], config.run.steps
-    before = read_config(folder / "config.json")
-    if committed < steps or (before is not None and before.run.steps == steps and not _finished(folder, steps)):
+    before, report = read_config(folder / "config.json"), _finished(folder, committed)
+    budgeted = any(getattr(config.run, key) for key in BUDGETS)
+    if budgeted and report and (reason := Spent.of_report(report).reached(config.run)):
+        return f"already done: the run in {folder} has trained on {committed} batches, and {reason}"
+    if committed < steps or (before is not None and before.run.steps == steps and not report):
         return ""
     return f"already done: the run in {folder} has trained on {committed} batches, and run.steps = {steps}"
 
@@ -105,8 +109,7 @@ def check_resume(config: Config, folder: Path) -> list[str]:
     ):
         raise StreamError(
             f"{folder} cannot be continued: {spool} has lost all but {committed} batches, and the oldest "
-            f"checkpoint was "
-            f"saved after {steps[0]}; {again}"
+            f"checkpoint was saved after {steps[0]}; {again}"
         )
     before = read_config(folder / "config.json")
     if before is None:
@@ -169,9 +172,9 @@ def _moved(old: Any, new: Any) -> bool:  # noqa: ANN401
     return Path(old).name == Path(new).name and not Path(re.sub(r"(?<=\.py):.*", "", old)).exists()
 
 
-def _finished(folder: Path, steps: int) -> bool:
-    """Return whether the run has ended after `steps` batches, with a report."""
+def _finished(folder: Path, steps: int) -> dict[str, Any] | None:
+    """Return the report of the run if it has ended after `steps` batches."""
     with suppress(OSError, msgspec.DecodeError):
         report = msgspec.json.decode((folder / "report.json").read_bytes(), type=dict[str, Any])
-        return (report["outcome"], report["steps"]) == ("finished", steps)
-    return False
+        return report if (report["outcome"], report["steps"]) == ("finished", steps) else None
+    return None

@@ -26,6 +26,7 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
+from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.entropy import ADVICE, MEANING
 from gvm_stream.broker.evaluation import Evaluation
 from gvm_stream.broker.journal import (
@@ -33,6 +34,7 @@ from gvm_stream.broker.journal import (
     AttemptResult,
     CheckpointsAdvanced,
     Entry,
+    LastBatchChosen,
     Lost,
     Reported,
     Restarted,
@@ -102,7 +104,7 @@ class RunState:
             self.allocator.add(train[first:end], costs and costs[first:end], frequency=frequency, stratum=stratum)
             first = end
         self.evaluation = Evaluation(
-            heldout, self.allocator.account, config.allocation.max_attempts, config.sampling.max_tokens
+            heldout, self.allocator.account, config.allocation.max_attempts, config.eval_sampling.max_tokens
         )
         self.flaky = FlakyPrompts(config.verifier.flaky_share)
         self.record = Record()
@@ -121,6 +123,8 @@ class RunState:
         """True once the learner has published weights."""
         self.ended = False
         """True once there is nothing left to do."""
+        self.last: LastBatchChosen | None = None
+        """Set once a budget has ended the sampling for training."""
         self.lost_batches = 0
         """Number of committed batches that the spool has lost in the course of the run."""
         self._steps: dict[int, int] = {}
@@ -151,16 +155,18 @@ class RunState:
                 self.oldest_checkpoint_step = entry.step
             case RunEnded():
                 self.ended = True
+            case LastBatchChosen():
+                self.last = entry
             case Restarted():
                 self.record.restarted()
 
     def can_issue(self, version: int) -> bool:
         """Return False if `apply_asked` would find no work for a producer with policy `version` and change nothing."""
-        return self.evaluation.can_issue(version) or self.allocator.can_issue(version)
+        return self.evaluation.can_issue(version) or (not self.last and self.allocator.can_issue(version))
 
     def apply_asked(self, owner: str, slots: int, version: int) -> list[WorkItem]:
         items = self.evaluation.ask(slots, version)
-        items += self.allocator.ask(slots - len(items), version)
+        items += [] if self.last else self.allocator.ask(slots - len(items), version)
         for item in items:
             self.owners[item.rollout_id] = owner
         return items
@@ -226,6 +232,18 @@ class RunState:
 
     # --- queries ---
 
+    @property
+    def steps(self) -> int:
+        """Number of batches after which the run ends, as far as it is known."""
+        return min(self._config.run.steps, self.last.steps) if self.last else self._config.run.steps
+
+    def spent(self, seconds: float, more_groups: int = 0) -> Spent:
+        """Return how far the run has come, with `more_groups` that are not committed yet."""
+        account, groups = self.allocator.account, more_groups + self.record.groups
+        accuracy = max((row.accuracy for row in self.record.evaluations if row.samples), default=0.0)
+        tokens = account.generated - account.tokens[Disposition.EVALUATION]
+        return Spent(tokens, seconds, groups / max(1, len(self.allocator.prompts.ids)), accuracy)
+
     def lag(self, version: int, step: int) -> int:
         """Return the number of training batches between policy `version` and the policy that is trained on batch
         `step`."""
@@ -284,6 +302,7 @@ class RunState:
             "ended": self.ended,
             "steps": self._steps,
             "lost_batches": self.lost_batches,
+            "last": msgspec.to_builtins(self.last),
             "rejected": msgspec.to_builtins(self.rejected),
             **(self.methods.prompts.state_dict() if self.methods.prompts else {}),
         }
@@ -305,6 +324,7 @@ class RunState:
         self.started, self.ended = state["started"], state["ended"]
         self._steps = dict(state["steps"])
         self.lost_batches = state.get("lost_batches", 0)
+        self.last = msgspec.convert(state.get("last"), LastBatchChosen | None)
         if self.methods.prompts:
             self.methods.prompts.load_state_dict(state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
@@ -313,6 +333,8 @@ class RunState:
         """Take over the state of a run that had another configuration until now. Batches that are planned keep their
         prompts and their numbers of rollouts."""
         self.load_state_dict(before.state_dict())
+        if not self.spent(self.seconds).reached(self._config.run):
+            self.last = None
         if self.allocator.planner.two_stage != before.allocator.planner.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_unsettled()
@@ -336,7 +358,7 @@ class RunState:
             if finished is not None:
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
-                    finished, self._config.sampling.max_tokens, self.record.rewards.problem(self._config)
+                    finished, self._config.eval_sampling.max_tokens, self.record.rewards.problem(self._config)
                 )
         else:
             tell_result = self.allocator.take(rollout_id, attempt, outcome)
@@ -391,10 +413,10 @@ class RunState:
 
     def _evaluate_if_due(self, step: int, version: int) -> None:
         evaluate = self._config.eval
-        if step in (0, self._config.run.steps):
-            self.evaluation.schedule(step, version, evaluate.samples)
+        if step in (0, self.steps):
+            self.evaluation.schedule(step, version, self._config.eval_samples())
         elif evaluate.every_steps and step % evaluate.every_steps == 0:
-            self.evaluation.schedule(step, version, evaluate.curve_samples)
+            self.evaluation.schedule(step, version, self._config.eval_samples(curve=True))
 
 
 def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -> None:

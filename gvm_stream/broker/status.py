@@ -14,6 +14,7 @@ from gvm_stream.allocator.selection.census import Census, counted
 from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.record import build_report, environment
+from gvm_stream.config import BUDGETS
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, by_acceptance
@@ -81,7 +82,7 @@ def waits(broker: Broker) -> list[Waiting]:
         run("evaluation", f"evaluation after batch {current.step}: {current.left} of {current.planned} rollouts")
     if broker.wanted is not None and published:
         run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))
-    elif learners and published and committed < broker.config.run.steps:
+    elif learners and published and committed < state.steps:
         run("training", f"the learner to train on batch {committed}", str(committed))
     elif learners and published and current is None:
         run("checkpoint", "the learner to save its last checkpoint")
@@ -110,7 +111,7 @@ def status(broker: Broker, now: float) -> Status:
         run=broker.run,
         phase=phase(broker),
         step=allocator.committed_steps,
-        steps=broker.config.run.steps,
+        steps=expected_steps(broker, now),
         version=broker.version,
         seconds=round(broker.seconds(now), 1),
         rollouts=state.rollouts_trained,
@@ -139,6 +140,14 @@ def status(broker: Broker, now: float) -> Status:
     )
 
 
+def expected_steps(broker: Broker, now: float) -> int:
+    """Return the number of batches of the run, which is an estimate while a budget is not used up."""
+    state, run = broker.dispatcher.state, broker.config.run
+    if state.last or not any(getattr(run, key) for key in BUDGETS):
+        return state.steps
+    return state.spent(broker.seconds(now)).expected_steps(run, state.allocator.committed_steps)
+
+
 def comparable_gain(allocator: OnlineAllocator) -> Gain:
     """Return the gain over uniform sampling. It has no value if the policy's estimate of the gradient is biased,
     because its noise is then not comparable with that of uniform sampling, or if shadow visits are like all others."""
@@ -161,7 +170,8 @@ def report(broker: Broker, now: float) -> dict[str, Any]:
         state.record,
         outcome="failed" if broker.failure else "finished" if finished else "interrupted",
         reason=broker.failure or (stop.reason if stop else ""),
-        steps=broker.config.run.steps,
+        steps=state.steps,
+        epochs=state.spent(0.0).epochs,
         seconds=broker.seconds(now),
         tokens=account.table(),
         rollouts={disposition.value: n for disposition, n in account.rollouts.items() if n},
@@ -229,7 +239,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_ledger_conserved", float(state.conserved))
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
     metrics.set("gvm_batches_settled", allocator.committed_steps)
-    metrics.set("gvm_batches_planned", broker.config.run.steps)
+    metrics.set("gvm_batches_planned", expected_steps(broker, now))
     metrics.set("gvm_policy_version", broker.version)
     metrics.set("gvm_spool_bytes", broker.spool_bytes)
     metrics.set("gvm_spool_waiting", broker.spool_waiting)

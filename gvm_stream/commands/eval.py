@@ -67,7 +67,7 @@ def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: 
     heldout = measured(prompts.heldout, config.eval.prompts)
     make, decode = prepare_engine(config, "eval")
     make = partial(with_weights, make, config, required=checkpoint is not None or is_adapter(run.model.source))
-    asked = [prompt for prompt in heldout for _ in range(config.eval.samples)]
+    asked = [prompt for prompt in heldout for _ in range(config.eval_samples())]
     if config.environment.id:
         completions = run_process(partial(play, run, make, asked))
         verdicts = [completion.verdict or NOT_ENDED for completion in completions]
@@ -101,9 +101,11 @@ def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: 
     }
     if truncated > NEARLY_ALL * len(completions):
         ends = " or ".join(repr(tokenizer.decode([token])) for token in end_tokens) or "not known"
+        key = "eval" if config.eval.max_tokens else "sampling"
         sys.stderr.write(
-            f"warning: {truncated} of {len(completions)} responses were cut off at sampling.max_tokens = "
-            f"{config.sampling.max_tokens}; these are too few, or the model does not write its end token ({ends})\n"
+            f"warning: {truncated} of {len(completions)} responses were cut off at {key}.max_tokens = "
+            f"{config.eval_sampling.max_tokens}; these are too few, or the model does not write its end token "
+            f"({ends})\n"
         )
     if as_json:
         return msgspec.json.encode(result).decode()
@@ -136,7 +138,7 @@ def judge(
             prompt=prompt.id,
             tokens=len(completion.tokens),
             token_ids=completion.tokens.tolist() if prompt.columns else (),
-            max_tokens=config.sampling.max_tokens,
+            max_tokens=config.eval_sampling.max_tokens,
         )
         for prompt, completion in zip(prompts, completions, strict=True)
     ]
@@ -166,8 +168,9 @@ def request(config: Config, number: int, prompt: Prompt) -> Request:
     return Request(
         id=number,
         prompt_tokens=np.frombuffer(prompt.tokens, "<i4"),
-        max_tokens=config.sampling.max_tokens,
-        temperature=config.sampling.temperature,
+        max_tokens=config.eval_sampling.max_tokens,
+        temperature=config.eval_sampling.temperature,
+        top_p=config.eval_sampling.top_p,
         judged=VerifyItem(answer="", response="", columns=prompt.columns),
     )
 

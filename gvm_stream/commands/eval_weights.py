@@ -10,12 +10,11 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
+from gvm_stream.commands.export import WEIGHTS, write_model
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.models.files import ADAPTER, base_of, is_adapter, read_settings
+from gvm_stream.models.files import is_adapter
 from gvm_stream.producers.engines.base import Engine
-
-WEIGHTS = "model.safetensors"
 
 
 @contextmanager
@@ -25,7 +24,7 @@ def as_whole_model(config: Config, checkpoint: Path | None) -> Iterator[Config]:
     source = config.model.source if checkpoint is None else str(checkpoint)
     with TemporaryDirectory(prefix="gvm-stream-") as folder:
         if is_adapter(source) or config.producer.engine == "vllm-server":
-            _export(config, source, Path(folder))
+            write_model(config, source, Path(folder), config.model.dtype)
             source = folder
         producer = replace(config.producer, weights="file") if config.producer.engine == "vllm" else config.producer
         yield replace(config, model=replace(config.model, path=source, revision=""), producer=producer)
@@ -47,34 +46,3 @@ def with_weights(make: Callable[[], Engine], config: Config, *, required: bool) 
                 raise ModelError(f"{problem}; set TMPDIR to a folder that they see, or use another engine") from error
             sys.stderr.write(f"warning: {problem}; those that they have are measured\n")
     return engine
-
-
-def _export(config: Config, source: str, folder: Path) -> None:
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
-    from transformers.utils.logging import disable_progress_bar
-
-    from gvm_stream.learner.distributed import weights_of
-    from gvm_stream.learner.model import load_model
-    from gvm_stream.models.adapters import merge_adapter
-    from gvm_stream.models.description import description, write_description
-    from gvm_stream.models.loading import skeleton
-    from gvm_stream.weights.causal_lm import checkpoint_names
-
-    disable_progress_bar()
-    try:
-        base = base_of(source)
-    except ModelError as error:  # the run may have been made on another machine
-        base = base_of(config.model.source)
-        if Path(base).name != Path(read_settings(source, ADAPTER).get("base_model_name_or_path") or "").name:
-            raise
-        sys.stderr.write(f"warning: {error}; {base!r} is taken for it\n")
-    model = load_model(base, config.model.dtype, "cpu")
-    if is_adapter(source):
-        merge_adapter(model, source)
-    write_description(description(model, source), folder)
-    weights = checkpoint_names(skeleton(model.config), weights_of(model))
-    try:
-        save_file({name: tensor.contiguous() for name, tensor in weights.items()}, folder / WEIGHTS, {"format": "pt"})
-    except SafetensorError as error:
-        raise ModelError(f"the weights to evaluate cannot be written to {folder} (TMPDIR): {error}") from error

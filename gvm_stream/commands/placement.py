@@ -142,7 +142,7 @@ def _shared(
         engines = busy[gpu] - (gpu == learner)
         own = (USABLE * gpu.memory - training) / engines
         rooms.append(min(own, options.get("gpu_memory_utilization", 1.0) * gpu.memory) - fixed)
-    longest = config.data.max_prompt_tokens + config.sampling.max_tokens
+    longest = config.max_length
     cache = int(min(*rooms, cache_bytes(config, shape, config.producer.slots * longest) / devices))
     min_bytes = cache_bytes(config, shape, longest) / devices
     if cache < min_bytes:

@@ -16,7 +16,7 @@ from rich.table import Table
 from gvm_stream.broker.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.top_view import TopView, figures, title
-from gvm_stream.config import Config
+from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config
 from gvm_stream.wire.messages import Status
 
 PLAIN_INTERVAL_S = 5.0
@@ -28,15 +28,17 @@ MAX_ROWS = 8
 class Progress:
     def __init__(self, config: Config, folder: Path, *, plain: bool) -> None:
         self._config = config
-        self._console = terminal.PlainConsole(soft_wrap=True)
+        self._console = terminal.PlainConsole(soft_wrap=True, force_jupyter=False)
         self._live = None if plain or not self._console.is_terminal else Live(console=self._console, transient=True)
         self._shown_at = -PLAIN_INTERVAL_S
         self._view = TopView(config.stream.address)
         self._told: set[str] = set()
         """What has been said to be wrong with the run."""
+        budgets = "".join(f"  {key} {limit:.12g}" for key in BUDGETS if (limit := getattr(config.run, key)))
+        steps = "" if config.run.steps == UNLIMITED_STEPS else f"{config.run.steps} "
         self._console.print(
-            f"run directory {folder}  policy {config.allocation.policy}  {config.run.steps} batches of "
-            f"{config.allocation.prompts_per_step} prompts  {config.learner.advantage}/{config.learner.loss}",
+            f"run directory {folder}  policy {config.allocation.policy}  {steps}batches of "
+            f"{config.allocation.prompts_per_step} prompts  {config.learner.advantage}/{config.learner.loss}{budgets}",
         )
 
     def __enter__(self) -> Self:
@@ -86,6 +88,8 @@ class Progress:
             table.add_row("likely wrong", problem)
         table.add_row("responses", _lengths(report["history"]["steps"]))
         table.add_row("training", f"{report['steps']} batches, {report['policy_versions']} policy updates")
+        if report.get("reason", "").startswith("run."):
+            table.add_row("ended", report["reason"])
         table.add_row("rollouts", f"{report['rollouts']:,}")
         table.add_row("tokens", f"{tokens['generated']:,} generated: {dispositions}")
         table.add_row(

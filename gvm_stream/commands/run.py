@@ -17,6 +17,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -25,6 +26,7 @@ import trio
 import zmq
 
 from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, way_on
+from gvm_stream.commands.arguments import require_access
 from gvm_stream.commands.placement import Placement, described, place, visible_gpus
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.progress import Progress
@@ -40,6 +42,8 @@ log = logging.getLogger(__name__)
 
 EXAMPLES = Path(__file__).with_name("examples")
 """In a checkout, a link to its folder of that name; an installed package has copies."""
+INPUTS = "inputs"
+"""Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 STATUS_INTERVAL_S = 0.5
 MIN_ROOM = 4096
 """Number of free bytes on a disk below which a log may have been cut off."""
@@ -115,15 +119,17 @@ class Supervisor:
         self.interrupted = False
         self.problem = ""
         """Why the run ended early, if a process other than the allocator was the cause."""
-        self.exit_status = 0
+        self.exit_status = -signal.SIGKILL
+        """That of the allocator, which is killed if the run is ended at once."""
 
-    async def run(self) -> None:
+    async def run(self, embedded: bool = False) -> None:
         """Start all processes, wait until the allocator ends, and then wait for the others."""
         children = [self.allocator, self._learner, *self._producers]
         try:
             async with trio.open_nursery() as nursery:
                 interrupted = trio.Event()
-                await nursery.start(set_on_signal, interrupted)  # first, so that a signal cannot leave processes behind
+                if threading.current_thread() is threading.main_thread():  # first, so that no process is left behind
+                    await nursery.start(set_on_signal, interrupted, nursery.cancel_scope if embedded else None)
                 for child in children:
                     await child.start()
                 nursery.start_soon(self._stop_when_told, interrupted)
@@ -222,10 +228,12 @@ class Supervisor:
             log.debug("no more status: %s", leaf_error(group))
 
 
-def run(config: Config, *, resume: Path | None, plain: bool) -> int:
+def run(config: Config, *, resume: Path | None, plain: bool, embedded: bool = False) -> int:
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
     130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot go on as `config` says; nothing has
-    changed in `resume` then."""
+    changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
+    if resume:
+        require_access(resume, write=True)
     if resume and (done := nothing_left(config, resume)):
         sys.stdout.write(f"{done}\n")
         return 0
@@ -245,10 +253,12 @@ def run(config: Config, *, resume: Path | None, plain: bool) -> int:
         for line in described(placements):
             progress.note(line)
         supervisor = Supervisor(config, settings, placements, resume=resume is not None, progress=progress)
-        trio.run(supervisor.run)
+        trio.run(supervisor.run, embedded)
     report_path = folder / "report.json"
     if supervisor.interrupted and supervisor.exit_status == -signal.SIGTERM:
         progress.note("interrupted before the run began")
+        return 130
+    if supervisor.interrupted and supervisor.exit_status == -signal.SIGKILL and not supervisor.problem:
         return 130
     if supervisor.exit_status or supervisor.problem:
         problem = supervisor.problem or supervisor.allocator.last_words()
@@ -297,7 +307,7 @@ def free_folder(wanted: Path) -> Path:
     for number in range(1, 10_000):
         folder = wanted if number == 1 else wanted.with_name(f"{wanted.name}-{number}")
         try:
-            taken = folder.exists() and any(folder.iterdir())
+            taken = folder.exists() and any(path.name != INPUTS for path in folder.iterdir())
         except OSError as error:
             raise ConfigError(f'run.dir = "{folder}" cannot be used as a folder: {error.strerror}') from error
         if not taken:

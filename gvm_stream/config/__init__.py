@@ -6,7 +6,7 @@ dotted overrides and writes the error messages. `derived` returns numbers that f
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -18,7 +18,7 @@ from gvm_stream.config.data import ReasoningGymSection as ReasoningGymSection
 from gvm_stream.config.data import TrainSet as TrainSet
 from gvm_stream.config.data import data_problem
 from gvm_stream.config.environment import EnvironmentSection as EnvironmentSection
-from gvm_stream.config.learner import DEVICE
+from gvm_stream.config.learner import DEVICE, available_device
 from gvm_stream.config.learner import Aggregate as Aggregate
 from gvm_stream.config.learner import LearnerSection as LearnerSection
 from gvm_stream.config.verifier import CodeSection as CodeSection
@@ -40,6 +40,11 @@ VLLM_TEMPERATURES = (0.01, 2.0)
 """Lowest and highest temperature of vLLM. It raises lower ones to the lowest without a word, and refuses higher
 ones."""
 
+BUDGETS = ("max_generated_tokens", "max_seconds", "epochs", "target_accuracy")
+"""Keys of [run] that end a run before `run.steps`."""
+UNLIMITED_STEPS = 1_000_000
+"""`run.steps` of a run that only a budget ends."""
+
 TrackerName = Literal["tensorboard", "wandb", "trackio"]
 
 
@@ -53,7 +58,14 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
         Meta(description="Run directory. `gvm-stream run` appends -2, -3, ... if the directory already holds a run."),
     ] = "runs/default"
     seed: Annotated[int, Meta(ge=0, description="Seed of sampling, prompt order and training.")] = 0
-    steps: Annotated[int, Meta(ge=1, description="Training batches until the run is finished.")] = 100
+    steps: Annotated[
+        int,
+        Meta(
+            ge=1,
+            description="Training batches until the run is finished. If it is not given and another budget is, "
+            "there is no limit.",
+        ),
+    ] = 100
     log_format: Annotated[
         Literal["human", "json"],
         Meta(description="Format of the log lines of all processes: text for people, or one JSON object per line."),
@@ -76,6 +88,18 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
             "0: none are kept.",
         ),
     ] = 64
+    max_generated_tokens: Annotated[
+        int, Meta(ge=0, description="Budget of generated tokens, without those of evaluations. 0 means none.")
+    ] = 0
+    max_seconds: Annotated[
+        float, Meta(ge=0, description="Budget of time, which stands still while the run is stopped. 0 means none.")
+    ] = 0.0
+    epochs: Annotated[
+        float, Meta(ge=0, description="Budget of groups, in multiples of the number of training prompts. 0 means none.")
+    ] = 0.0
+    target_accuracy: Annotated[
+        float, Meta(ge=0, le=1, description="Held-out accuracy at which the run is finished. 0 means none.")
+    ] = 0.0
     recipe: Annotated[
         str,
         Meta(
@@ -205,7 +229,9 @@ class ProducerSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=
     slots: Annotated[
         int, Meta(ge=1, description="Largest number of rollouts that a producer generates at the same time.")
     ] = 256
-    device: Annotated[str, Meta(pattern=DEVICE, description="torch device of the engine.")] = "cpu"
+    device: Annotated[
+        str, Meta(pattern=DEVICE, description="torch device of the engine. auto: a GPU if there is one.")
+    ] = "cpu"
     threads: Annotated[int, Meta(ge=1, description="Number of torch threads of the engine on a CPU.")] = 1
     kv_policy: Annotated[
         Literal["recompute", "keep"],
@@ -249,6 +275,16 @@ class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     curve_samples: Annotated[
         int, Meta(ge=1, description="Samples of each prompt in the evaluations during training.")
     ] = 1
+    temperature: Annotated[
+        Annotated[float, Meta(ge=0)] | Literal["auto"],
+        Meta(description="Temperature of evaluations. 0: greedy, one sample a prompt. auto: sampling.temperature."),
+    ] = "auto"
+    top_p: Annotated[
+        float, Meta(gt=0, le=1, description="Evaluations sample from the likeliest tokens with this total probability.")
+    ] = 1.0
+    max_tokens: Annotated[
+        int, Meta(ge=0, description="Largest length of a response in evaluations. 0: sampling.max_tokens.")
+    ] = 0
 
 
 class MetricsSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -271,6 +307,14 @@ class MetricsSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=T
     ] = ()
 
 
+class Sampling(NamedTuple):
+    """How a rollout is sampled."""
+
+    temperature: float
+    max_tokens: int
+    top_p: float = 1.0
+
+
 class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     run: RunSection = RunSection()
     model: ModelSection
@@ -286,6 +330,9 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     metrics: MetricsSection = MetricsSection()
 
     def __post_init__(self) -> None:
+        for name, section in (("learner", self.learner), ("producer", self.producer)):
+            if section.device == "auto":
+                msgspec.structs.force_setattr(self, name, msgspec.structs.replace(section, device=available_device()))
         if self.model.dtype == "auto":
             dtype = "bfloat16" if self.learner.device.startswith("cuda") else "float32"
             msgspec.structs.force_setattr(self, "model", msgspec.structs.replace(self.model, dtype=dtype))
@@ -298,6 +345,7 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
             raise ValueError(error.args[0]) from error
         self._check_allocation(methods)
         self._check_engine()
+        self._check_evaluation()
         if self.stream.silence_s < 3 * self.stream.heartbeat_s:
             raise ValueError(
                 f"stream.silence_s = {self.stream.silence_s:g} must be at least three times stream.heartbeat_s = "
@@ -319,11 +367,52 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 f"{self.verifier.timeout_s:g}: a slow program would be Unscorable, not wrong"
             )
         overlong = self.verifier.overlong
-        if overlong.mode == "penalty" and overlong.buffer_tokens > self.sampling.max_tokens:
+        for key, max_tokens in (("sampling", self.sampling.max_tokens), ("eval", self.eval_sampling.max_tokens)):
+            if overlong.mode == "penalty" and overlong.buffer_tokens > max_tokens:
+                raise ValueError(
+                    f"verifier.overlong.buffer_tokens = {overlong.buffer_tokens} must not be above {key}.max_tokens = "
+                    f"{max_tokens}"
+                )
+
+    @property
+    def eval_sampling(self) -> Sampling:
+        own, training = self.eval, self.sampling
+        temperature = training.temperature if own.temperature == "auto" else own.temperature
+        return Sampling(temperature, own.max_tokens or training.max_tokens, own.top_p)
+
+    @property
+    def max_length(self) -> int:
+        """Largest number of tokens of a prompt and its response."""
+        return self.data.max_prompt_tokens + max(self.sampling.max_tokens, self.eval.max_tokens)
+
+    def eval_samples(self, *, curve: bool = False) -> int:
+        """Return the number of samples of each prompt in an evaluation, or in one during training."""
+        return 1 if self.eval.temperature == 0 else self.eval.curve_samples if curve else self.eval.samples
+
+    def _check_evaluation(self) -> None:
+        own, plain, (low, high) = self.eval, EvalSection(), VLLM_TEMPERATURES
+        for key in ("top_p", "samples", "curve_samples") if own.temperature == 0 else ():
+            if getattr(own, key) not in (1, getattr(plain, key)):
+                raise ValueError(
+                    f"eval.{key} = {getattr(own, key):g} must be 1 with eval.temperature = 0: there is only one greedy "
+                    "response to a prompt"
+                )
+        if (
+            self.producer.uses_vllm
+            and own.temperature != "auto"
+            and own.temperature
+            and not low <= own.temperature <= high
+        ):
             raise ValueError(
-                f"verifier.overlong.buffer_tokens = {overlong.buffer_tokens} must not be above sampling.max_tokens = "
-                f"{self.sampling.max_tokens}"
+                f"eval.temperature = {own.temperature:g} must be 0 or lie between {low:g} and {high:g} for vLLM"
             )
+        if self.run.target_accuracy and not own.every_steps:
+            raise ValueError(
+                f"run.target_accuracy = {self.run.target_accuracy:g} needs evaluations during training, and "
+                "eval.every_steps = 0 means none; expected 1 or more"
+            )
+        if self.run.steps == UNLIMITED_STEPS and self.learner.schedule == "cosine":
+            raise ValueError('learner.schedule = "cosine" needs run.steps, the batch at which the learning rate is 0')
 
     def _check_environment(self) -> None:
         environment, data = self.environment, self.data

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -11,7 +12,17 @@ from gvm_stream.estimators import KlEstimator as KlEstimator
 from gvm_stream.models.files import with_revision
 
 Aggregate = Literal["seq_sum", "seq_mean", "seq_const", "token_mean", "delta_l"]
-DEVICE = r"^(cpu|cuda(:\d+)?)$"
+DEVICE = r"^(auto|cpu|cuda(:\d+)?)$"
+
+
+def available_device() -> str:
+    """Return what the device `auto` stands for here. torch, whose import takes seconds, is asked only if there is a
+    driver: that of NVIDIA, of AMD, or of Windows for Linux."""
+    if not any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg"))):
+        return "cpu"
+    import torch
+
+    return "cuda" if torch.cuda.device_count() else "cpu"
 
 
 class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -273,7 +284,9 @@ class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "far less memory."
         ),
     ] = False
-    device: Annotated[str, Meta(pattern=DEVICE, description="torch device of the learner.")] = "cpu"
+    device: Annotated[
+        str, Meta(pattern=DEVICE, description="torch device of the learner. auto: a GPU if there is one.")
+    ] = "cpu"
     threads: Annotated[int, Meta(ge=1, description="Number of torch threads of the learner on a CPU.")] = 1
     checkpoint_every: Annotated[
         int, Meta(ge=1, description="Number of batches between checkpoints. One more is saved at the end.")

@@ -28,11 +28,11 @@ class BestModel:
         """`steps` is the number of batches of the run. `describe` writes the model's configuration and its tokenizer to
         a folder."""
         self._held, self._folder = run / "weights", run / "checkpoints" / "best"
-        self._every, self._steps, self._describe = evaluation.every_steps, steps, describe
+        self._every, self.steps, self._describe = evaluation.every_steps, steps, describe
 
     def published(self, step: int, path: Path) -> None:
         """Hold the weights at `path` if they will be evaluated. They were trained on `step` batches."""
-        if step and (step == self._steps or (self._every and step % self._every == 0)):
+        if step and (step == self.steps or (self._every and step % self._every == 0)):
             held = self._name(step)
             try:
                 held.unlink(missing_ok=True)

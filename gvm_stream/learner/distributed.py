@@ -178,12 +178,15 @@ class SharedFeed:
     def __init__(self, feed: Feed | None, ranks: Ranks) -> None:
         """`feed` is given on rank 0 only."""
         self._feed, self._ranks = feed, ranks
+        self.steps: int | None = None
+        """`Welcome.steps`, after `join`."""
         self.problem: StreamError | None = None
         """The error that ended the batches, if it was one; only on rank 0."""
 
     def join(self) -> tuple[int, int]:
         """Call `Feed.join` and return the batch to start with and the number of committed batches."""
         welcome = self._feed.join() if self._feed else None
+        self.steps = self._ranks.share(welcome.steps if welcome else None)
         return self._ranks.share((welcome.next_step, welcome.settled) if welcome else (0, 0))
 
     def batch(self, step: int) -> Batch | None:

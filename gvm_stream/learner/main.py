@@ -171,6 +171,7 @@ class Learner:
         root = Path(config.run.dir)
         self._config, self._feed, self._metrics, self._committed = config, feed, metrics, committed
         self._track, self._ranks = track, ranks
+        self._steps = feed.steps or config.run.steps
         checkpoint = checkpoints[0] if checkpoints else None
         source = str(checkpoint.path) if checkpoint else config.model.source
         model = load_and_shard(source, config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
@@ -186,7 +187,7 @@ class Learner:
             failed=feed.interrupt,  # the allocator may be waiting for this checkpoint, and the learner for it
             chat_template=config.data.chat_template,
         )
-        self._best = BestModel(root, config.eval, config.run.steps, self._saver.describe)
+        self._best = BestModel(root, config.eval, self._steps, self._saver.describe)
         self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.published)
         self._step = self._saved = 0
         self._recent: deque[StepStats] = deque(maxlen=SEVERAL)
@@ -201,27 +202,29 @@ class Learner:
             self._step = self._saved = checkpoint.step
             self._version = max(self._version, checkpoint.version)
             log.info("continuing from %s", checkpoint.path)
-        saves = math.ceil((config.run.steps - self._step) / config.learner.checkpoint_every)
+        saves = math.ceil((self._steps - self._step) / config.learner.checkpoint_every)
         self._saver.rehearse(self._trainer.state_dict(), saves)
         if self._step < committed:
             log.info("batches %d to %d are trained on again", self._step, committed - 1)
 
     def run(self) -> None:
-        feed, steps = self._feed, self._config.run.steps
+        feed = self._feed
         if self._step == self._committed:
             self._publish()
-        while self._step < steps:
+        while self._step < self._steps:
             asked_at = time.monotonic()
             batch = feed.batch(self._step)
             if batch is None:
                 break
+            if batch.last:
+                self._steps = self._best.steps = batch.step + 1
             if self._ranks.first:
                 self._best.evaluated(batch.evaluated)
             self._train(batch, time.monotonic() - asked_at)
-            if self._step % self._config.learner.checkpoint_every == 0 or self._step == steps:
+            if self._step % self._config.learner.checkpoint_every == 0 or self._step == self._steps:
                 self._save()
         self._publisher.wait()
-        if self._step == steps and not feed.problem:
+        if self._step == self._steps and not feed.problem:
             feed.wait_for_stop()
         if self._saved < self._step:
             self._save()
@@ -270,7 +273,7 @@ class Learner:
 
     @property
     def _at_the_end(self) -> bool:
-        return self._step == self._config.run.steps
+        return self._step == self._steps
 
     def _publish(self) -> None:
         """Publish the weights as a new version. The last version is only evaluated, so the average is published if

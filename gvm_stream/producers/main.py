@@ -119,16 +119,12 @@ def _self_test(config: Config) -> Callable[[Engine, Path], None] | None:
         return None
     from gvm_stream.producers.self_test import self_test
 
-    return partial(self_test, model_path=config.model.source, dtype=config.model.dtype, max_length=_max_length(config))
-
-
-def _max_length(config: Config) -> int:
-    return config.data.max_prompt_tokens + config.sampling.max_tokens
+    return partial(self_test, model_path=config.model.source, dtype=config.model.dtype, max_length=config.max_length)
 
 
 def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
     path, producer = config.model.source, config.producer
-    max_length = _max_length(config)
+    max_length = config.max_length
     if producer.engine == "vllm":
         from gvm_stream.producers.engines.vllm.engine import VllmEngine, nccl_weights, start_vllm
         from gvm_stream.weights.causal_lm import expected_shapes

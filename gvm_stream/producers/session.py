@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
-from gvm_stream.config import Config
+from gvm_stream.config import Config, Sampling
 from gvm_stream.errors import ModelError
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S, Health
@@ -27,7 +27,7 @@ from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.weight_updates import WeightUpdates
-from gvm_stream.sample import kind_of
+from gvm_stream.sample import SampleKind, kind_of
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource
@@ -177,9 +177,11 @@ class Session:
         if not orders:
             return
         now = trio.current_time()
-        sampling = self._config.sampling
-        requests = []
+        config, requests = self._config, []
+        training, evaluation = Sampling(config.sampling.temperature, config.sampling.max_tokens), config.eval_sampling
         for order in orders:
+            kind = kind_of(order.rollout_id)
+            sampling = evaluation if kind is SampleKind.EVALUATION else training
             judged = VerifyItem(
                 answer=order.answer,
                 response="",
@@ -198,7 +200,8 @@ class Session:
                     max_tokens=sampling.max_tokens,
                     temperature=sampling.temperature,
                     judged=judged,
-                    kind=kind_of(order.rollout_id),
+                    top_p=sampling.top_p,
+                    kind=kind,
                     attempt=order.attempt,
                     submitted_at=now,
                 )
@@ -375,4 +378,4 @@ class Session:
         )
 
     def _tokens_of(self, rollout_id: int) -> int:
-        return min(self._engine.progress.get(rollout_id, 0), self._config.sampling.max_tokens)
+        return min(self._engine.progress.get(rollout_id, 0), self._requests[rollout_id].max_tokens)

@@ -273,6 +273,8 @@ class Welcome(Message, tag="welcome", frozen=True, kw_only=True):
     handed out again, and the learner publishes nothing before it has trained on them."""
     weights: WeightsInfo | None
     """Newest published weights; None if the learner has not published any."""
+    steps: int | None = None
+    """Number of batches after which the run ends, if a budget has set it."""
 
 
 class Unknown(Message, tag="unknown", frozen=True, kw_only=True):
@@ -397,6 +399,8 @@ class Batch(Message, tag="batch", frozen=True, kw_only=True):
     groups: tuple[TrainGroup, ...]
     evaluated: Evaluated | None = None
     """None before the first evaluation of trained weights."""
+    last: bool = False
+    """True if a budget ends the run after this batch."""
 
 
 class Stop(Message, tag="stop", frozen=True, kw_only=True):

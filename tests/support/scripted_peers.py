@@ -300,7 +300,7 @@ class Learner(Peer):
         super().hear(message)
         match message:
             case m.Welcome() if self.welcome is None:
-                self.welcome = message
+                self.welcome, self.steps = message, message.steps or self.stage.config.run.steps
                 self.model = list(self.stage.checkpoints[message.next_step])
                 self.publish()
                 self.ask()
@@ -322,16 +322,17 @@ class Learner(Peer):
         self.ask()
 
     def ask(self) -> None:
-        if self.welcome is not None and len(self.model) < self.stage.config.run.steps:
+        if self.welcome is not None and len(self.model) < self.steps:
             self.waiting = len(self.model)
             self.say(m.BatchRequest(step=self.waiting))
 
     def train(self, batch: m.Batch) -> None:
-        self.model.append(batch)
+        self.model.append(msgspec.structs.replace(batch, last=False))
+        self.steps = len(self.model) if batch.last else self.steps
         self.publish()
         self._unacked[batch.step] = done(batch, self.version)
         self.say(self._unacked[batch.step])
-        if len(self.model) % 2 == 0 or len(self.model) == self.stage.config.run.steps:
+        if len(self.model) % 2 == 0 or len(self.model) == self.steps:
             self.save()
         self.waiting = None
         self.ask()

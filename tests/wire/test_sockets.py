@@ -241,7 +241,13 @@ def test_nothing_in_the_package_reads_bytes_in_a_way_that_can_run_code() -> None
     found = {path.name: list(unsafe(ast.parse(path.read_text()))) for path in package.rglob("*.py")}
     assert len(found) > 50
     # Compiled tests go into the sandbox, which is there to run code. What comes out of it is JSON.
-    assert {name: what for name, what in found.items() if what} == {"judge.py": ["marshal"], "runner.py": ["marshal"]}
+    # A script's reward functions are written as a module, which is imported like any other of the user.
+    assert {name: what for name, what in found.items() if what} == {
+        "judge.py": ["marshal"],
+        "runner.py": ["marshal"],
+        "inputs.py": ["cloudpickle"],
+    }
+    assert "cloudpickle.load" not in (package / "api" / "inputs.py").read_text()
     assert "marshal.load" not in (package / "verify" / "code" / "judge.py").read_text()
 
 

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from gvm_stream.commands.arguments import add_config_argument, config_path
 from gvm_stream.errors import plain
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ Check = Callable[[], "Finding"]
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream doctor`."""
     parser.description = DESCRIPTION
-    parser.add_argument("--config", type=Path, metavar="FILE", help="configuration file, TOML")
+    add_config_argument(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.set_defaults(command=_doctor)
 
@@ -86,7 +87,7 @@ def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.config.rules import check_settings
 
     escape_foreign_characters()
-    config = load_config(options.config, overrides) if options.config else None
+    config = load_config(config_path(options), overrides) if options.file or options.config else None
     if config is not None:
         check_settings(config)
     findings: dict[str, Finding] = {}

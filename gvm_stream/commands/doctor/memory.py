@@ -59,7 +59,7 @@ def memory(config: Config) -> Finding:
 
 def needs(config: Config, shape: Shape) -> str:
     """Return what learner and engine take, as text."""
-    training, longest = learner_memory(config, shape), config.data.max_prompt_tokens + config.sampling.max_tokens
+    training, longest = learner_memory(config, shape), config.max_length
     cache = cache_bytes(config, shape, config.producer.slots * longest)
     return (
         f"the learner needs {gib(training.total)} ({gib(training.state)} for weights, gradients and AdamW, "

@@ -41,6 +41,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int = 0
     submitted_at: float = 0.0
     """These three are the producer's own notes. Engines ignore them."""
+    top_p: float = 1.0
+    """Sample only from the likeliest tokens with this total probability. Only evaluations do; their log-probs are not
+    used."""
 
 
 class Completion(msgspec.Struct, frozen=True, kw_only=True):

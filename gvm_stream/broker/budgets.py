@@ -1,0 +1,36 @@
+"""Says whether a run has used up a budget, or reached its target, before `run.steps`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from gvm_stream.config import BUDGETS, RunSection
+
+
+class Spent(NamedTuple):
+    """How far a run has come, in the order of `BUDGETS`."""
+
+    tokens: int
+    seconds: float
+    epochs: float
+    accuracy: float
+    """The highest of all evaluations."""
+
+    @classmethod
+    def of_report(cls, report: Mapping[str, Any]) -> Spent:
+        tokens, evaluations = report["tokens"], report["history"]["evaluations"]
+        accuracy = max((row["accuracy"] or 0.0 for row in evaluations), default=0.0)
+        return cls(tokens["generated"] - tokens["evaluation"], report["seconds"], report.get("epochs", 0.0), accuracy)
+
+    def reached(self, run: RunSection) -> str:
+        """Return which budget or target is reached, or an empty text."""
+        limits = ((key, getattr(run, key), spent) for key, spent in zip(BUDGETS, self, strict=True))
+        return next((f"run.{key} = {limit:.12g} is reached" for key, limit, spent in limits if 0 < limit <= spent), "")
+
+    def expected_steps(self, run: RunSection, steps: int) -> int:
+        """Return after how many batches the run will end at its pace so far, given that it has made `steps`."""
+        limits = (run.max_generated_tokens, run.max_seconds, run.epochs)
+        ends = [math.ceil(steps * limit / spent) for limit, spent in zip(limits, self, strict=False) if limit and spent]
+        return min([run.steps, *(max(end, steps + 1) for end in ends if steps)])
