@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from gvm_stream.config import Config
 from gvm_stream.config.rules import check_models, check_settings, check_user_classes, models_of
+from gvm_stream.config.unused import unused_keys
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import is_adapter, text_settings
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
+
+log = logging.getLogger(__name__)
 
 TESTED = {
     *("llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_next", "gemma2", "gemma3_text"),
@@ -23,8 +27,8 @@ TESTED = {
 
 
 def preflight(config: Config, *, learner_only: bool = False) -> None:
-    """Raise ConfigError if settings and models do not go together. A learner's machine need not have the user's
-    policy, verifier and engine."""
+    """Raise ConfigError if settings and models do not go together, and warn of keys without effect. A learner's
+    machine need not have the user's policy, verifier and engine."""
     try:
         check_settings(config)
         check_models(config)
@@ -47,6 +51,8 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
                 _assemble(config, key, source)
     except ModelError as error:
         raise ConfigError(error.args[0]) from error
+    for sentence in unused_keys(config):
+        log.warning("%s", sentence)
 
 
 def _skeleton(source: str) -> PreTrainedModel | None:

@@ -18,8 +18,8 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from gvm_stream.config import Config, ModelSection
-from gvm_stream.config.recipes import recipe_keys
+from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
+from gvm_stream.config.recipes import check_recipe, recipe_keys
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError, plain
 from gvm_stream.files import read_limited
@@ -126,14 +126,14 @@ def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
     if os.path.isdir(path):
         if os.access(path, os.X_OK) and not os.path.exists(path / "config.json"):
             raise ConfigError(f"{path} is a folder without config.json; expected a TOML file or the directory of a run")
-        return load_config(path / "config.json", [f"run.dir={_toml(str(path))}", *overrides])
+        return load_config(path / "config.json", [f"run.dir={toml_value(str(path))}", *overrides])
     raw, typed = _read(path), dict[str, Any]()
     for override in overrides:
         apply_override(typed, override)
     recipe = dotted(typed).get("run.recipe")
     switched = recipe not in (None, dotted(raw).get("run.recipe"))
     if switched and path.suffix == ".json":  # it has every key, so that another recipe would set none
-        raw = nested(_own_keys(dotted(raw)))
+        raw = nested(own_keys(dotted(raw)))
     for override in overrides:
         apply_override(raw, override)
     config = _resolve_paths(parse_config(raw, str(path), overrides), path.parent)
@@ -189,8 +189,9 @@ def parse_config(raw: dict[str, Any], source: str, overrides: Sequence[str] = ()
     for key, value in _not_finite(raw, ""):
         raise ConfigError(f"{key} = {value} {place(key)}: expected a finite number")
     explicit = dotted(raw)
-    recipe = recipe_keys(explicit, place("run.recipe"))
-    raw = _merged(copy.deepcopy(nested(recipe)), raw)
+    check_recipe(explicit.get("run.recipe"), place("run.recipe"))
+    recipe = recipe_keys(explicit)
+    raw = _merged(copy.deepcopy(nested(implied_keys(explicit))), raw)
     try:
         return msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:
@@ -204,7 +205,7 @@ def parse_config(raw: dict[str, Any], source: str, overrides: Sequence[str] = ()
 
 def dotted(raw: Mapping[str, Any], section: type[msgspec.Struct] = Config) -> dict[str, Any]:
     """Return the values of a parsed file by their dotted keys. A table that is no section is one value."""
-    sections, values = _sections(section), {}
+    sections, values = _sections(section), dict[str, Any]()
     for name, value in raw.items():
         if name in sections and isinstance(value, dict):
             values |= {f"{name}.{key}": one for key, one in dotted(value, sections[name]).items()}
@@ -230,7 +231,7 @@ def values_of(config: Config) -> dict[str, Any]:
 
 @functools.cache
 def defaults() -> Mapping[str, Any]:
-    """Return the default of every key that has one, as JSON has it."""
+    """Return the default of every key as JSON has it, and an empty `model.path`."""
     sections = {field.name: field.default for field in msgspec.structs.fields(Config)}
     sections["model"] = ModelSection(path="")
     return dotted(msgspec.json.decode(msgspec.json.encode(sections)))
@@ -247,16 +248,22 @@ def _merged(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
     return below | above | {name: _merged(below[name], above[name]) for name in tables}
 
 
-def _own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of all keys that have neither the value of their recipe nor, where it has none, their default."""
-    implied = {**defaults(), **recipe_keys(values)}
+def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that keys have in place of their defaults, because of the recipe or a budget in `given`."""
+    budget = any(given.get(f"run.{key}") for key in BUDGETS)
+    return recipe_keys(given) | ({"run.steps": UNLIMITED_STEPS} if budget else {})
+
+
+def own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of all keys that would have another value if they were left out."""
+    implied = {**defaults(), **implied_keys(values)}
     return {key: value for key, value in values.items() if key not in implied or value != implied[key]}
 
 
 def _warn_of_hidden_keys(given: Mapping[str, Any], typed: Mapping[str, Any], path: Path) -> None:
     """Say which keys of a file take the place of those of a recipe that is named on the command line."""
     hidden = [
-        f"{key} = {_toml(given[key])} instead of {_toml(value)}"
+        f"{key} = {toml_value(given[key])} instead of {toml_value(value)}"
         for key, value in recipe_keys(given).items()
         if key not in typed and given.get(key, value) != value
     ]
@@ -282,7 +289,7 @@ def _short(text: str) -> str:
 def _nearest(name: str, known: Sequence[str]) -> str:
     """Return the key that is meant by `name`, or an empty string. `known` are the keys of the section in which it
     stands; a key of another section is meant only if it has this very name."""
-    sections = msgspec.structs.fields(Config)
+    sections = sorted(msgspec.structs.fields(Config), key=lambda section: section.name != "eval")  # later ones win
     keys = {
         key.name: f"{section.name}.{key.name}" for section in sections for key in msgspec.structs.fields(section.type)
     }
@@ -311,7 +318,7 @@ def shared_config_of(config: Config) -> dict[str, str]:
     values["model.path"] = Path(config.model.path).name
     content = model_content(config.model.source, config.data.chat_template)
     if config.environment.id:  # producers apply the template themselves
-        content["data.chat_template_kwargs"] = _toml(dict(sorted(config.data.chat_template_kwargs.items())))
+        content["data.chat_template_kwargs"] = toml_value(dict(sorted(config.data.chat_template_kwargs.items())))
     return values | {MODEL + what: text for what, text in content.items()}
 
 
@@ -341,16 +348,19 @@ def _document(section: Any, name: str, lines: list[str]) -> None:  # noqa: ANN40
             continue
         (meta,) = getattr(hints[field.name], "__metadata__", (None,))
         lines.append(f"# {meta.description}" if meta is not None and meta.description else "#")
-        lines.append(f"{field.name} = {_toml(value)}")
+        lines.append(f"{field.name} = {toml_value(value)}")
     for key, value in inside:
         _document(value, key, lines)
 
 
-def _toml(value: Any) -> str:  # noqa: ANN401
+def toml_value(value: Any, *, short: bool = False) -> str:  # noqa: ANN401
+    """Return a value as TOML writes it, or as a message quotes it if it is to be `short`."""
+    if short:
+        return _short(toml_value(value))
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{_toml(k)} = {_toml(v)}" for k, v in value.items()) + "}"
+        return "{" + ", ".join(f"{toml_value(k)} = {toml_value(v)}" for k, v in value.items()) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(_toml(v) for v in value) + "]"
+        return "[" + ", ".join(toml_value(v) for v in value) + "]"
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     return plain(msgspec.json.encode(value).decode())
@@ -425,7 +435,9 @@ def _sentence(error: msgspec.ValidationError, raw: dict[str, Any], source: str, 
         found = raw
         for part in table.rstrip("`").split("."):
             found = found[part]
-        return f"{table.rstrip('`')} {place(table)} has the names {_toml(list(found))}: {text[0].lower() + text[1:]}"
+        return (
+            f"{table.rstrip('`')} {place(table)} has the names {toml_value(list(found))}: {text[0].lower() + text[1:]}"
+        )
     key = _with_name(where.rstrip("`").lstrip("."), raw)
     _, missing, name = text.partition(" missing required field ")
     if missing:
@@ -438,11 +450,11 @@ def _sentence(error: msgspec.ValidationError, raw: dict[str, Any], source: str, 
         value = value.get(part) if isinstance(value, dict) else value
         hint = _entry_type(hint) or get_type_hints(hint).get(part, hint)
     allowed = get_args(hint) if get_origin(hint) is Literal else ()
-    names = [_toml(one) for one in allowed]
+    names = [toml_value(one) for one in allowed]
     if own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
-        names = [*map(_toml, own[1].split("|")), "a class as module:Class"]
+        names = [*map(toml_value, own[1].split("|")), "a class as module:Class"]
     expected = f"expected {' or '.join(names)}" if names else text[0].lower() + text[1:]
-    return f"{key} = {_short(_toml(value))} {place(key)}: {expected}"
+    return f"{key} = {toml_value(value, short=True)} {place(key)}: {expected}"
 
 
 def _with_name(key: str, raw: dict[str, Any]) -> str:

@@ -147,24 +147,30 @@ OVERLONG_PARTS = 5
 """DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
 
 
-def recipe_keys(given: Mapping[str, Any], place: str = "in the configuration") -> dict[str, Any]:
-    """Return the keys of the recipe that `given` names, as they go with the other keys in `given`, whose types need not
-    be right. Raise ConfigError if there is no such recipe; `place` says where its name stands."""
-    name = given.get("run.recipe")
-    if not name or not isinstance(name, str):
-        return {}
-    if name not in RECIPES:
-        spelled = name.lower().replace("++", "_pp").replace("-", "_")
-        nearest = difflib.get_close_matches(spelled, RECIPES, 1)
+def check_recipe(name: object, place: str) -> None:
+    """Raise ConfigError if `name` is the text of no recipe. `place` says where it stands."""
+    if name and isinstance(name, str) and name not in RECIPES:
+        nearest = difflib.get_close_matches(name.lower().replace("++", "_pp").replace("-", "_"), RECIPES, 1)
         hint = f'did you mean "{nearest[0]}"?' if nearest else f"there are {', '.join(RECIPES)}"
-        raise ConfigError(f'run.recipe = "{name}" {place} is unknown; {hint}')
+        raise ConfigError(f'run.recipe = "{name[:200]}" {place} is unknown; {hint}')
+
+
+def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of the recipe that `given` names, as they go with the other keys in `given`, whose values need
+    not be valid."""
+    name = given.get("run.recipe")
+    if not isinstance(name, str) or name not in RECIPES:
+        return {}
     keys = dict(RECIPES[name].keys)
+    if given.get("environment.id"):  # it judges its rollouts itself
+        keys = {key: value for key, value in keys.items() if not key.startswith("verifier.")}
     length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
-    if "verifier.overlong.mode" in keys and isinstance(length, int):
-        keys["verifier.overlong.buffer_tokens"] = max(1, length // OVERLONG_PARTS)
+    in_evaluations = given.get("eval.max_tokens") or length
+    if "verifier.overlong.mode" in keys and isinstance(length, int) and isinstance(in_evaluations, int):
+        keys["verifier.overlong.buffer_tokens"] = max(1, min(length // OVERLONG_PARTS, in_evaluations))
     rollouts = given.get("allocation.rollouts_per_prompt")
     fixed = keys["allocation.policy"] in ("uniform", "dapo")
-    if isinstance(rollouts, int | float) and rollouts > AllocationSection().max_rollouts and fixed:
+    if fixed and isinstance(rollouts, int | float) and AllocationSection().max_rollouts < rollouts < math.inf:
         keys["allocation.max_rollouts"] = math.ceil(rollouts)
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}

@@ -111,10 +111,11 @@ def check_engine_options(options: Mapping[str, Any]) -> None:
 
 def check_room(config: Config, window: int | None) -> None:
     """The longest prompt and the longest response together must fit the context window of the model."""
-    prompt, response = config.data.max_prompt_tokens, config.sampling.max_tokens
+    key = "eval" if config.eval.max_tokens > config.sampling.max_tokens else "sampling"
+    prompt, response = config.data.max_prompt_tokens, getattr(config, key).max_tokens
     if window is not None and prompt + response > window and "hf_overrides" not in config.producer.engine_options:
         raise ConfigError(
-            f"data.max_prompt_tokens = {prompt} and sampling.max_tokens = {response} make {prompt + response} tokens, "
+            f"data.max_prompt_tokens = {prompt} and {key}.max_tokens = {response} make {prompt + response} tokens, "
             f"but the context window of model.path = {config.model.path!r} has {window}"
         )
 
@@ -196,8 +197,6 @@ def check_template(config: Config) -> None:
 def _check_adapter(config: Config) -> None:
     """An adapter that is trained on keeps its form."""
     learner, adapter = config.learner, read_settings(config.model.source, ADAPTER)
-    if not learner.lora_rank and (learner.lora_targets or learner.lora_alpha != LearnerSection().lora_alpha):
-        log.warning("learner.lora_targets and learner.lora_alpha have no effect with learner.lora_rank = 0")
     if not adapter or not learner.lora_rank:
         return
     what = f"model.path = {config.model.path!r} is an adapter with"

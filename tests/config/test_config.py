@@ -129,7 +129,7 @@ def test_a_wrong_value_is_said_to_stand_where_it_does(file: Path) -> None:
         (minimal(allocation={"prior": [1]}), "allocation.prior = [1] in a.toml: expected `array` of length 2, got 1"),
         (
             minimal(learner={"device": "gpu"}),
-            "learner.device = \"gpu\" in a.toml: expected `str` matching regex '^(cpu|cuda(:\\\\d+)?)$'",
+            "learner.device = \"gpu\" in a.toml: expected `str` matching regex '^(auto|cpu|cuda(:\\\\d+)?)$'",
         ),
         (minimal(run=3), "run = 3 in a.toml: expected `object`, got `int`"),
         (minimal(learner={"lr": float("nan")}), "learner.lr = nan in a.toml: expected a finite number"),
@@ -234,7 +234,7 @@ def test_an_override_below_a_value_or_of_an_unknown_key_is_refused(file: Path) -
 
 @pytest.mark.parametrize(
     ("content", "sentence"),
-    [(b"[run\n", "cannot be understood"), (b"\xff\xfe", "cannot be understood"), (None, "does not exist")],
+    [(b"[run\n", "cannot be understood"), (b"\n\xe4", "UTF-8 in line 2"), (None, "does not exist")],
 )
 def test_an_unreadable_file_is_named(tmp_path: Path, content: bytes | None, sentence: str) -> None:
     path = tmp_path / "b.toml"
@@ -286,7 +286,7 @@ def test_documented_configuration_reads_back_the_same(
 
 def test_documented_configuration_explains_every_key() -> None:
     lines = documented(load_config(SHIPPED[0])).splitlines()
-    assert lines[lines.index("steps = 170") - 1] == "# Training batches until the run is finished."
+    assert lines[lines.index("steps = 170") - 1].startswith("# Training batches until the run is finished.")
     assert sum(not line.startswith(("#", "[")) and bool(line) for line in lines) == len(list(leaves(Config)))
 
 

@@ -1,0 +1,160 @@
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from gvm_stream.allocator import OnlineAllocator, Scored
+from gvm_stream.cli import main
+from gvm_stream.config import Config
+from gvm_stream.config.allocator_settings import allocator_settings
+from gvm_stream.config.file import load_config, parse_config, values_of, written
+from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.unused import unused_keys
+from gvm_stream.errors import ConfigError
+from tests.support import ROOT
+from tests.support.matrix.short_life import train
+
+EXAMPLE = ROOT / "examples" / "arithmetic.toml"
+
+
+def with_recipe(name: str, *overrides: str) -> Config:
+    teacher = ["learner.teacher=arithmetic/teacher"] if name == "distill" else []
+    return load_config(EXAMPLE, [f"run.recipe={name}", *teacher, *overrides])
+
+
+def stored(config: Config, folder: Path) -> Path:
+    (folder / "config.json").write_bytes(written(config))
+    return folder
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
+    config = with_recipe(name)
+    keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
+    assert {key: values_of(config)[key] for key in keys} == keys
+    without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
+    assert not list(unused_keys(without_name))
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+@pytest.mark.parametrize("name", RECIPES)
+def test_a_recipe_changes_the_weights_in_every_batch(name: str, tmp_path: Path) -> None:
+    config = with_recipe(name, f"run.dir={tmp_path}", "run.steps=4", "learner.max_logprob_mismatch=100")
+    assert len({one.weights.checksum for one in train(config).published}) == 5
+
+
+@pytest.mark.parametrize(
+    ("name", "sizes"), [("grpo", {8}), ("dapo", {16}), ("rloo", {4}), ("raft_pp", {4}), ("distill", {1})]
+)
+def test_a_recipe_with_fixed_groups_gives_every_prompt_the_same(name: str, sizes: set[int]) -> None:
+    settings = allocator_settings(with_recipe(name).allocation, max_tokens=80, steps=1)
+    allocator, chance = OnlineAllocator(settings, seed=0), random.Random(0)
+    allocator.add(map(str, range(200)))
+    while (groups := allocator.batch(0)) is None:
+        for item in allocator.ask(slots=64, version=0):
+            outcome = Scored(reward=float(chance.random() < 0.5), tokens=9, seconds=1.0, oldest_version=0)
+            allocator.tell(item.work, item.attempt, outcome)
+    assert {len(group.members) for group in groups} == sizes
+
+
+def test_without_a_recipe_every_key_has_its_default() -> None:
+    config = parse_config({"model": {"path": "m"}, "data": {"train": "t"}}, "a.toml")
+    assert config == Config(model=config.model, data=config.data)
+
+
+@pytest.mark.parametrize(
+    ("name", "override", "key", "value"),
+    [
+        ("grpo", "learner.kl_coefficient=0", "learner.kl_coefficient", 0),
+        ("grpo", "learner.loss_options.high=0.3", "learner.loss_options", {"low": 0.2, "high": 0.3}),
+        ("grpo", "learner.loss=ppo_clip", "learner.loss_options", {"low": 0.2, "high": 0.2}),
+        ("grpo", "learner.loss=cispo", "learner.loss_options", {}),
+        ("gvm_raft_pp", "allocation.policy=neyman", "allocation.options", {}),
+        ("grpo", "allocation.rollouts_per_prompt=16", "allocation.rollouts_per_prompt", 16),
+        ("grpo", "allocation.rollouts_per_prompt=64", "allocation.max_rollouts", 64),
+        ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
+        ("dapo", "sampling.max_tokens=3", "verifier.overlong.buffer_tokens", 1),
+        ("dapo", "eval.max_tokens=5", "verifier.overlong.buffer_tokens", 5),
+        ("dapo", "verifier.overlong.mode=score", "verifier.overlong.penalty", 1.0),
+    ],
+)
+def test_an_explicit_key_wins_and_the_recipe_follows_it(name: str, override: str, key: str, value: object) -> None:
+    config = with_recipe(name, override)
+    assert values_of(config)[key] == value
+    assert not list(unused_keys(config))
+
+
+@pytest.mark.parametrize(("name", "hint"), [("RAFT++", 'did you mean "raft_pp"?'), ("x", "there are recommended, ")])
+def test_an_unknown_recipe_is_refused_with_the_nearest(name: str, hint: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        with_recipe(name)
+    assert str(caught.value).startswith(f'run.recipe = "{name}" on the command line for {EXAMPLE} is unknown; {hint}')
+
+
+def test_an_error_says_which_of_its_keys_the_recipe_has_set() -> None:
+    with pytest.raises(ConfigError, match=r'\(run.recipe = "grpo" sets allocation.coefficient\)$'):
+        with_recipe("grpo", "learner.advantage=raft")
+    with pytest.raises(ConfigError, match=r"expected `int` >= 1$"):
+        with_recipe("grpo", "run.steps=0")
+
+
+def test_keys_of_the_file_that_hide_a_recipe_of_the_command_line_are_named(caplog: pytest.LogCaptureFixture) -> None:
+    with_recipe("grpo", "learner.loss=cispo")
+    assert not caplog.messages
+    load_config(ROOT / "examples" / "arithmetic_groups.toml", ["run.recipe=grpo"])
+    (message,) = caplog.messages
+    assert 'learner.advantage = "allocated" instead of "grpo"' in message
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_the_directory_of_a_run_gives_the_same_configuration(name: str, tmp_path: Path) -> None:
+    assert load_config(stored(with_recipe(name), tmp_path)) == with_recipe(name, f"run.dir={tmp_path}")
+
+
+@pytest.mark.parametrize(("before", "after"), [("single", "grpo"), ("dapo", "single"), ("gvm_raft_pp", "rloo")])
+def test_another_recipe_takes_the_place_of_that_of_a_stored_run(before: str, after: str, tmp_path: Path) -> None:
+    own = [f"run.dir={tmp_path}", "learner.entropy_bonus=0.1"]
+    folder = stored(with_recipe(before, *own), tmp_path)
+    assert load_config(folder, [f"run.recipe={after}"]) == with_recipe(after, *own)
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ["--run.recipe=dapo"],
+        ["--learner.mini_batches=1"],
+        ["--model.dtype=bfloat16", "--run.recipe=grpo", "--learner.loss_options.high=0.3"],
+        ["--run.epochs=2", "--run.steps=100"],
+    ],
+)
+def test_the_differences_read_back_as_the_same_configuration(overrides, tmp_path: Path, capsys) -> None:
+    assert main(["config", str(EXAMPLE), "--diff", *overrides]) == 0
+    text = capsys.readouterr().out
+    (tmp_path / "a.toml").write_text(text)
+    assert load_config(tmp_path / "a.toml") == load_config(EXAMPLE, overrides)
+    assert "seed" not in text
+
+
+def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, capsys) -> None:
+    folder = str(stored(with_recipe("rloo"), tmp_path))
+    main(["config", folder, "--diff"])
+    assert '\n# from the recipe: advantage = "rloo"\n' in capsys.readouterr().out
+    main(["config", folder, "--diff", "--json"])
+    shown = json.loads(capsys.readouterr().out)
+    assert shown["from_recipe"] == ["allocation.policy", "allocation.rollouts_per_prompt", "learner.advantage"]
+    assert shown["config"]["learner"] == {
+        "advantage": "rloo",
+        "mini_batches": 16,
+        "lr": 7e-5,
+        "micro_batch_tokens": 4096,
+    }
+    assert list(shown["config"]["model"]) == ["path"]
+
+
+def test_every_recipe_is_documented() -> None:
+    page = (ROOT / "docs" / "recipes.md").read_text(encoding="utf-8")
+    assert [name for name in RECIPES if f"| `{name}` |" not in page] == []
