@@ -17,8 +17,7 @@ from gvm_stream.api.inputs import Data, Reward, data_source, reward_keys
 from gvm_stream.commands.init.decisions import decide
 from gvm_stream.commands.run import INPUTS, check_address, free_folder, run
 from gvm_stream.config import Config
-from gvm_stream.config.file import SYNONYMS, load_config
-from gvm_stream.config.file import _toml as toml_value
+from gvm_stream.config.file import SYNONYMS, load_config, toml_value
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.files import checkpoint_folders, write_atomically
 from gvm_stream.unmatched import hide_unmatched

@@ -167,6 +167,8 @@ def _moved(old: Any, new: Any) -> bool:  # noqa: ANN401
     """Return whether both are paths of the same name, and the old one is not there any more."""
     if isinstance(old, dict) and isinstance(new, dict):  # functions with their weights
         return [*old.values()] == [*new.values()] and all(a == b or _moved(a, b) for a, b in zip(old, new, strict=True))
+    if isinstance(old, str) and ".py:" in old and str(new).endswith(f"/{old}"):  # saved before it was made absolute
+        return True
     if not (isinstance(old, str) and isinstance(new, str) and Path(old).is_absolute()):
         return False
     return Path(old).name == Path(new).name and not Path(re.sub(r"(?<=\.py):.*", "", old)).exists()

@@ -90,7 +90,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     min_rollouts: Annotated[
         int, Meta(ge=1, description="Smallest number of rollouts of a visit (leave-one-out needs 2).")
     ] = 2
-    max_rollouts: Annotated[int, Meta(ge=1, description="Largest number of rollouts of a visit.")] = 32
+    max_rollouts: Annotated[int, Meta(ge=1, le=1_000_000, description="Largest number of rollouts of a visit.")] = 32
     keep: Annotated[
         int,
         Meta(ge=0, description="Largest number of rollouts of a visit to train on, chosen without bias. 0 means all."),

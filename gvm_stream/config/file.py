@@ -45,6 +45,9 @@ SHARED_KEYS = (
     "model.dtype",
     "sampling.temperature",
     "sampling.max_tokens",
+    "eval.temperature",
+    "eval.top_p",
+    "eval.max_tokens",
     "run.steps",
     "verifier.kind",
     "verifier.options",
@@ -101,7 +104,7 @@ SYNONYMS = {
 """Names that TRL, verl, OpenRLHF and vLLM give to what is a key here."""
 PLAIN_SAMPLING = (
     "is not supported: the learner trains on the log-probs of plain sampling, and those of a distribution without its "
-    "unlikely tokens are others; leave it out"
+    "unlikely tokens are others; leave it out (evaluations have eval.top_p)"
 )
 REFUSED = {
     **dict.fromkeys(
@@ -112,6 +115,7 @@ REFUSED = {
     "name further end tokens as eos_token_id in its generation_config.json",
 }
 """Why some keys that other programs have do not exist here."""
+LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
 MODEL = "model: "
 """Beginning of the names under which the content of the model is compared."""
 
@@ -478,6 +482,10 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
         found = next((path for path in (folder / value, Path(value)) if value and os.path.exists(path)), None)
         return str(found.absolute()) if found else value
 
+    def resolve_class(path: str) -> str:
+        file, _, name = path.rpartition(":")
+        return f"{resolve(file)}:{name}" if file.endswith(".py") else path
+
     replace = msgspec.structs.replace
     data = replace(
         config.data,
@@ -493,4 +501,11 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
     model = replace(config.model, path=resolve(config.model.path))
     learner = replace(config.learner, teacher=resolve(config.learner.teacher))
     config = replace(config, verifier=with_function_files(config.verifier, resolve))
+    learner = replace(learner, **{key: resolve_class(getattr(learner, key)) for key in LEARNER_CLASSES})
+    config = replace(
+        config,
+        run=replace(config.run, methods=tuple(map(resolve_class, config.run.methods))),
+        allocation=replace(config.allocation, policy=resolve_class(config.allocation.policy)),
+        producer=replace(config.producer, engine=resolve_class(config.producer.engine)),
+    )
     return replace(config, data=data, environment=environment, learner=learner, model=model, stream=stream)

@@ -90,6 +90,12 @@ def test_reading_a_configuration_runs_no_code_of_the_user(tmp_path, monkeypatch)
     assert "never_imported" not in sys.modules
 
 
+def test_files_of_classes_are_found_beside_the_configuration_from_any_folder():
+    given = ["learner.advantage=own_remax.py:Remax", 'run.methods=["own_remax.py:GreedyResponse"]']
+    config = load_config(ROOT / "examples" / "arithmetic_groups.toml", given)
+    assert (config.learner.advantage, config.run.methods) == (f"{REMAX}:Remax", (f"{REMAX}:GreedyResponse",))
+
+
 @pytest.mark.parametrize("having", ["allocator", "producer"])
 def test_a_process_without_the_methods_of_the_others_is_refused(having):
     plain = make_config(LearnerSection())
