@@ -5,30 +5,20 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from importlib.metadata import entry_points, requires
 from typing import get_args
 
-import msgspec
 import numpy as np
 import pytest
 
 from gvm_stream.__main__ import main
-from gvm_stream.allocator import OnlineAllocator, Settings
+from gvm_stream.allocator import OnlineAllocator
 from gvm_stream.allocator.budget import AnyBudget
 from gvm_stream.allocator.objectives import Objective
 from gvm_stream.allocator.policies import POLICIES
 from tests.support import ROOT
 
 DOCS = (ROOT / "docs" / "allocator.md").read_text()
-
-
-@pytest.fixture
-def policies(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What is registered meanwhile is forgotten."""
-    with monkeypatch.context() as patch:
-        patch.setattr("gvm_stream.allocator.policies.base.POLICIES", dict(POLICIES))
-        yield
 
 
 @pytest.mark.parametrize("name", ["asyncio", "trio"])
@@ -85,7 +75,7 @@ def test_without_the_packages_that_the_commands_need_they_say_how_to_install_the
     )
 
 
-def test_the_python_of_the_documentation_runs(policies: None, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_python_of_the_documentation_runs(capsys: pytest.CaptureFixture[str]) -> None:
     blocks = re.findall(r"```python\n(.*?)```", DOCS, re.DOTALL)
     names: dict[str, object] = {}
     for block in blocks:
@@ -96,13 +86,6 @@ def test_the_python_of_the_documentation_runs(policies: None, capsys: pytest.Cap
     assert isinstance(restored, OnlineAllocator)
     assert allocator.committed_steps == restored.committed_steps == 30
     assert allocator.ledger.conserved()
-    settings = names["settings"]
-    assert isinstance(settings, Settings)
-    mine = OnlineAllocator(settings, seed=0)
-    mine.add(f"prompt-{i}" for i in range(20))
-    items = mine.ask(20 * 8, 0)
-    assert {item.step for item in items} == {0}
-    assert {item.reason.partition(":")[0] for item in items} == {"thompson", "shadow-uniform"}
     advantages, weights = names["advantages"], names["weights"]
     assert isinstance(advantages, np.ndarray)
     assert isinstance(weights, np.ndarray)
@@ -110,14 +93,12 @@ def test_the_python_of_the_documentation_runs(policies: None, capsys: pytest.Cap
     assert weights.mean() == pytest.approx(1.0)
 
 
-def test_the_documentation_lists_every_policy_with_its_defaults() -> None:
+def test_the_documentation_lists_every_policy_with_its_designs() -> None:
     table = DOCS.partition("## Policies")[2].partition("\n## ")[0]
     rows = {name: row for row in table.splitlines() if (name := row.partition("| `")[2].partition("`")[0]) in POLICIES}
     assert rows.keys() == POLICIES.keys()
     for name, policy in POLICIES.items():
         cells = [cell.strip() for cell in rows[name].strip("|").split("|")]
-        made = msgspec.structs.asdict(policy())
-        assert cells[-1] == ", ".join(f"`{key} = {value}`" for key, value in made.items()), name
         assert cells[3] == ", ".join(policy.designs), name
         paper = re.search(r"\d{4}\.\d{5}", cells[1])
         if paper:

@@ -1,0 +1,53 @@
+"""The classes of docs/extending.md are found by the configuration beside them, and do what they say."""
+
+from __future__ import annotations
+
+import re
+import sys
+import tomllib
+
+import numpy as np
+import torch
+
+from gvm_stream import methods
+from gvm_stream.allocator import OnlineAllocator, Settings
+from gvm_stream.config.file import parse_config
+from gvm_stream.estimators.advantages import Group
+from gvm_stream.estimators.losses import Responses
+from gvm_stream.producers.engines.base import own_engine
+from gvm_stream.user_code import import_class
+from gvm_stream.verify.verdict import Verifier, VerifyItem
+from tests.support import ROOT
+
+DOCS = (ROOT / "docs" / "extending.md").read_text()
+
+
+def test_the_classes_work_as_written(tmp_path, monkeypatch) -> None:
+    (python,), (toml,) = (re.findall(rf"```{language}\n(.*?)```", DOCS, re.DOTALL) for language in ("python", "toml"))
+    (tmp_path / "mine_of_docs.py").write_text(python)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    raw = tomllib.loads(toml.replace("mine.py", "mine_of_docs.py"))
+    config = parse_config(raw | {"model": {"path": "-"}, "data": {"train": "-"}}, "extending.md")
+
+    allocator = OnlineAllocator(Settings(policy=config.allocation.policy, prompts_per_step=4), seed=0)
+    allocator.add("abcd")
+    assert {item.prompt for item in allocator.ask(32, 0)} == set("abcd")
+
+    loaded = methods.load_methods(config, "all")
+    (found,) = loaded.advantage.of_batch([Group(np.array([1.0, 0.0]), np.ones(2), np.zeros(2), 2, (1, 1))])
+    assert found.tolist() == [0.875, -0.125]
+    zero, column = torch.zeros(2, 1), torch.tensor(found)[:, None]
+    terms = loaded.loss.terms(Responses.of(zero, zero, zero == 0, column, zero))
+    torch.testing.assert_close(terms, -column * np.tanh(1), check_dtype=False)
+
+    verifier = import_class("verifier.kind", config.verifier.kind, Verifier)(**config.verifier.options)
+    assert [verifier.verify(VerifyItem(answer=gold, response="1+1=2\n####2")).reward for gold in "23"] == [1, 0]
+    assert own_engine(config.producer.engine).__name__ == "Announcing"
+
+
+def test_the_hooks_that_are_named_exist() -> None:
+    rows = re.findall(r"^\| `(\w*Method)` \|.*\|(.*)\|$", DOCS, re.MULTILINE)
+    assert len(rows) == 4
+    for name, hooks in rows:
+        assert set(re.findall(r"`(\w+)`", hooks)) <= vars(getattr(methods, name)).keys()

@@ -1,0 +1,35 @@
+"""The generated references are those of today's code."""
+
+from __future__ import annotations
+
+import re
+import runpy
+from importlib import import_module
+
+import pytest
+
+from gvm_stream.compat.aliases import RENAMED
+from tests.support import ROOT
+
+SCRIPT = runpy.run_path(str(ROOT / "ops" / "references.py"))
+
+
+@pytest.mark.parametrize("page", SCRIPT["PAGES"])
+def test_a_reference_is_up_to_date(page: str) -> None:
+    same = (ROOT / "docs" / page).read_text() == SCRIPT["PAGES"][page]()
+    assert same, "run: python ops/references.py"
+
+
+@pytest.mark.parametrize("module", [name for name in SCRIPT["PUBLIC"] if not name.startswith("integrations")])
+def test_public_names_can_be_imported_and_are_no_aliases(module: str) -> None:
+    names = set(SCRIPT["public_names"](module))
+    assert names
+    assert names <= set(vars(import_module(f"gvm_stream.{module}")))
+    assert not names & RENAMED.get(module, {}).keys()
+
+
+def test_every_key_has_a_meaning() -> None:
+    keys = (ROOT / "docs" / "configuration.md").read_text().partition("## Policies")[0]
+    meanings = dict(re.findall(r"^\| `([\w.]+)` \|.* \| (.*) \|$", keys, re.MULTILINE))
+    assert {"run.steps", "verifier.code.cpu_s", "data.train_sets.NAME.path"} <= meanings.keys()
+    assert [key for key, meaning in meanings.items() if not meaning] == []
