@@ -133,7 +133,7 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
             engine.submit(request)
         while not all(engine.progress().values()):
             engine.step()
-        relay.truncated()
+        relay.cut()
         completions = run(engine, [])
         lost = [completion for completion in completions.values() if completion.finish == "error"]
         assert sorted(completion.finish for completion in completions.values()) == ["error"] * 4 + ["length"] * 4
