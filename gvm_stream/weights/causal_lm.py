@@ -83,12 +83,10 @@ class Shapes:
 
     shapes: dict[str, tuple[int, ...]]
     tied: list[frozenset[str]]
-    """Sets of names that belong to the same tensor. Each name is in exactly one set, and a file needs one name of each
-    set."""
+    """Sets of names of the same tensor. Each name is in exactly one set, and a file needs one name of each."""
 
 
 def shapes_of(model: PreTrainedModel) -> Shapes:
-    """Return the names and shapes of the model's weights, as its checkpoints have them."""
     weights = checkpoint_names(model, model.state_dict(keep_vars=True))
     same: dict[int, set[str]] = {}
     for name, weight in weights.items():

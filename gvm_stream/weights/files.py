@@ -18,7 +18,6 @@ without it, in runs of the first release, are by BLAKE2b-128."""
 
 
 def checksum(path: Path) -> str:
-    """Return the checksum of a file."""
     return XXH3 + _digest(path, xxhash.xxh3_128)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import closing
 from typing import Any
 
 import zmq
@@ -16,7 +15,7 @@ from gvm_stream.weights.causal_lm import Shapes, check_tensors
 from gvm_stream.wire.codec import decode_from_nccl_sender, encode
 from gvm_stream.wire.handshake import HandshakeWatch
 from gvm_stream.wire.link import identity_of, new_epoch
-from gvm_stream.wire.sockets import connect_dealer
+from gvm_stream.wire.sockets import open_dealer
 from gvm_stream.wire.weight_messages import (
     CallName,
     FromNcclSender,
@@ -48,22 +47,9 @@ class NcclWeights:
     def pull(self, version: int) -> None:
         """Load the weights of `version`. Raise `WeightsError` if that fails and the previous weights are still loaded,
         or `ModelError` if the model is not usable."""
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        try:
-            raw, watch = connect_dealer(
-                context,
-                self._stream.nccl_address,
-                "stream.nccl_address",
-                stream=self._stream,
-                role="producer",
-                identity=self._identity,
-                server="learner",
-            )
-            raw.linger = 0  # an unread request must not delay `context.term`
-            with watch, closing(raw):
-                self._pull(Conversation(raw, watch, self._stream), version)
-        finally:
-            context.term()
+        address, key = self._stream.nccl_address, "stream.nccl_address"
+        with open_dealer(address, key, self._stream, "producer", self._identity, "learner") as (raw, watch):
+            self._pull(Conversation(raw, watch, self._stream), version)
 
     def _pull(self, sender: Conversation, version: int) -> None:
         self._begun = False
@@ -93,8 +79,6 @@ class NcclWeights:
 
 
 class Conversation:
-    """Exchanges messages with the sender."""
-
     def __init__(self, socket: zmq.Socket[bytes], watch: HandshakeWatch, stream: StreamSection) -> None:
         self._socket, self._watch, self._stream = socket, watch, stream
 
@@ -102,8 +86,7 @@ class Conversation:
         self._socket.send(encode(message))
 
     def hear(self) -> FromNcclSender:
-        """Return the next message. Raise `StreamError` if the sender refuses this producer or is silent for
-        `stream.progress_s`."""
+        """Return the next message. Raise `StreamError` after a refusal or a silence of `stream.progress_s`."""
         deadline = time.monotonic() + self._stream.progress_s
         while time.monotonic() < deadline:
             self._watch.check()

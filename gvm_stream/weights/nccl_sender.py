@@ -77,7 +77,6 @@ class Receiver:
         self._identity, self._socket, self._timeout_s = identity, socket, timeout_s
         self._token = trio.lowlevel.current_trio_token()
         self._number = self.version = 0
-        self._tell: trio.MemorySendChannel[WorkerAnswer]
         self._tell, self._answers = trio.open_memory_channel[WorkerAnswer](math.inf)
         self.source = FileSource(device)
         self.engine: TrainerWeightTransferEngine[Any] | None = None
@@ -103,7 +102,6 @@ class Receiver:
         self._call("finish_weight_update", {"weight_version": weight_version or str(self.version)})
 
     def take(self, answer: WorkerAnswer) -> None:
-        """Take the producer's answer to a call."""
         self._tell.send_nowait(answer)
 
     def _call(self, name: CallName, info: dict[str, Any]) -> None:
@@ -115,10 +113,8 @@ class Receiver:
         if not self._socket.try_send([self._identity, encode(call)]):
             raise WeightsError(f"the producer has gone before {name}")
         with trio.move_on_after(self._timeout_s):
-            while True:
-                answer = await self._answers.receive()
-                if answer.number == call.number:
-                    break
+            while (answer := await self._answers.receive()).number != call.number:
+                pass
             if answer.problem:
                 raise WeightsError(answer.problem)
             return
@@ -126,8 +122,6 @@ class Receiver:
 
 
 class NcclSender:
-    """Sends published weights to every producer that asks for them."""
-
     def __init__(self, folder: Path, host: str, device: torch.device, timeout_s: float, *, packed: bool = True) -> None:
         """`host` is the address at which the producers' workers reach this process. `packed` is vLLM's option to send
         tensors packed into buffers, which needs the streams of a GPU."""
@@ -201,7 +195,6 @@ class NcclSender:
 
 
 def free_port(host: str) -> int:
-    """Return a port of `host` that is free at the moment."""
     with sockets.create_server((host, 0)) as server:
         port: int = server.getsockname()[1]
         return port

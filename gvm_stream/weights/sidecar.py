@@ -60,13 +60,8 @@ def run_sidecar(
 
 
 async def _serve(address: str, key: str, stream: StreamSection, serve: Callable[[ZmqSocket], Awaitable[None]]) -> None:
-    async with listening(
-        address,
-        key,
-        stream=stream,
-        server="learner",
-        count=lambda reason: None,  # refusals are only logged, as these processes have no metrics
-    ) as socket:
+    # Refusals are only logged, as these processes have no metrics.
+    async with listening(address, key, stream=stream, server="learner", count=lambda reason: None) as socket:
         sys.stdout.write(f"{READY}\n")
         sys.stdout.flush()
         async with trio.open_nursery() as nursery:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 import trio
-import zmq
 
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.errors import StreamError, WeightsError, WireError
@@ -18,16 +16,13 @@ from gvm_stream.weights.files import verify_weights
 from gvm_stream.wire.codec import decode_from_weight_server, encode
 from gvm_stream.wire.link import identity_of, new_epoch
 from gvm_stream.wire.messages import WeightsInfo
-from gvm_stream.wire.sockets import connect_dealer
+from gvm_stream.wire.sockets import open_dealer
 from gvm_stream.wire.weight_messages import ChunkRefused, ChunkRequest
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
-log = logging.getLogger(__name__)
-
 
 class WeightsSource:
-    """Provides announced weights as local files. On a host that does not see the learner's files, it fetches a copy
-    from the learner's weight server."""
+    """A host that does not see the learner's files fetches a copy from the learner's weight server."""
 
     def __init__(self, stream: StreamSection, name: str, folder: Path) -> None:
         self._stream, self._name, self._folder = stream, name, folder
@@ -55,30 +50,20 @@ class WeightsSource:
     async def _fetch(self, info: WeightsInfo, copy: Path) -> None:
         """Write the weights to `copy`, chunk by chunk. Raise WeightsError if the server refuses, ends too early or is
         silent for `stream.silence_s`."""
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        try:
-            raw, watch = connect_dealer(
-                context,
-                info.address,
-                "stream.weights_address",
-                stream=self._stream,
-                role="producer",
-                identity=identity_of("producer", self._name, new_epoch()),
-                server="learner",
-            )
-            raw.linger = 0  # an unread request must not delay `context.term`
-            with watch, ZmqSocket(raw) as socket, copy.open("wb") as file:
-                while file.tell() < info.size:
-                    offset = file.tell()
-                    chunk = await watch.unless_refused(partial(self._chunk, socket, info, offset))
-                    if not chunk:
-                        raise WeightsError(
-                            f"weights of version {info.version} end after {offset} bytes at {info.address}, expected "
-                            f"{info.size}"
-                        )
-                    await trio.to_thread.run_sync(file.write, chunk)
-        finally:
-            context.term()
+        identity, key = identity_of("producer", self._name, new_epoch()), "stream.weights_address"
+        with (
+            open_dealer(info.address, key, self._stream, "producer", identity, "learner") as (raw, watch),
+            ZmqSocket(raw) as socket,
+            copy.open("wb") as file,
+        ):
+            while (offset := file.tell()) < info.size:
+                chunk = await watch.unless_refused(partial(self._chunk, socket, info, offset))
+                if not chunk:
+                    raise WeightsError(
+                        f"weights of version {info.version} end after {offset} bytes at {info.address}, expected "
+                        f"{info.size}"
+                    )
+                await trio.to_thread.run_sync(file.write, chunk)
 
     async def _chunk(self, socket: ZmqSocket, info: WeightsInfo, offset: int) -> bytes:
         await socket.send([encode(ChunkRequest(version=info.version, offset=offset))])

@@ -21,11 +21,7 @@ from torch import Tensor, nn
 from vllm.config import VllmConfig
 from vllm.config.weight_transfer import WeightTransferConfig
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
-from vllm.distributed.weight_transfer.base import (
-    WeightTransferEngine,
-    WeightTransferInitInfo,
-    WeightTransferUpdateInfo,
-)
+from vllm.distributed.weight_transfer.base import WeightTransferEngine, WeightTransferInitInfo, WeightTransferUpdateInfo
 from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
 from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
 
@@ -42,8 +38,6 @@ STILL_LOADED = "the weights from before are still loaded"
 @dataclass
 class NoInit(WeightTransferInitInfo):
     """This backend needs no initialisation."""
-
-    pass
 
 
 @dataclass
@@ -171,11 +165,7 @@ def weights_of(update: Update) -> dict[str, Tensor]:
     if path.exists() or not update.address:
         return mapped(path)  # the producer has checked the file
     info = WeightsInfo(
-        version=update.version,
-        path=update.path,
-        size=update.size,
-        checksum=update.checksum,
-        address=update.address,
+        version=update.version, path=update.path, size=update.size, checksum=update.checksum, address=update.address
     )
 
     async def fetch(folder: Path) -> dict[str, Tensor]:
@@ -253,7 +243,6 @@ def module_of(name: str) -> str:
 
 
 def register() -> None:
-    """Register the backend. This is the entry point, which vLLM calls in each of its processes, perhaps several
-    times."""
+    """Register the backend. vLLM calls this entry point in each of its processes, perhaps several times."""
     if BACKEND not in WeightTransferEngineFactory._registry:
         WeightTransferEngineFactory.register_engine(BACKEND, __name__, GvmTransfer.__name__)

@@ -19,8 +19,7 @@ _TOGETHER_BYTES = 2**18
 
 
 def open_rollouts(rollouts: Sequence[Rollout]) -> list[tuple[Payload | None, str]]:
-    """Return for each rollout its payload (None unless scored) and the reason why it cannot be used (empty if it
-    can)."""
+    """Return for each rollout its payload (None unless scored) and why it cannot be used (empty if it can)."""
     opened = [_open(rollout) for rollout in rollouts]
     logprobs = [payload.logprobs for payload, problem in opened if payload is not None and not problem]
     # All log-probs are checked together unless they are many, because a numpy call takes longer than checking a

@@ -59,8 +59,7 @@ class HandshakeWatch:
             raise StreamError(self._problem)
 
     async def unless_refused(self, wanted: Callable[[], Awaitable[T]]) -> T:
-        """Await `wanted()` under trio and return its result. Raise StreamError as soon as the server refuses this
-        client."""
+        """Return what `wanted()` returns, under trio. Raise StreamError as soon as the server refuses this client."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._wait_for_problem)

@@ -36,8 +36,6 @@ _KEY_LENGTH = 40
 
 
 class Entry(NamedTuple):
-    """A member on the list of who may join."""
-
     role: Member
     name: str
     key: str

@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 import trio
-import zmq
 from msgspec import structs
 
 from gvm_stream.config import StreamSection
@@ -33,7 +32,7 @@ from gvm_stream.wire.messages import (
     Unknown,
     Welcome,
 )
-from gvm_stream.wire.sockets import LINGER_MS, connect_dealer
+from gvm_stream.wire.sockets import LINGER_MS, open_dealer
 from gvm_stream.wire.zmq_trio import Frames, ZmqSocket
 
 log = logging.getLogger(__name__)
@@ -48,7 +47,6 @@ def new_epoch() -> int:
 
 
 def identity_of(role: Role, name: str, epoch: int) -> bytes:
-    """Return the identity of a process's socket."""
     return f"{role}/{name}/{epoch:x}".encode()
 
 
@@ -66,8 +64,7 @@ class Link:
         self.in_flight: Callable[[], dict[int, int]] = dict
         """Returns the work in flight (rollout id -> attempt) for the next hello. A producer replaces this function."""
         self.step: Callable[[], int | None] = lambda: None
-        """Returns the number of batches behind the learner's model for the next hello. A learner replaces this
-        function."""
+        """Returns the number of batches behind the learner's model for the next hello. A learner replaces it."""
         self.heartbeat: Callable[[], Heartbeat | None] = self._starting
         """Returns the next heartbeat, or None to leave it out. The owner of the link may replace this function."""
         self._opened_at = trio.current_time()
@@ -158,28 +155,18 @@ async def open_link(
     checkpoints: tuple[int, ...] = (),
 ) -> AsyncIterator[Link]:
     """Connect to the allocator. Raise StreamError if it does not answer within `timeout_s` or refuses this process."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     epoch = new_epoch()
     hello = Hello(protocol=PROTOCOL, role=role, name=name, epoch=epoch, agreed=shared_config, checkpoints=checkpoints)
-    try:
-        raw, watch = connect_dealer(
-            context,
-            stream.address,
-            "stream.address",
-            stream=stream,
-            role=role,
-            identity=identity_of(role, name, epoch),
-        )
-        raw.linger = 0  # an unread hello must not delay the end of this process
-        with watch, ZmqSocket(raw) as socket:
-            with trio.move_on_after(timeout_s) as scope:
-                welcome = await watch.unless_refused(partial(_join, socket, hello, stream))
-            if scope.cancelled_caught:
-                raise StreamError(f"no allocator has answered at {stream.address} within {timeout_s:g} s")
-            raw.linger = LINGER_MS
-            yield Link(socket, watch, hello, welcome, stream)
-    finally:
-        context.term()
+    with (
+        open_dealer(stream.address, "stream.address", stream, role, identity_of(role, name, epoch)) as (raw, watch),
+        ZmqSocket(raw) as socket,
+    ):
+        with trio.move_on_after(timeout_s) as scope:
+            welcome = await watch.unless_refused(partial(_join, socket, hello, stream))
+        if scope.cancelled_caught:
+            raise StreamError(f"no allocator has answered at {stream.address} within {timeout_s:g} s")
+        raw.linger = LINGER_MS
+        yield Link(socket, watch, hello, welcome, stream)
 
 
 async def _join(socket: ZmqSocket, hello: Hello, stream: StreamSection) -> Welcome:

@@ -24,7 +24,6 @@ tokens after them have seen nothing else."""
 
 
 def sampled_spans(spans: Iterable[Span]) -> list[Span]:
-    """Return the spans that a policy has sampled."""
     return [span for span in spans if span[0] >= 0]
 
 
@@ -52,20 +51,14 @@ _frame_decoder = msgspec.msgpack.Decoder(list[memoryview])
 
 
 def pack(
-    tokens: bytes,
-    logprobs: bytes,
-    spans: tuple[Span, ...],
-    *,
-    truncated: bool,
-    answers: tuple[float | None, ...] = (),
+    tokens: bytes, logprobs: bytes, spans: tuple[Span, ...], *, truncated: bool, answers: tuple[float | None, ...] = ()
 ) -> memoryview:
-    """Return these parts as the bytes of a payload."""
     parts = tokens, logprobs, spans, truncated
     return memoryview(_encoder.encode((*parts, answers) if answers else parts))
 
 
 def unpack(payload: bytes | memoryview) -> Payload:
-    """Return the parts of a payload. Raise msgspec.MsgspecError if the bytes are not a payload."""
+    """Raise msgspec.MsgspecError if the bytes are not a payload."""
     return _decoder.decode(payload)
 
 
@@ -89,8 +82,7 @@ def frames_of(payloads: Iterable[bytes | memoryview]) -> Iterator[bytes]:
 
 
 def fill(batch: Batch, frames: Sequence[bytes]) -> Batch:
-    """Return the batch with the payloads from the frames that follow it. Raise WireError if they do not fit the
-    batch."""
+    """Return the batch with the payloads in the frames that follow it. Raise WireError if they do not fit."""
     try:
         payloads = [payload for frame in frames for payload in _frame_decoder.decode(frame)]
     except msgspec.MsgspecError as error:

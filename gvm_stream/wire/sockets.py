@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import ipaddress
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import zmq
@@ -23,11 +25,9 @@ LINGER_MS = 2000
 HIGH_WATER_MARK = 100_000
 """Number of messages queued for a peer before a send fails. Only a peer that does not read reaches it."""
 HANDSHAKE_MS = 10_000
-"""Longest duration of a handshake. It ends connections of clients that send nothing and connections to stopped
-servers."""
+"""Longest duration of a handshake. It ends connections of silent clients and to stopped servers."""
 CONNECT_MS = 3000
-"""Timeout of an attempt to connect. The system's own timeout of minutes would delay the next attempt after a broken
-connection."""
+"""Timeout of an attempt to connect. The system's own, of minutes, would delay the next attempt."""
 RECONNECT_MS = (100, 300)
 """Range of the first pause before connecting again. Each process draws its own pause at random, so that a thousand
 processes do not connect at the same time."""
@@ -135,6 +135,23 @@ def connect_dealer(
         socket.close()
         raise ConfigError(f'{key} = "{address}" is not an address to connect to: {error.strerror}') from error
     return socket, watch
+
+
+@contextmanager
+def open_dealer(
+    address: str, key: str, stream: StreamSection, role: Role, identity: bytes, server: Server = "allocator"
+) -> Iterator[tuple[zmq.Socket[bytes], HandshakeWatch]]:
+    """Yield the result of `connect_dealer` in a context of its own, and close all three with the block."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    try:
+        socket, watch = connect_dealer(
+            context, address, key, stream=stream, role=role, identity=identity, server=server
+        )
+        socket.linger = 0  # an unread message must not delay `context.term`
+        with watch, socket:
+            yield socket, watch
+    finally:
+        context.term()
 
 
 def _explanation(address: str, keys: str, role: Role, server: Server) -> HandshakeFailure:

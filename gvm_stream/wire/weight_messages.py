@@ -17,16 +17,12 @@ class ChunkRequest(Message, tag="chunk?", frozen=True, kw_only=True):
 
 
 class Chunk(Message, tag="chunk", frozen=True, kw_only=True):
-    """Bytes of the weights of `version`, from `offset` on."""
-
     version: int
     offset: int
     data: bytes
 
 
 class ChunkRefused(Message, tag="nochunk", frozen=True, kw_only=True):
-    """The weight server cannot read the requested bytes."""
-
     version: int
     reason: str
 
@@ -63,14 +59,10 @@ class WorkerAnswer(Message, tag="called", frozen=True, kw_only=True):
 
 
 class Pulled(Message, tag="pulled", frozen=True, kw_only=True):
-    """The transfer of `version` is complete."""
-
     version: int
 
 
 class PullRefused(Message, tag="nopull", frozen=True, kw_only=True):
-    """The transfer of `version` was refused or has failed."""
-
     version: int
     reason: str
 

@@ -38,13 +38,10 @@ REREAD_S = 1.0
 """Shortest time in seconds between two checks whether the list of keys has changed."""
 LOG_WINDOW_S = 60.0
 LOG_LINES = 20
-"""Greatest number of refusals logged within `LOG_WINDOW_S`, each subject once, so that a flood does not fill the
-disk."""
+"""Greatest number of refusals logged within `LOG_WINDOW_S`, each subject once, so that no flood fills the disk."""
 
 
 class Refusals:
-    """Counts every refusal and logs a limited number of them."""
-
     def __init__(self, count: Callable[[Reason], None]) -> None:
         self._count = count
         self._since, self._logged = 0.0, set[str]()
@@ -83,8 +80,7 @@ class Guard:
         return [version, request_id, b"400", b"this key may not join here", b"", b""]
 
     def admits(self, identity: zmq.Frame) -> bool:
-        """Return whether to accept a message: its key must still be on the list, and its identity must have the role of
-        that key."""
+        """Return whether the key of a message is still on the list, and its identity has the role of that key."""
         self._reread()
         key = str(identity.get("User-Id"))
         entry = self._entries.get(key)
@@ -127,12 +123,7 @@ def _by_key(entries: Collection[Entry]) -> dict[str, Entry]:
 
 @asynccontextmanager
 async def listening(
-    address: str,
-    key: str,
-    *,
-    stream: StreamSection,
-    server: Server,
-    count: Callable[[Reason], None],
+    address: str, key: str, *, stream: StreamSection, server: Server, count: Callable[[Reason], None]
 ) -> AsyncIterator[ZmqSocket]:
     """Open a ROUTER that listens on `address` (configured as `key`). If there are keys, only clients that may connect
     to `server` get through.
@@ -163,13 +154,11 @@ async def listening(
 
 
 async def answer_requests(requests: ZmqSocket, guard: Guard) -> None:
-    """Answer ZAP requests, for ever."""
     while True:
         await requests.send(guard.answer(await requests.recv()))
 
 
 async def count_failures(failures: ZmqSocket, refusals: Refusals) -> None:
-    """Count failed handshakes, for ever."""
     while True:
         event = parse_monitor_message(await failures.recv())
         if event["event"] != zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # `Guard` has already counted those
