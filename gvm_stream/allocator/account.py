@@ -1,5 +1,4 @@
-"""Accounts of the tokens and rollouts: by disposition, and by the acceptance rate that was expected before the
-visit."""
+"""Accounts of tokens and rollouts: by disposition, and by the acceptance rate expected before the visit."""
 
 from __future__ import annotations
 
@@ -11,9 +10,8 @@ from gvm_stream.allocator.types import ClosedGroup, Disposition
 
 
 class TokenAccount:
-    """Tokens and rollouts by disposition. Every generated token has exactly one disposition, so the dispositions add up
-    to all generated tokens. `add` and `extend` enter tokens; `move` changes their disposition, but never their
-    number."""
+    """Every generated token has exactly one disposition. `add` and `extend` enter tokens; `move` changes their
+    disposition, but never their number."""
 
     def __init__(self) -> None:
         self.tokens: Counter[Disposition] = Counter()
@@ -47,10 +45,8 @@ class TokenAccount:
 
     def table(self) -> dict[str, int]:
         """Return the number of tokens for every disposition, and `generated`, their sum."""
-        return {
-            **{disposition.value: self.tokens[disposition] for disposition in Disposition},
-            "generated": self.generated,
-        }
+        tokens = {disposition.value: self.tokens[disposition] for disposition in Disposition}
+        return {**tokens, "generated": self.generated}
 
     def state_dict(self) -> dict[str, dict[str, int]]:
         return {

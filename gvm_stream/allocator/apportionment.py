@@ -1,5 +1,4 @@
-"""This module turns the values of prompts into numbers of rollouts: integers that minimise the variance of a step's
-gradient within a budget."""
+"""Turns the values of prompts into the numbers of rollouts that minimise a step's variance within a budget."""
 
 from __future__ import annotations
 
@@ -29,8 +28,8 @@ class Plan(NamedTuple):
 def allocate(
     values: Floats, cost: Floats, budget: AnyBudget, *, min_rollouts: int, max_rollouts: int, offset: int
 ) -> Plan:
-    """Return the rollouts n per prompt [B], least <= n <= most, that minimise sum_i values_i / (n_i - offset) within
-    the budget.
+    """Return the rollouts n per prompt [B], within the bounds and the budget, that minimise sum_i
+    values_i / (n_i - offset).
 
     `values` [B] are variances per rollout, `cost` [B] expected tokens per rollout, above 0. Beyond the least, rollouts
     are granted in the order of how much they lower the variance, values / ((n - offset)(n - offset + 1)): per rollout
@@ -47,11 +46,8 @@ def allocate(
         raise ValueError(f"a prompt needs at least {offset + 1} rollouts, not {min_rollouts}")
     if not np.all(np.isfinite(values)) or np.any(values < 0):
         raise ValueError("the value of a prompt must be a finite number of at least 0")
-    count, low, high = (
-        len(values),
-        min_rollouts - offset,
-        max_rollouts - offset,
-    )  # from here on, m stands for n - offset
+    count = len(values)
+    low, high = min_rollouts - offset, max_rollouts - offset  # from here on, m stands for n - offset
     per_token = values / cost
     match budget:
         case Rollouts(rollouts=mean):

@@ -97,7 +97,7 @@ class BatchAllocator:
 
         With `count`, they are exactly so many, and each of the `strata` (a name for each candidate) keeps the share
         that it has of the candidates. Without, each is drawn by its own chance, so a loop may ask about one at a time.
-        In the unbiased form, `settle` applies the weight from the last time that a prompt was selected.
+        In the unbiased form, `commit` applies the weight from the last time that a prompt was selected.
 
         Raise ValueError for a count out of reach, strata that do not fit, and a prompt that is not a text.
         """
@@ -199,8 +199,7 @@ class BatchAllocator:
         return CommittedBatch(advantages, weights)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state as plain data with bytes in it, for the checkpoint of the loop: pickle, msgpack or
-        `torch.save` take it."""
+        """Return the state as plain data with bytes in it, for pickle, msgpack or `torch.save`."""
         with self._lock:
             return {
                 "format": STATE_FORMAT,
@@ -230,8 +229,6 @@ class BatchAllocator:
                 self._planner.selector.load_state_dict(saved["selector"])
                 self._draws, self._offered = saved["draws"], list(saved["offered"])
                 self._weights = dict(saved["weights"]) if self._planner.selector.policy.unbiased else {}
-
-    # --- inside ---
 
     def _begin(self) -> None:
         self._estimates = self.settings.make_estimates()

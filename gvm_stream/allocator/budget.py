@@ -16,8 +16,7 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rollouts(Budget, frozen=True, kw_only=True, tag="rollouts"):
-    """A step takes `rollouts` per prompt on average. This is exact in every step, except for the rounding of
-    shadow-uniform visits."""
+    """A step takes `rollouts` per prompt on average, exactly but for the rounding of shadow-uniform visits."""
 
 
 class Tokens(Budget, frozen=True, kw_only=True, tag="tokens"):
@@ -44,8 +43,7 @@ AnyBudget = Rollouts | Tokens | Variance | Price
 
 
 def divided(budget: AnyBudget, times: float, max_rollouts: float) -> AnyBudget:
-    """Return the budget for a step with fewer prompts, of which each gets `times` as much, but at most `max_rollouts`
-    rollouts."""
+    """Return the budget for a step with fewer prompts: each gets `times` as much, up to `max_rollouts` rollouts."""
     more = {"rollouts": min(times * budget.rollouts, max_rollouts)}
     if isinstance(budget, Tokens):
         more["tokens"] = times * budget.tokens

@@ -1,4 +1,4 @@
-"""The end of a group: the group that a learner trains on, and the update of the estimates."""
+"""What happens when an `OpenGroup` ends: it becomes a `ClosedGroup`, and the estimates learn from it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gvm_stream.allocator.types import ClosedGroup, Exit, Member, PromptId, Scor
 def close_group(
     group: OpenGroup, prompt: PromptId, planner: Planner, exit: Exit, reason: str, cancel: tuple[tuple[int, int], ...]
 ) -> ClosedGroup:
-    """Return the group of a group that has ended. It has no members if nothing was scored."""
+    """Return what the learner trains on. It has no members if nothing was scored."""
     counted = group.counted()
     scored = [outcome for _, _, outcome in counted]
     rewards, won = _rewards(scored, planner), [outcome.accepted for outcome in scored]
@@ -87,8 +87,8 @@ def _of_design(rewards: Floats, won: Bools, rule: StoppingRule | None, planner: 
 
 
 def learn(group: OpenGroup, planner: Planner, prompts: Prompts, version: int) -> None:
-    """Add the outcomes of a group of the estimates. Retire its prompt if it is shown to be dead or solved. An assisted
-    group tells costs, squared norms and entropies, but neither successes nor failures."""
+    """Add the outcomes of a group to the estimates. Retire its prompt if it is shown to be dead or solved. An assisted
+    group tells costs, gradient norms and entropies, but neither successes nor failures."""
     known = group.known(drained=planner.settings.on_close == "drain")
     if not known:
         return

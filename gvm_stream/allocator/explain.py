@@ -53,7 +53,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: GroupScheduler) -> Explanation:
-    """Return the explanation for a prompt. Raise KeyError for an unknown prompt."""
+    """Raise KeyError for an unknown prompt."""
     position = prompts.position[prompt]
     view = planner.view(np.array([position]), visits.version)
     status = (
@@ -74,11 +74,7 @@ def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: GroupS
         status=status,
         open_visits=tuple(
             GroupProgress(
-                step=group.step,
-                rollouts=group.target,
-                ended=group.ended,
-                shadow=group.shadow,
-                closed=group.over,
+                step=group.step, rollouts=group.target, ended=group.ended, shadow=group.shadow, closed=group.over
             )
             for group in visits.visits.values()
             if group.prompt == position and group.state is not GroupState.COMMITTED

@@ -84,7 +84,6 @@ class FixedGroups:
         """(policy version, work items) of the steps that are not finished, group by group."""
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
-        """Do the same as `OnlineAllocator.describe`."""
         self.allocator.describe(prompts, features)
 
     def step(self) -> list[PromptId]:
@@ -165,7 +164,6 @@ class FixedGroups:
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state as plain data with bytes in it, for the checkpoint of the trainer."""
         return self.allocator.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

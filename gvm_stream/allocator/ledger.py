@@ -18,8 +18,7 @@ import msgspec
 from gvm_stream.allocator.types import Expired, Outcome, PromptId, Struct, WorkItem
 
 MAX_EXPIRED = 100_000
-"""Number of expired attempts that are remembered in case of late reports. Reports of older ones count as plain
-duplicates."""
+"""Number of expired attempts that are remembered for late reports. Reports of older ones count as duplicates."""
 
 
 NAMES: dict[type[Outcome], str] = {kind: kind.__struct_config__.tag for kind in get_args(Outcome)}
@@ -37,8 +36,6 @@ class Reception(StrEnum):
 
 
 class Receipt(Struct, frozen=True, gc=False):
-    """What the ledger found out about a reported outcome."""
-
     reception: Reception
     item: WorkItem | None
     """The work item if this outcome is the one that counts, otherwise None."""
@@ -90,16 +87,14 @@ class Ledger:
     def reissue(self, item: WorkItem) -> WorkItem:
         """Start a new attempt at work whose last attempt has ended, and return its work item."""
         if item.rollout_id in self._running:
-            raise ValueError(
-                f"work {item.rollout_id} is still running as attempt {self._running[item.rollout_id].attempt}"
-            )
+            running = self._running[item.rollout_id].attempt
+            raise ValueError(f"work {item.rollout_id} is still running as attempt {running}")
         again = msgspec.structs.replace(item, attempt=item.attempt + 1, reason=f"attempt {item.attempt + 2}")
         self._running[again.rollout_id] = again
         self.issued += 1
         return again
 
     def finish(self, rollout_id: int, attempt: int, outcome: Outcome) -> Receipt:
-        """Record the end of an attempt."""
         item = self._running.get(rollout_id)
         if item is not None and item.attempt == attempt:
             del self._running[rollout_id]
@@ -125,11 +120,6 @@ class Ledger:
         """Return the work item of the running attempt, or None if none is running."""
         return self._running.get(rollout_id)
 
-    def attempt_of(self, rollout_id: int) -> int | None:
-        """Return the number of the running attempt, or None if none is running."""
-        item = self._running.get(rollout_id)
-        return None if item is None else item.attempt
-
     def running(self) -> list[WorkItem]:
         return list(self._running.values())
 
@@ -138,7 +128,6 @@ class Ledger:
         return len(self._running)
 
     def conserved(self) -> bool:
-        """Return whether the conservation law holds: issued = running + all terminal states."""
         return self.issued == len(self._running) + sum(self.ended.values())
 
     def state_dict(self) -> dict[str, Any]:

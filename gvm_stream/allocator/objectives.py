@@ -16,8 +16,7 @@ from gvm_stream.allocator.policies.base import Coefficient
 
 
 class Own(msgspec.Struct, frozen=True, tag="own"):
-    """The objective of the estimator itself: f(p) = p with `rloo` and `reinforce`, log p with `raft`. All weights are
-    1."""
+    """The estimator's own objective, with weights of 1: f(p) = p with `rloo` and `reinforce`, log p with `raft`."""
 
 
 class Mean(msgspec.Struct, frozen=True, tag="mean"):
@@ -25,8 +24,7 @@ class Mean(msgspec.Struct, frozen=True, tag="mean"):
 
 
 class Log(msgspec.Struct, frozen=True, tag="log", kw_only=True):
-    """The log-likelihood of an accepted answer: f(p) = log p. Hard prompts count more. Raise ValueError for a bad
-    cap."""
+    """The log-likelihood of a success, f(p) = log p: hard prompts count more. Raise ValueError for a bad cap."""
 
     cap: float = 16.0
     """Upper limit of f'(p) = 1/p. A usual visit cannot distinguish rates below 1/cap from each other, nor from 0."""

@@ -4,9 +4,9 @@ It is synchronous and uses no sockets, no clock and no global randomness. Time i
 and *policy versions*, both given by the caller:
 
     items = allocator.ask(slots, version)          # work for a sampler that has policy `version`
-    told = allocator.tell(item.work, item.attempt, outcome)
+    told = allocator.tell(item.rollout_id, item.attempt, outcome)
     groups = allocator.batch(step)                 # None until every visit of that batch has ended
-    allocator.commit(step, version, dispositions)         # the learner has finished the batch; its policy is `version`
+    allocator.commit(step, version, dispositions)  # the learner has finished the batch; its policy is `version`
 
 Batch b may be sampled once b - max_lag batches are committed, and only by the policy versions from that moment on. So
 no token is more than max_lag batches old when it is trained on, and nothing has to be dropped for its age. A batch is a
@@ -41,15 +41,7 @@ from gvm_stream.allocator.selection.steps import plan_step
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.calibration import Calibration
 from gvm_stream.allocator.statistics.gain import Gain
-from gvm_stream.allocator.types import (
-    ClosedGroup,
-    Disposition,
-    Expired,
-    Outcome,
-    PromptId,
-    Scored,
-    WorkItem,
-)
+from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
 
 STATE_FORMAT = 4
 
@@ -59,8 +51,7 @@ class TellResult(msgspec.Struct, frozen=True):
 
     reception: Reception
     kept: bool = False
-    """True if the rollout is kept until its visit ends, because it may be trained on; otherwise it is not needed any
-    more."""
+    """True if the rollout may be trained on and is kept until its visit ends; otherwise it is not needed any more."""
     closed: tuple[ClosedGroup, ...] = ()
     """Groups of the visits that ended with this outcome."""
 
@@ -71,8 +62,7 @@ class TellResult(msgspec.Struct, frozen=True):
 
 
 class OnlineAllocator:
-    """Plan batches of visits to prompts, issue their rollouts, and learn from the outcomes. See the module
-    docstring."""
+    """Plans batches of visits to prompts, issues their rollouts, and learns from the outcomes."""
 
     def __init__(self, settings: Settings, *, seed: int, policy: Policy | None = None) -> None:
         """Use `policy`, if it is given, instead of the one that the settings name."""
@@ -83,13 +73,11 @@ class OnlineAllocator:
         self.ledger = Ledger()
         self.account = TokenAccount()
         self.committed_steps = 0
-        self._scheduler = GroupScheduler(
-            self.planner, self.prompts, self.ledger, self.account, lambda exclude: self._next_prompts(1, exclude)
-        )
+        self._scheduler = GroupScheduler(self.planner, self.prompts, self.ledger, self.account, self._replacement)
         self._versions = deque([0], maxlen=settings.max_lag + 1)
         """Policy versions after each of the newest committed batches."""
         self._retry: list[tuple[int, int, WorkItem]] = []
-        """Heap of (step, work, last attempt) of the rollouts to attempt again. The oldest step is the most urgent."""
+        """Heap of (step, rollout id, last attempt) of the rollouts to attempt again, the oldest step first."""
         self._ended = False
 
     # --- prompts ---
@@ -264,8 +252,7 @@ class OnlineAllocator:
         return self._scheduler.batch(step)
 
     def prompts_in(self, step: int) -> int:
-        """Return how many prompts share a batch that is planned and not committed. Raise KeyError for any other
-        batch."""
+        """Return how many prompts share a batch. Raise KeyError unless it is planned and not committed."""
         return len(self._scheduler.steps[step].visits)
 
     def commit(self, step: int, version: int, dispositions: Mapping[Disposition, Iterable[int]]) -> None:
@@ -283,18 +270,15 @@ class OnlineAllocator:
         if Disposition.PENDING in dispositions:
             raise ValueError("pending is not the fate of a settled rollout")
         tokens = {member.rollout_id: member.tokens for group in groups for member in group.members}
-        named = [
-            (disposition, rollout_id) for disposition, rollout_ids in dispositions.items() for rollout_id in rollout_ids
-        ]
+        named = [(disposition, rollout_id) for disposition, ids in dispositions.items() for rollout_id in ids]
         rollout_ids = {rollout_id for _, rollout_id in named}
         if len(named) != len(tokens) or rollout_ids != tokens.keys():
             raise ValueError(
                 f"the fates of batch {step} name {len(named)} rollouts, the batch has {len(tokens)}; "
                 f"{len(tokens.keys() ^ rollout_ids)} are not in both"
             )
-        self._scheduler.commit(
-            step, version, [(disposition, rollout_id, tokens[rollout_id]) for disposition, rollout_id in named]
-        )
+        with_tokens = [(disposition, rollout_id, tokens[rollout_id]) for disposition, rollout_id in named]
+        self._scheduler.commit(step, version, with_tokens)
         self.committed_steps += 1
         self._versions.append(version)
 
@@ -307,8 +291,7 @@ class OnlineAllocator:
         return self.estimates.evidence(self.prompts.position[prompt])
 
     def explain(self, prompt: PromptId) -> Explanation:
-        """Return what is known of a prompt and why it gets its number of rollouts. Raise KeyError for an unknown
-        prompt."""
+        """Return what is known of a prompt and why it gets its rollouts. Raise KeyError for an unknown prompt."""
         return explain(prompt, self.planner, self.prompts, self._scheduler)
 
     def census(self) -> Census:
@@ -327,14 +310,8 @@ class OnlineAllocator:
         return self._scheduler.calibration
 
     @property
-    def roster(self) -> Prompts:
-        """Another name for `prompts`."""
-        return self.prompts
-
-    @property
     def quarantined(self) -> list[PromptId]:
-        """Prompts that are not visited again, because `quarantine` was called or no rollout of a visit could be
-        made."""
+        """Prompts that are not visited again: `quarantine` was called, or no rollout of a visit could be made."""
         return [self.prompts.ids[i] for i in sorted(self.prompts.quarantined)]
 
     @property
@@ -442,10 +419,9 @@ class OnlineAllocator:
         self._scheduler.open_step(step, self._versions[-1 - behind], planned)
         return True
 
-    def _next_prompts(self, count: int, exclude: frozenset[int] = frozenset()) -> list[int]:
-        return self.prompts.next(
-            count, self._versions[-1], self.settings.readmit_versions, self._scheduler.is_busy, exclude
-        )
+    def _replacement(self, exclude: frozenset[int]) -> list[int]:
+        readmit_after = self.settings.readmit_versions
+        return self.prompts.next(1, self._versions[-1], readmit_after, self._scheduler.is_busy, exclude)
 
 
 @lru_cache(maxsize=256)

@@ -38,7 +38,7 @@ class GroupState(Enum):
     """None of its rollouts has been launched."""
     SAMPLING = auto()
     COMPLETE = auto()
-    """It has ended, and its group may be trained on."""
+    """It has ended and may be trained on."""
     CANCELLED = auto()
     """It has ended and is not trained on."""
     COMMITTED = auto()
@@ -54,7 +54,7 @@ _SAVED = (
 
 
 class OpenGroup:
-    """A group of a prompt, which changes with every outcome. `Visits` owns it."""
+    """The rollouts of one visit to a prompt. It changes with every outcome, and `GroupScheduler` owns it."""
 
     __slots__ = (*_SAVED, "entries", "rollout_ids", "rule", "state")
 
@@ -71,8 +71,7 @@ class OpenGroup:
         """Rollout ids of the launched rollouts, in launch order."""
         self.entries: list[Entry] = []
         self.tokens = 0
-        """Number of tokens of all rollouts that ended, whatever the outcome. It includes the groups that this one
-        replaced."""
+        """Tokens of all rollouts that ended, whatever the outcome, including those of groups that this one replaced."""
         self.failed = 0
         """Number of rollouts that could not be made."""
         self.pilot = 0
@@ -80,8 +79,7 @@ class OpenGroup:
         self.tried = tried
         """Number of groups that were left out before this one took their place."""
         self.assisted = False
-        """True if its rollouts were given a part of the answer. They then say nothing about the acceptance rate of the
-        prompt."""
+        """True if its rollouts were given a part of the answer, so that they say nothing about the acceptance rate."""
         self.read = self.rounds = self.successes = self.failures = self.missing = 0
         """With a stopping rule: how many entries and complete rounds have been read, and how many successes, failures
         and missing verdicts were among them."""
@@ -146,7 +144,7 @@ class OpenGroup:
         self.extend(rollouts)
 
     def counted(self) -> list[tuple[int, int, Scored]]:
-        """Return (index, work, outcome) of the scored rollouts that count, in launch order."""
+        """Return (index, rollout id, outcome) of the scored rollouts that count, in launch order."""
         if self.state is GroupState.CANCELLED:
             return []
         end = len(self.entries) if self.rule is None else self.read
@@ -157,8 +155,7 @@ class OpenGroup:
         ]
 
     def unused(self) -> tuple[int, ...]:
-        """Return the scored work that does not count: that of the pilot, that which was not read, and all of a
-        cancelled group."""
+        """Return the ids of scored rollouts that do not count: the pilot, unread ones, and all if it is cancelled."""
         if not (self.pilot or self.rule or self.state is GroupState.CANCELLED):
             return ()
         used = {rollout_id for _, rollout_id, _ in self.counted()}
@@ -169,7 +166,6 @@ class OpenGroup:
         )
 
     def tokens_of(self, rollout_ids: tuple[int, ...]) -> int:
-        """Return the number of tokens of these scored rollouts."""
         wanted = set(rollout_ids)
         return sum(
             entry.tokens
@@ -197,14 +193,11 @@ class OpenGroup:
 
     @property
     def ended(self) -> int:
-        """Number of rollouts that have ended."""
         return sum(entry is not None for entry in self.entries)
 
     def running(self) -> list[int]:
-        """Return the work that has been launched and has not ended."""
+        """Return the ids of the rollouts that have been launched and have not ended."""
         return [rollout_id for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True) if entry is None]
-
-    # --- state ---
 
     def state_dict(self) -> dict[str, Any]:
         state = {name: getattr(self, name) for name in _SAVED}
@@ -219,17 +212,12 @@ class OpenGroup:
     def from_state(cls, state: dict[str, Any]) -> OpenGroup:
         group = cls.__new__(cls)
         state = {"spread": 0.0, "chance": 1.0, "assisted": False, **state}  # a saved state may lack them
-        if state["closed"]:
-            reached = (
-                GroupState.COMMITTED
-                if state["settled"]
-                else GroupState.CANCELLED
-                if state["dropped"]
-                else GroupState.COMPLETE
-            )
+        if not state["closed"]:
+            group.state = GroupState.SAMPLING if state["works"] else GroupState.PLANNED
+        elif state["settled"]:
+            group.state = GroupState.COMMITTED
         else:
-            reached = GroupState.SAMPLING if state["works"] else GroupState.PLANNED
-        group.state = reached
+            group.state = GroupState.CANCELLED if state["dropped"] else GroupState.COMPLETE
         for name in _SAVED:
             setattr(group, name, state[name])
         group.rollout_ids, group.prior = list(state["works"]), tuple(state["prior"])

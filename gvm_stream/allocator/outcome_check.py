@@ -13,8 +13,7 @@ JUDGED = (Scored, Unscorable)  # a tuple, because a union would be built anew fo
 
 
 def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None) -> str:
-    """Return why an outcome cannot be used, or an empty string if it can. `rewards` is the declared range of
-    rewards."""
+    """Return why an outcome cannot be used, or an empty string if it can. `rewards` is their declared range."""
     if type(outcome.tokens) is not int:
         return f"tokens = {_typed(outcome.tokens)}, expected an int"
     if outcome.tokens < 0:

@@ -1,4 +1,4 @@
-"""The planner turns what is known of the prompts of a step into the groups of make."""
+"""The planner turns what is known of the prompts of a step into the groups to sample."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PRICE_FACTOR_RANGE = (1e-3, 1e3)
 
 
 class PlannedGroup(NamedTuple):
-    """A group of make. With a `rule`, `rollouts` is the size of its first round."""
+    """A group to sample. With a `rule`, `rollouts` is the size of its first round."""
 
     prompt: int
     rollouts: int
@@ -102,8 +102,7 @@ class Planner:
         return self.selector.select(view, count, strata, shares, self._shadow_share)
 
     def share(self, some: Ints, step: int, version: int) -> tuple[int, AnyBudget]:
-        """Return how many prompts should share a step, and the budget for each. The decision is based on `some` of the
-        prompts."""
+        """Return how many prompts should share a step, and the budget for each, judging by `some` of the prompts."""
         budget, prompts = self._known(self.settings.budget), self.settings.prompts_per_step
         if not (self.spreads and len(some)):
             return prompts, budget

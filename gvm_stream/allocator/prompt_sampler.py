@@ -1,4 +1,4 @@
-"""Whose turn it is when prompts are visited with different frequencies."""
+"""The order of prompts that are visited with different frequencies."""
 
 from __future__ import annotations
 

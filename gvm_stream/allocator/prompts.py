@@ -101,15 +101,11 @@ class Prompts:
             return self._sampler.coming(self.usable(), max_prompts)
         order = self._order[self._cursor : self._cursor + max_prompts]
         if len(order) < max_prompts // 8 or self._source is not None:
-            order = (
-                self._order[:max_prompts]
-                if len(self._order) == len(self.ids)
-                else np.arange(min(len(self.ids), max_prompts))
-            )
+            whole = self._order if len(self._order) == len(self.ids) else np.arange(min(len(self.ids), max_prompts))
+            order = whole[:max_prompts]
         return order[[self._is_usable(position) for position in order.tolist()]]
 
     def usable(self) -> Ints:
-        """Return the positions of the prompts that are neither quarantined nor retired."""
         usable = np.ones(len(self.ids), np.bool_)
         usable[[*self.quarantined, *self.retired]] = False
         return np.flatnonzero(usable)
@@ -197,8 +193,6 @@ class Prompts:
         self._window_order[position] = None
         return position
 
-    # --- state ---
-
     def state_dict(self) -> dict[str, Any]:
         return {
             "ids": list(self.ids),
@@ -214,8 +208,7 @@ class Prompts:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a saved state. Raise ValueError if other prompts than the saved ones, or the same in another order, were
-        added before."""
+        """Raise ValueError if other prompts than the saved ones, or the same in another order, were added before."""
         ids = list(state["ids"])
         if self.ids and self.ids != ids:
             raise ValueError(f"it holds {len(ids)} prompts, other ones than the {len(self.ids)} of this allocator")

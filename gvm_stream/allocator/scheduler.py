@@ -1,4 +1,4 @@
-"""The groups of the batches under way, from their opening to their settlement.
+"""The groups of the batches under way, from their opening until they are committed.
 
 A group ends when its planned rollouts have ended, or when its stopping rule says so. Its outcomes then go into the
 estimates. Once its batch is committed, its error and its cost go into the measured gain.
@@ -62,8 +62,7 @@ class GroupScheduler:
         account: TokenAccount,
         replacement: Callable[[frozenset[int]], list[int]],
     ) -> None:
-        """`replacement(exclude)` returns another prompt to group in place of one without signal, or an empty list if
-        there is none."""
+        """`replacement(exclude)` returns a prompt to visit in place of one without signal; [] if there is none."""
         self._settings = planner.settings
         self._planner, self._prompts, self._ledger, self._account = planner, prompts, ledger, account
         self._replacement = replacement
@@ -80,15 +79,13 @@ class GroupScheduler:
         self._launch: list[tuple[int, int]] = []
         """Heap of (step, group) of the groups with rollouts to issue. The oldest step is the most urgent."""
         self._pending: dict[int, tuple[int, float | None]] = {}
-        """Maps scored work whose disposition is open to (group, squared norm that was reported after the verdict, or
-        None)."""
+        """Id of a scored rollout without a disposition -> (group, squared gradient norm if reported later)."""
         self.gain = GainMeter()
         self.signal = SignalMeter()
         self.calibration = Calibration()
         self.by_acceptance = ByAcceptance()
         self.variance = math.nan
-        """Variance of the mean gradient of the newest committed batch, computed from its squared norms and
-        coefficients."""
+        """Variance of the mean gradient of the newest committed batch, by its gradient norms and coefficients."""
         self.variance_target: float | None = None
 
     # --- opening and launching ---
@@ -120,8 +117,7 @@ class GroupScheduler:
     # --- outcomes ---
 
     def record(self, item: WorkItem, outcome: Outcome) -> tuple[bool, tuple[ClosedGroup, ...]]:
-        """Record the end of the last attempt at a rollout. Return whether the rollout is kept, and the groups of the
-        groups that ended with it."""
+        """Record the end of a rollout's last attempt. Return whether it is kept, and the groups that it has closed."""
         group = self.visits[item.group]
         if group.over:
             self._straggler(group, item, outcome)
@@ -170,7 +166,7 @@ class GroupScheduler:
         return tuple(group for group in closed if group.members)
 
     def commit(self, step: int, version: int, dispositions: list[tuple[Disposition, int, int]]) -> None:
-        """Commit a batch. `dispositions` has (disposition, work, tokens) of every rollout in its groups."""
+        """`dispositions` has (disposition, rollout id, tokens) of every rollout of the batch."""
         self._measure(self.steps[step])
         for _, rollout_id, _ in dispositions:
             del self._pending[rollout_id]
@@ -204,14 +200,12 @@ class GroupScheduler:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.version = state["version"]
         self.steps = {step.number: step for step in msgspec.convert(state["steps"], list[OpenBatch])}
-        self.visits = {open_group.number: open_group for open_group in map(OpenGroup.from_state, state["visits"])}
+        self.visits = {group.number: group for group in map(OpenGroup.from_state, state["visits"])}
         self._closed = {group.group: group for group in msgspec.convert(state["closed"], list[ClosedGroup])}
         self._next_group = state["next_visit"]
-        self._launch = [(step, open_group) for step, open_group in state["launch"]]
-        self._pending = {
-            rollout_id: (open_group, grad_sq_norm) for rollout_id, open_group, grad_sq_norm in state["pending"]
-        }
-        self._busy = Counter(open_group.prompt for open_group in self.visits.values())
+        self._launch = [(step, number) for step, number in state["launch"]]
+        self._pending = {rollout_id: (number, grad_sq_norm) for rollout_id, number, grad_sq_norm in state["pending"]}
+        self._busy = Counter(group.prompt for group in self.visits.values())
         self.gain = msgspec.convert(state["gain"], GainMeter)
         self.signal = msgspec.convert(state.get("signal", {}), SignalMeter)
         self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
@@ -250,8 +244,7 @@ class GroupScheduler:
         return group
 
     def _advance(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        """Ask for more rollouts, end the group, or do nothing yet, depending on the outcomes. Return the groups
-        closed."""
+        """Ask for more rollouts, end the group, or wait, depending on the outcomes. Return the groups closed."""
         if group.rule is not None:
             return self._advance_by_rule(group)
         if group.left:
@@ -312,32 +305,27 @@ class GroupScheduler:
         step.visits[position] = step.visits.pop()
         return True
 
-    def _close(self, open_group: OpenGroup, exit: Exit, reason: str, *, dropped: bool = False) -> tuple[ClosedGroup]:
-        attempts = ((rollout_id, self._ledger.attempt_of(rollout_id)) for rollout_id in open_group.running())
-        running = tuple((rollout_id, attempt) for rollout_id, attempt in attempts if attempt is not None)
+    def _close(self, group: OpenGroup, exit: Exit, reason: str, *, dropped: bool = False) -> tuple[ClosedGroup]:
+        running = tuple((item.rollout_id, item.attempt) for item in map(self._ledger.item, group.running()) if item)
         drain = self._settings.on_close == "drain"
-        open_group.state, open_group.stragglers = GroupState.CANCELLED if dropped else GroupState.COMPLETE, len(running)
+        group.state, group.stragglers = GroupState.CANCELLED if dropped else GroupState.COMPLETE, len(running)
         cancel = () if drain else running
-        group = close_group(open_group, self._prompts.ids[open_group.prompt], self._planner, exit, reason, cancel)
-        for rollout_id in group.unused:
-            del self._pending[rollout_id]
-        if group.unused:
-            self._account.move(
-                Disposition.PENDING, Disposition.ZERO_SIGNAL, open_group.tokens_of(group.unused), len(group.unused)
-            )
-        step = self.steps[open_group.step]
+        closed = close_group(group, self._prompts.ids[group.prompt], self._planner, exit, reason, cancel)
+        if unused := closed.unused:
+            for rollout_id in unused:
+                del self._pending[rollout_id]
+            self._account.move(Disposition.PENDING, Disposition.ZERO_SIGNAL, group.tokens_of(unused), len(unused))
+        step = self.steps[group.step]
         step.open -= 1
         if not (drain and running):
-            learn(open_group, self._planner, self._prompts, self.version)
-        if (
-            open_group.failed and open_group.failed == open_group.ended >= open_group.first
-        ):  # with a rule, `target` may count running rollouts, too
-            self._prompts.quarantine(open_group.prompt)
-        if dropped and open_group.number not in step.visits:
-            self._committed(open_group)
+            learn(group, self._planner, self._prompts, self.version)
+        if group.failed and group.failed == group.ended >= group.first:  # `target` may count running rollouts, too
+            self._prompts.quarantine(group.prompt)
+        if dropped and group.number not in step.visits:
+            self._committed(group)
         else:
-            self._closed[open_group.number] = group
-        return (group,)
+            self._closed[group.number] = closed
+        return (closed,)
 
     def _straggler(self, group: OpenGroup, item: WorkItem, outcome: Outcome) -> None:
         """Record the outcome of a rollout whose group had already ended."""
@@ -366,7 +354,7 @@ class GroupScheduler:
         self._busy[group.prompt] -= 1
 
     def _measure(self, step: OpenBatch) -> None:
-        """Add the errors and costs of a batch's groups of the measured gain, and adjust the price to what they took."""
+        """Add the errors and costs of a batch's groups to the measured gain, and adjust the price to what they took."""
         visits = rollouts = tokens = 0
         variance = 0.0
         for number in step.visits:

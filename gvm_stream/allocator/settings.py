@@ -24,8 +24,7 @@ OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of an `OnlineAllocator`. Construction raises ValueError for values that do not fit together, and names
-    them."""
+    """Settings of an `OnlineAllocator`. Construction raises ValueError, which names values that do not fit together."""
 
     policy: str = "neyman"
     options: dict[str, Any] = {}
@@ -33,8 +32,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     design: Design | None = None
     """One of the designs of the policy; None selects its default."""
     coefficient: Coefficient = "rloo"
-    """Gradient estimator of a prompt. It determines the variance that is minimised and the coefficients of the
-    rollouts."""
+    """Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the rollouts."""
     objective: Objective = Own()
     budget: AnyBudget = Rollouts(rollouts=8.0)
     prompts_per_step: int = 32
@@ -45,8 +43,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Greatest number of rollouts of a visit to train on; None for all. Half of them are successes and half failures
     where there are enough of both. The gradient stays unbiased."""
     shadow_uniform: float = 0.05
-    """Share of visits that get the same number of rollouts whatever the policy says, to measure the gain of the
-    policy."""
+    """Share of visits that get the same number of rollouts whatever the policy says, to measure its gain."""
     estimates: Literal["auto", "counts", "learned"] = "auto"
     """`counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior for each
     prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for `elimination`,
@@ -150,8 +147,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         return next((name for name in OF_COUNTS if not np.array_equal(getattr(self, name), defaults[name])), "")
 
     def _try(self, policy: Policy, design: Design) -> None:
-        """Plan for a prompt of which nothing is known, so that the policy raises its errors about the settings at
-        once."""
+        """Plan for an unknown prompt, so that the policy raises its errors about the settings at once."""
         one, zero = np.ones(1), np.zeros(1, np.int64)
         a, b = self.prior
         view = PromptStats(

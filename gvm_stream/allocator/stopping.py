@@ -59,8 +59,7 @@ class StoppingRule(msgspec.Struct, frozen=True, dict=True):
         return self._begin_with_both.get(counts, 0) / self.ends[counts]
 
     def p_hat(self, counts: Counts) -> float:
-        """Return an unbiased estimate of p from the counts at the end. Raise KeyError for counts that the rule cannot
-        end with."""
+        """Return an unbiased estimate of p from the final counts. Raise KeyError if the rule cannot end with them."""
         return self._begin_with_success.get(counts, 0) / self.ends[counts]
 
     @cached_property
@@ -137,7 +136,7 @@ class PosteriorRule(StoppingRule, frozen=True, tag="posterior"):
         """Return the rule with a, b and threshold rounded to a grid of 10 % steps; the threshold may be 0 or infinite.
         Instances are shared, so that the paths of most visits have been counted already."""
         threshold = min(max(threshold, 1e-12), 1.0)  # below this range no visit stops early, above it every one does
-        grid = [_nearest_step(value) for value in (a, b, threshold)]
+        grid = [round(log(value) / _STEP) for value in (a, b, threshold)]
         return _posterior_rule(round_size, max_rounds, *grid)
 
     def enough(self, counts: Counts) -> bool:
@@ -169,10 +168,6 @@ def _accepted_rule(round_size: int, max_rounds: int, a: float, b: float, thresho
 
 
 _STEP = log(1.1)
-
-
-def _nearest_step(value: float) -> int:
-    return round(log(value) / _STEP)
 
 
 @lru_cache(maxsize=1024)
@@ -230,8 +225,3 @@ def implied_objective(rule: StoppingRule, p: float, weights: Weights = leave_one
         on_successes, on_failures = weights(rule, (s, f))
         total += paths * p**s * (1 - p) ** f * (on_successes / p + on_failures / (1 - p))
     return total
-
-
-def expected_rollouts(rule: StoppingRule, p: float) -> float:
-    """Return the mean number of rollouts that the rule samples at success probability `p`."""
-    return sum(paths * p**s * (1 - p) ** f * (s + f) for (s, f), paths in rule.ends.items())

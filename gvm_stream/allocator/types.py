@@ -66,14 +66,12 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
     """Policy version that sampled the newest of its tokens; None if it is `oldest_version`."""
     truncated: bool = False
     energy: float | None = None
-    """Squared gradient norm ||grad log pi(response)||^2, or a proxy for it, in any unit; None if it is not known
-    (yet)."""
+    """Squared gradient norm ||grad log pi(response)||^2, or a proxy, in any unit; None while it is not known."""
     extra_cost: float = 0.0
     """What the rollout has cost beside its tokens, in tokens, for example the time of its tools. The allocator plans
     with the sum of both."""
     entropy: float | None = None
-    """Mean of -log pi over its tokens, in nats, which estimates the mean entropy of the policy at these tokens; None if
-    it is not known."""
+    """Mean of -log pi over its tokens, in nats, an estimate of the policy's entropy there; None if it is unknown."""
     success: bool | None = None
     """Whether the response is right. None leaves it to `Settings.success_threshold`."""
 
@@ -154,8 +152,7 @@ class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False):
     tokens: int
     oldest_version: int
     coefficient: float
-    """Coefficient c_j of the rollout. The estimate of the prompt's gradient is the sum of c_j grad log pi(y_j) over the
-    members of the group."""
+    """c_j in the estimate of the prompt's gradient, the sum of c_j grad log pi(y_j) over the group's members."""
     success: bool | None = None
 
     @property
@@ -190,7 +187,6 @@ class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):
     reason: str
     """Why the visit ended, as a text for people."""
     cancel: tuple[tuple[int, int], ...] = ()
-    """(rollout id, attempt) of the rollouts that are still running but not needed any more. The caller should cancel
-    them."""
+    """(rollout id, attempt) of the running rollouts that are not needed any more, for the caller to cancel."""
     unused: tuple[int, ...] = ()
     """Rollout ids of the scored rollouts that are not among the members. They are not needed any more."""

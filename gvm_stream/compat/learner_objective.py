@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from gvm_stream.compat.removed import choose
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, SamplingSection
 from gvm_stream.estimators.base import Advantage
-from gvm_stream.estimators.choice import choose
 from gvm_stream.estimators.demonstrations import Demonstrations, NoDemonstrations
 from gvm_stream.estimators.losses import Loss, Responses
 from gvm_stream.learner.loss import TrainingObjective

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from torch import Tensor
+    from transformers import PreTrainedModel
 
+    from gvm_stream.allocator.arrays import Ints
+    from gvm_stream.allocator.ledger import Ledger
+    from gvm_stream.allocator.statistics.estimates import Estimates
+    from gvm_stream.allocator.stopping import StoppingRule
     from gvm_stream.config import Config, LearnerSection
+    from gvm_stream.estimators.base import Advantage
+    from gvm_stream.estimators.losses import Loss
     from gvm_stream.methods import Methods
+    from gvm_stream.producers.engines.base import Completion, Float32, Request
 
 
 def _methods(config: Config) -> Methods:
@@ -34,3 +42,73 @@ def parameter_energies(logprobs: Tensor, parameters: Sequence[Tensor]) -> Tensor
 
     gradients = (torch.autograd.grad(total, parameters, retain_graph=True) for total in logprobs)
     return torch.stack([torch.stack([g.float().square().sum() for g in parts]).sum() for parts in gradients])
+
+
+def attempt_of(ledger: Ledger, rollout_id: int) -> int | None:
+    item = ledger.item(rollout_id)
+    return None if item is None else item.attempt
+
+
+def last_version(estimates: Estimates, prompts: Ints) -> Ints:
+    """Return the policy version of the latest visit [len(prompts)], or -1 if there was none."""
+    from gvm_stream.allocator.statistics.estimates import VERSION
+
+    return estimates._columns(prompts, VERSION, 1)[0].astype("int64")
+
+
+def expected_rollouts(rule: StoppingRule, p: float) -> float:
+    """Return the mean number of rollouts that the rule samples at success probability `p`."""
+    return sum(paths * p**s * (1 - p) ** f * (s + f) for (s, f), paths in rule.ends.items())
+
+
+def choose(
+    advantage: str, advantage_options: dict[str, Any], loss: str, loss_options: dict[str, Any]
+) -> tuple[Advantage, Loss]:
+    from gvm_stream.estimators.base import ADVANTAGES
+    from gvm_stream.estimators.choice import check_pair
+    from gvm_stream.estimators.losses import LOSSES
+
+    chosen = ADVANTAGES.make(advantage, advantage_options), LOSSES.make(loss, loss_options)
+    check_pair(advantage, chosen[0], loss, chosen[1])
+    return chosen
+
+
+def merged_weights(model: PreTrainedModel) -> dict[str, Tensor]:
+    """Return all weights at once, by their usual names, with the adapter added."""
+    from gvm_stream.models.adapters import iter_weights, plain_name
+
+    frozen = {plain_name(name): tensor for name, tensor in model.state_dict().items() if ".lora_" not in name}
+    return frozen | dict(iter_weights(model))
+
+
+def learner_logprobs(model: PreTrainedModel, request: Request, completion: Completion) -> Float32:
+    """Return the log-probs of a response, float32 [T], as the learner computes them for its loss."""
+    import torch
+
+    from gvm_stream.models.forward import response_logprobs
+    from gvm_stream.models.packing import micro_batch
+    from gvm_stream.sample import Sample
+
+    batch = micro_batch([Sample.of(request.prompt_tokens, completion.tokens, completion.logprobs)])
+    with torch.no_grad():
+        logprobs: Float32 = response_logprobs(model, batch, request.temperature)[0].float().numpy()
+    return logprobs[: len(completion.tokens)]
+
+
+def find_choice(answer: str) -> tuple[str, str]:
+    """Return the option letter and the rule that found it, or an empty string and the reason why there is none."""
+    from gvm_stream.config import MathSection
+    from gvm_stream.verify.choice import _only_letter
+    from gvm_stream.verify.extraction.extract import LETTER, extract
+
+    return _only_letter(extract(answer, MathSection(), "", LETTER))
+
+
+def needed_columns(path: str, row: Mapping[str, object]) -> str:
+    from gvm_stream.config import VerifierSection
+    from gvm_stream.verify.reward_function import row_context
+
+    return row_context(VerifierSection(function=path), row, "")
+
+
+transcript_parts = property(lambda transcript: (transcript.tokens, transcript.logprobs, transcript.spans))

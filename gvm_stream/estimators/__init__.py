@@ -1,7 +1,5 @@
 """Advantages and losses by name: what a rollout is worth, and what each of its tokens adds to the loss."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 KlEstimator = Literal["k1", "k2", "k3"]

@@ -31,8 +31,7 @@ from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import in_unit_range, same
 
 MIN_GRAD_SQ_NORM = 1e-200
-"""Least squared norm that is computed with. A response of which the policy is certain has a squared norm of 0, up to
-rounding."""
+"""Least squared gradient norm that is computed with. That of a certain response is 0, up to rounding."""
 
 
 @ADVANTAGES.register("allocated")
@@ -47,8 +46,7 @@ class Allocated(Advantage, frozen=True):
 
 @ADVANTAGES.register("raft")
 class Raft(Advantage, frozen=True):
-    """1 for an accepted rollout, otherwise -`failed`, which is 0 as published. Source: RAFT, arXiv
-    2304.06767.
+    """1 for an accepted rollout, otherwise -`failed`, which is 0 as published. Source: RAFT, arXiv 2304.06767.
 
     A small weight on failed rollouts keeps the entropy up. Failed rollouts are then trained on, too.
 
@@ -85,8 +83,7 @@ class DrGrpo(Advantage, frozen=True):
 
 @ADVANTAGES.register("rloo")
 class Rloo(Advantage, frozen=True):
-    """r - mean of the others = n/(n-1) (r - mean). It is unbiased if n was fixed beforehand. Source: RLOO, arXiv
-    2402.14740."""
+    """r - mean of the others = n/(n-1) (r - mean), unbiased if n was fixed beforehand. Source: arXiv 2402.14740."""
 
     compares: ClassVar[bool] = True
 
@@ -132,8 +129,8 @@ class Opob(Rloo, frozen=True):
 
 @ADVANTAGES.register("otb")
 class Otb(Rloo, frozen=True):
-    """For token t: r - mean over the others that have a token t, weighted by their squared norm so far. That squared
-    norm is the sum over s <= t of w_s^2 ||e(y_s) - pi_s||^2, where w = min(ratio of the token, cap) is the weight in
+    """For token t: r - mean over the others that have a token t, weighted by their squared gradient norm so far,
+    the sum over s <= t of w_s^2 ||e(y_s) - pi_s||^2, where w = min(ratio of the token, cap) is the weight in
     the loss. After the last token of the others, their last baseline is used. Source: the optimal token baseline, arXiv
     2602.07078, in the leave-one-out form, which is unbiased (the paper's baseline includes the rollout itself)."""
 
@@ -261,8 +258,7 @@ def rank_weights(n: int, size: int, top: int) -> Floats:
 
 
 def _beta_by_moments(means: Floats) -> tuple[float, float]:
-    """Return (a, b) of the Beta distribution with the mean and variance (Bessel) of `means`, or (0, 0) without a
-    variance."""
+    """Return (a, b) of the Beta distribution with the mean and variance (Bessel) of `means`; (0, 0) if they agree."""
     if len(means) < 2 or same(means):
         return 0.0, 0.0
     mean = float(means.mean())

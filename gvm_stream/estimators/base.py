@@ -17,8 +17,7 @@ from gvm_stream.sample import SampleGroup
 
 @dataclass(frozen=True, eq=False)
 class Group:
-    """The rollouts of a prompt that can be trained on, in launch order. There are n >= 1 of them, and arrays are
-    [n]."""
+    """The n >= 1 rollouts of a prompt that can be trained on, in launch order. Arrays are [n]."""
 
     rewards: Floats
     """Finite rewards."""
@@ -27,8 +26,7 @@ class Group:
     coefficients: Floats
     """Coefficients c_j of the allocator. Its estimate of the prompt's gradient is sum_j c_j grad log pi(y_j)."""
     size: int
-    """Number of rollouts with which the allocator closed the group, including those that are too old to be trained
-    on."""
+    """Number of rollouts with which the allocator closed the group, including those too old to be trained on."""
     prior: tuple[float, float]
     """Beta parameters (successes, failures) of the acceptance rate, from earlier visits only."""
     answers: Floats = field(default_factory=lambda: np.zeros((0, 0)))
@@ -119,8 +117,7 @@ class Advantage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return ExtraAnswers()
 
     def of_group(self, group: Group) -> Floats:
-        """Return the advantages [n]. If the class `compares`, it is called only for groups of n >= 2 rewards that
-        differ."""
+        """Return the advantages [n]. If the class `compares`, only groups of n >= 2 rewards that differ come here."""
         raise NotImplementedError
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
@@ -128,8 +125,7 @@ class Advantage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return [np.zeros_like(g.rewards) if self.compares and same(g.rewards) else self.of_group(g) for g in groups]
 
     def of_measured(self, group: Group, measured: Measured) -> list[Floats]:
-        """Return the advantages of each rollout, [1] or by token [T_j]. It is called only if the class is
-        `measured`."""
+        """Return the advantages of each rollout, [1] or by token [T_j]. Called only if the class is `measured`."""
         raise NotImplementedError
 
 

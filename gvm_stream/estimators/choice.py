@@ -1,21 +1,9 @@
-"""This module makes the advantage and the loss that a configuration names."""
+"""The check that the advantage and the loss of a configuration go together."""
 
 from __future__ import annotations
 
-from typing import Any
-
-from gvm_stream.estimators.advantages import ADVANTAGES, Advantage
-from gvm_stream.estimators.losses import LOSSES, Loss
-
-
-def choose(
-    advantage: str, advantage_options: dict[str, Any], loss: str, loss_options: dict[str, Any]
-) -> tuple[Advantage, Loss]:
-    """Return the advantage and the loss. Raise ValueError for unknown names and options, and for two that cannot be
-    combined."""
-    chosen = ADVANTAGES.make(advantage, advantage_options), LOSSES.make(loss, loss_options)
-    check_pair(advantage, chosen[0], loss, chosen[1])
-    return chosen
+from gvm_stream.estimators.base import Advantage
+from gvm_stream.estimators.losses import Loss
 
 
 def check_pair(advantage_name: str, advantage: Advantage, loss_name: str, loss: Loss) -> None:

@@ -1,5 +1,4 @@
-"""Losses give the terms of response tokens, which `gvm_stream.learner.objective` adds up with a coefficient for each
-rollout.
+"""Losses give the terms of response tokens, which `gvm_stream.learner.loss` adds up with a weight for each rollout.
 
 A loss of your own subclasses `Loss` and is named in the configuration by its import path, `module:Class`:
 
@@ -10,7 +9,7 @@ A loss of your own subclasses `Loss` and is named in the configuration by its im
             return -(r.ratio / self.scale).tanh() * r.advantages
 
 Ratios are always of the learner's policy to the one that sampled, so the ratio of a loss is the importance weight as
-well. The KL penalty and the entropy bonus are added to any loss (`objective`). This module does not import torch,
+well. The KL penalty and the entropy bonus are added to any loss (`learner.loss`). This module does not import torch,
 because processes without it read configurations, too.
 """
 
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 MAX_LOG_RATIO = 20.0  # nats; exp(89) is already infinite in float32
 KL_CAP = 2.0  # the same as the cap of `pg`
 MIN_REST = 1e-6
-"""Least probability of the tokens outside a lesson. Rounding can make their sum negative."""
+"""Least probability of the tokens outside the teacher's likeliest. Rounding can make their sum negative."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -110,8 +109,7 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     no rollout of a batch has an advantage. It includes `needs_lesson`."""
 
     def terms(self, r: Responses) -> Tensor:
-        """Return the terms [B, T], or [B, 1] for a term that counts once for each token. The padding may contain
-        anything."""
+        """Return the terms [B, T], or [B, 1] for one that counts for each token. The padding may hold anything."""
         raise NotImplementedError
 
 

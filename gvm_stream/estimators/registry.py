@@ -19,8 +19,7 @@ C = TypeVar("C", bound=type[msgspec.Struct])
 
 
 class Registry(Generic[T]):
-    """Structs whose fields are hyper-parameters, all derived from `base`. `key` is the configuration key that selects
-    one."""
+    """Structs derived from `base`, whose fields are hyper-parameters. The configuration key `key` selects one."""
 
     def __init__(self, key: str, base: type[T], elsewhere: Mapping[str, str]) -> None:
         """`elsewhere` maps names from the literature that are configured in another way to an explanation how."""
@@ -31,7 +30,6 @@ class Registry(Generic[T]):
 
     @property
     def classes(self) -> dict[str, type[T]]:
-        """The registered classes by name."""
         _import_all()
         return self._classes
 

@@ -32,8 +32,7 @@ class Ridge:
         """Coefficients [F] and intercept, as soon as they are needed."""
 
     def learn(self, features: Floats, targets: Floats) -> None:
-        """Learn from n examples: features [n, F] and targets [n]. Those with a value that is not finite are left
-        out."""
+        """Learn from features [n, F] and targets [n], without the examples that have a value that is not finite."""
         z = np.column_stack([np.ones(len(targets)), features, targets])
         z = z[np.isfinite(z).all(1)]
         self.sums *= self._decay

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class RoutedResponses(Responses):
-    """Responses of a mixture of experts."""
-
     router_shift: Tensor
     """How far the routers have moved since the first pass over the batch, before its first gradient: the mean of |log r
     - log r_old| over all routers and the experts that they chose then, where r is the probability of an expert. Float

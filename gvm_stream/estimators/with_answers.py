@@ -1,5 +1,4 @@
-"""Advantages whose baselines are the rewards of further answers to the prompt, which producers make beside the
-rollouts (`ExtraAnswers`)."""
+"""Advantages whose baselines are the rewards of further answers that producers make (`ExtraAnswers`)."""
 
 from __future__ import annotations
 

@@ -34,8 +34,7 @@ class BatchPlan:
     compared: tuple[tuple[Group, tuple[Sample, ...]], ...]
     """The groups with a signal as the advantage has seen them, with the samples that they were made of."""
     untrained: tuple[float, int] = (0.0, 0)
-    """For the usable rollouts that are not among the rows: the sum of -log-prob at sampling, in nats, and the number of
-    tokens."""
+    """For usable rollouts outside `rows`: the sum of -log-prob at sampling, in nats, and the number of tokens."""
 
 
 def plan_batch(

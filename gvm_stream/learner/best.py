@@ -25,15 +25,14 @@ class BestModel:
     """Every method is quick, except on a file system without hard links, where each evaluated model is copied."""
 
     def __init__(self, run: Path, evaluation: EvalSection, steps: int, describe: Callable[[Path], None]) -> None:
-        """`steps` is the number of batches of the run. `describe` writes the model's configuration and its tokenizer to
-        a folder."""
+        """`steps` is the run's number of batches. `describe` writes model configuration and tokenizer to a folder."""
         self._held, self._folder = run / "weights", run / "checkpoints" / "best"
         self._every, self._steps, self._describe = evaluation.every_steps, steps, describe
 
     def published(self, step: int, path: Path) -> None:
         """Hold the weights at `path` if they will be evaluated. They were trained on `step` batches."""
         if step and (step == self._steps or (self._every and step % self._every == 0)):
-            held = self._name(step)
+            held = self._held / f"evaluated-{step:06d}.safetensors"
             try:
                 held.unlink(missing_ok=True)
                 try:
@@ -44,17 +43,13 @@ class BestModel:
                 log.warning("the weights after %d batches cannot be kept for the best model: %s", step, error)
 
     def evaluated(self, found: Evaluated | None) -> None:
-        """Keep the best model, and let go of those that were evaluated and are not the best. Raise ModelError if
-        it cannot be saved."""
+        """Keep the best model and delete the other evaluated ones. Raise ModelError if it cannot be saved."""
         for path in self._held.glob("evaluated-*.safetensors") if found else ():
             step = int(path.stem.partition("-")[2])
             if found and step == found.best:
                 self._keep(path, step)
             elif found and step <= found.newest:
                 path.unlink(missing_ok=True)
-
-    def _name(self, step: int) -> Path:
-        return self._held / f"evaluated-{step:06d}.safetensors"
 
     def _keep(self, weights: Path, step: int) -> None:
         partial = self._folder.with_name(".partial-best")

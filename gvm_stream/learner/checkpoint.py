@@ -17,7 +17,6 @@ import shutil
 import warnings
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -76,15 +75,6 @@ class _Manifest(msgspec.Struct, frozen=True):
     files: dict[str, _File]
 
 
-@dataclass(frozen=True, eq=False)
-class _Snapshot:
-    """A copy of everything in a checkpoint, so that training can continue while it is written."""
-
-    state: _State
-    weights: dict[str, Tensor]
-    trainer: dict[str, Any]
-
-
 class Saver:
     """Writes the checkpoints of a run in a thread, one at a time. Every rank has a saver and makes the same calls."""
 
@@ -119,19 +109,19 @@ class Saver:
     def rehearse(self, trainer_state: dict[str, Any], saves: int) -> None:
         """Raise `ModelError` now if something would stop the `saves` checkpoints that are to come. All files but the
         large ones are written once; for those there must be room, in a folder that all ranks see."""
-        position = self._root if os.path.lexists(self._root) else self._root.parent
-        trial = position / f"{_PARTIAL}trial"
+        folder = self._root if os.path.lexists(self._root) else self._root.parent
+        trial = folder / f"{_PARTIAL}trial"
         problem = ""
         try:
             (trial / str(self._ranks.rank)).mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            problem = _cause(error, position)
+            problem = _cause(error, folder)
         problem = next(filter(None, self._ranks.gather(problem)), "")
         if self._ranks.first and not problem:
             try:
                 self._try(trial, trainer_state, min(saves, self._keep + 1 - len(self._complete)))
             except Exception as error:  # of one of several libraries
-                problem = _cause(error, position)
+                problem = _cause(error, folder)
         problem = self._ranks.share(problem)
         shutil.rmtree(trial, ignore_errors=True)
         if problem:
@@ -165,8 +155,8 @@ class Saver:
         copied = tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), trainer_state)
         whole = not has_adapter(self._model)
         weights = gather_weights(weights_of(self._model), self._ranks) if whole else adapter_weights(self._model)
-        snapshot = _Snapshot(_State(step, version), weights, copied)
-        self._writing = self._thread.submit(self._write, final, snapshot)
+        # Weights and state are copies, so that training can continue while they are written.
+        self._writing = self._thread.submit(self._write, final, _State(step, version), weights, copied)
         return final
 
     def wait(self) -> None:
@@ -202,27 +192,25 @@ class Saver:
             let_read(file)
         self.describe(folder)
 
-    def _write(self, final: Path, snapshot: _Snapshot) -> None:
+    def _write(self, final: Path, state: _State, weights: dict[str, Tensor], trainer: dict[str, Any]) -> None:
         partial = self._root / f"{_PARTIAL}{final.name}"
         try:
             partial.mkdir(parents=True, exist_ok=True)
-            save(snapshot.trainer, checkpoint_id=partial / _TRAINER, process_group=self._ranks.save)
+            save(trainer, checkpoint_id=partial / _TRAINER, process_group=self._ranks.save)
             if self._ranks.first:
-                self._write_model(partial, snapshot.weights)
-                (partial / "state.json").write_bytes(msgspec.json.encode(snapshot.state))
+                self._write_model(partial, weights)
+                (partial / "state.json").write_bytes(msgspec.json.encode(state))
                 _seal(partial)
                 partial.rename(final)
                 _sync([self._root])
         except (Exception, CheckpointException) as error:  # of one of several libraries
             shutil.rmtree(partial, ignore_errors=True)
             self._failed()
-            step = snapshot.state.step
-            raise ModelError(
-                f"checkpoint of step {step} cannot be saved in {self._root}: {_cause(error, self._root)}"
-            ) from error
+            cause = _cause(error, self._root)
+            raise ModelError(f"checkpoint of step {state.step} cannot be saved in {self._root}: {cause}") from error
         if self._ranks.first:
             log.info("checkpoint %s", final)
-            self._complete = set(sorted({*self._complete, snapshot.state.step})[-self._keep :])
+            self._complete = set(sorted({*self._complete, state.step})[-self._keep :])
             for step, path in checkpoint_folders(self._root):
                 if step not in self._complete:
                     shutil.rmtree(path, ignore_errors=True)
@@ -247,13 +235,12 @@ def complete_checkpoints(root: Path) -> list[Checkpoint]:
 
 
 def set_aside(checkpoints: Iterable[Checkpoint]) -> None:
-    """Rename checkpoints that are newer than the point from which the run continues, so that no later start uses
-    them."""
+    """Rename checkpoints that are newer than where the run continues, so that no later start uses them."""
     for checkpoint in checkpoints:
-        position = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
-        shutil.rmtree(position, ignore_errors=True)
-        checkpoint.path.rename(position)
-        log.warning("the run goes on from before checkpoint %s: it is now %s", checkpoint.path, position.name)
+        folder = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
+        shutil.rmtree(folder, ignore_errors=True)
+        checkpoint.path.rename(folder)
+        log.warning("the run goes on from before checkpoint %s: it is now %s", checkpoint.path, folder.name)
 
 
 def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) -> None:
@@ -306,8 +293,7 @@ def _sync(paths: list[Path]) -> None:
 
 
 def _cause(error: BaseException, root: Path) -> str:
-    """Return the cause of a failed save in a few words. For an error that torch has wrapped, this is the original
-    error."""
+    """Return the cause of a failed save in a few words; if torch has wrapped the error, that of the original."""
     while isinstance(error, CheckpointException):
         error = next(iter(error.failures.values()))[0]
     origin = error if isinstance(error, OSError) else error.__context__

@@ -104,15 +104,13 @@ def join_ranks(device: str) -> Iterator[Ranks]:
 
 
 def _watch(ranks: Ranks) -> dict[int, int]:
-    """Return a descriptor for every other rank's process on this host, with its rank. It becomes readable when the
-    process ends."""
+    """Map a descriptor of each other process on this host, readable once that has ended, to its rank."""
     host = os.environ["GROUP_RANK"]
     places = ranks.gather((host, os.getpid()))
     return {os.pidfd_open(pid): rank for rank, (at, pid) in enumerate(places) if at == host and rank != ranks.rank}
 
 
 def _ended(neighbours: dict[int, int], timeout_ms: int) -> list[int]:
-    """Return the ranks whose processes have ended."""
     poller = select.poll()
     for descriptor in neighbours:
         poller.register(descriptor, select.POLLIN)
@@ -172,8 +170,7 @@ def gather_weights(
 
 
 class SharedFeed:
-    """Gives every rank the batches from rank 0's feed. Messages of other ranks are dropped, because they are the same
-    as rank 0's."""
+    """Gives every rank the batches of rank 0's feed. Messages of other ranks are the same, and are dropped."""
 
     def __init__(self, feed: Feed | None, ranks: Ranks) -> None:
         """`feed` is given on rank 0 only."""
@@ -207,7 +204,6 @@ class SharedFeed:
             self._feed.working()
 
     def busy(self) -> AbstractContextManager[None]:
-        """Say, while the block runs, that the learner loads or writes files."""
         return self._feed.busy() if self._feed else nullcontext()
 
     def send(self, message: ToAllocator) -> None:
@@ -220,7 +216,6 @@ class SharedFeed:
             self._feed.post(message)
 
     def wait_for_acks(self, timeout_s: float) -> None:
-        """Call `Feed.settle` on rank 0."""
         if self._feed:
             self._feed.wait_for_acks(timeout_s)
 

@@ -198,8 +198,6 @@ class Feed:
                 self._checkpointed = message
             case Goodbye():
                 self._left = True
-            case _:
-                pass
         self._outbox.send_nowait(message)
 
     def _repeat(self) -> None:

@@ -1,5 +1,4 @@
-"""Computes the gradient of an optimiser step: forward and backward passes over its rows, one micro-batch after the
-other, on every rank."""
+"""Computes the gradient of an optimiser step by forward and backward passes over its micro-batches, on every rank."""
 
 from __future__ import annotations
 

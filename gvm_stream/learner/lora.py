@@ -25,7 +25,6 @@ from gvm_stream.models.adapters import (
     PREFIX,
     for_both_classes,
     inject,
-    iter_weights,
     load_adapter,
     plain_name,
     whole,
@@ -54,12 +53,6 @@ def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Pat
         inject(model, config)
     for module in set(model.modules()) - before:
         module.training = False  # no dropout: the learner must compute what the engines have sampled from
-
-
-def merged_weights(model: PreTrainedModel) -> dict[str, Tensor]:
-    """Return all weights at once, by their usual names, with the adapter added."""
-    frozen = {plain_name(name): tensor for name, tensor in model.state_dict().items() if ".lora_" not in name}
-    return frozen | dict(iter_weights(model))
 
 
 def in_place_of(model: PreTrainedModel, merged: Mapping[str, Tensor]) -> dict[str, Tensor]:

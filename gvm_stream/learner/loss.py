@@ -1,5 +1,4 @@
-"""The objective that a training step minimises: advantages, token terms, and the weight of every rollout in their
-sum.
+"""The objective that a training step minimises: advantages, token terms, and the weight of every rollout in their sum.
 
     loss = sum over groups i, rollouts j, tokens t of  loss_weight_ij * (term_ijt + KL penalty_ijt - entropy bonus_ijt)
 

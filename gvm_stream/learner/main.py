@@ -1,5 +1,4 @@
-"""The learner process: it joins the run, publishes the first weights, and trains on batches until the allocator ends
-the run."""
+"""The learner process: it joins the run, publishes the first weights, and trains until the allocator ends the run."""
 
 from __future__ import annotations
 
@@ -44,8 +43,7 @@ log = logging.getLogger(__name__)
 
 
 def main(config: Config, *, resume: bool) -> None:
-    """Run the learner, or one rank of it under torchrun. Raise GvmStreamError if anything but the end of the run or a
-    signal ends it."""
+    """Run the learner, or one rank under torchrun. Raise GvmStreamError unless the run's end or a signal ends it."""
     disable_progress_bar()
     config = on_own_device(config)
     torch.set_num_threads(config.learner.threads)
@@ -71,11 +69,8 @@ def main(config: Config, *, resume: bool) -> None:
         shared = SharedFeed(feed, ranks)
         start, committed = shared.join()
         health.waiting_for = "its model"
-        track = stack.enter_context(
-            open_trackers(
-                config.metrics.trackers if ranks.first else (), Tracked(root, "learner", msgspec.to_builtins(config))
-            )
-        )
+        trackers = config.metrics.trackers if ranks.first else ()
+        track = stack.enter_context(open_trackers(trackers, Tracked(root, "learner", msgspec.to_builtins(config))))
         try:
             behind = history(checkpoints, start, committed)
             if ranks.first:
@@ -91,16 +86,14 @@ def main(config: Config, *, resume: bool) -> None:
 
 
 def on_own_device(config: Config) -> Config:
-    """Return the configuration without the number of a GPU, if torchrun has started several processes: each of them has
-    a GPU of its own."""
+    """Return the configuration without the number of a GPU if torchrun has started several ranks, one on each GPU."""
     if int(os.environ.get("WORLD_SIZE", "1")) == 1 or not config.learner.device.startswith("cuda"):
         return config
     return msgspec.structs.replace(config, learner=msgspec.structs.replace(config.learner, device="cuda"))
 
 
 def _checkpoints(root: Path, *, resume: bool) -> list[Checkpoint]:
-    """Return the checkpoints from which the run may continue. Raise ConfigError if there are some and `resume` is
-    False."""
+    """Return the checkpoints from which the run may continue. Raise ConfigError if there are some without `resume`."""
     if resume:
         return complete_checkpoints(root / "checkpoints")
     if (root / "checkpoints").exists():
@@ -239,8 +232,7 @@ class Learner:
         log.info("learner ends: %s", feed.end)
 
     def close(self) -> None:
-        """Wait for files that are being written. They are announced through the feed, which must therefore be closed
-        later."""
+        """Wait for files that are being written. The feed announces them, so it must be closed later."""
         self._publisher.close()
         self._saver.close()
 
@@ -273,8 +265,7 @@ class Learner:
         return self._step == self._config.run.steps
 
     def _publish(self) -> None:
-        """Publish the weights as a new version. The last version is only evaluated, so the average is published if
-        there is one."""
+        """The last version is only evaluated, so it has the average of the weights if there is one."""
         started = time.monotonic()
         self._version, self._changed = self._version + 1, False
         set_version(self._version)
@@ -335,8 +326,7 @@ class Learner:
 
 
 def serve_weights(config: Config, folder: Path, stack: ExitStack) -> None:
-    """Start processes that serve the weights to producers that cannot read the files or that take weights from GPU to
-    GPU."""
+    """Start the processes that serve weights to producers that cannot read the files or take them from GPU to GPU."""
     section = msgspec.json.encode(config.stream).decode()
     if config.stream.weights_address:
         stack.enter_context(sidecar("gvm_stream.weights.server", str(folder), section))

@@ -16,8 +16,7 @@ from gvm_stream.sample import Sample, SampleGroup
 
 @dataclass(frozen=True, eq=False)
 class MiniBatch:
-    """Some whole groups of a batch. The loss weights are scaled so that the mean gradient of all mini-batches is that
-    of the batch."""
+    """Some whole groups, with loss weights scaled so that the mean gradient of all mini-batches is the batch's."""
 
     groups: list[SampleGroup]
     rows: list[Sample]

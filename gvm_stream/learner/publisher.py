@@ -1,5 +1,4 @@
-"""Publishing of weights during training. The weights are copied at once; a thread then writes, checks and announces
-them."""
+"""Publishes weights during training. They are copied at once; a thread then writes, checks and announces them."""
 
 from __future__ import annotations
 
@@ -26,8 +25,7 @@ from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Canary, Published
 
 KEEP = 4
-"""Number of newest weights files that are kept. It is enough for a producer that is still loading one when the next
-ones appear."""
+"""Number of newest weights files that are kept: enough for a producer that is still loading an earlier one."""
 ROUNDING_EVERY = 20
 """Number of versions between two measurements of the size of rounding, which changes slowly."""
 
@@ -92,9 +90,8 @@ class Publisher:
     def _write(self, version: int, step: int, canary: Canary) -> None:
         try:
             weights = checkpoint_names(self._skeleton, self._host)
-            info = publish(
-                weights, self._folder, version, self._config.stream.weights_address, canary=canary, keep=KEEP
-            )
+            address = self._config.stream.weights_address
+            info = publish(weights, self._folder, version, address, canary=canary, keep=KEEP)
         except Exception:
             self._feed.interrupt()  # the main thread may be waiting for a batch that needs these weights
             raise

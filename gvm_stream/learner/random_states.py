@@ -1,5 +1,4 @@
-"""Saving and restoring the states of the process's random number generators, so that a resumed learner draws the same
-numbers."""
+"""Saves and restores the process's random number generators, so that a resumed learner draws the same numbers."""
 
 from __future__ import annotations
 

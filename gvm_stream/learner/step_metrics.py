@@ -14,8 +14,6 @@ from gvm_stream.metrics.labels import SkipCause
 
 
 class Skip(NamedTuple):
-    """The reason for not training on a batch or mini-batch."""
-
     cause: SkipCause
     reason: str
     """Description for users."""
@@ -39,8 +37,7 @@ class StepMetrics:
     entropies: Floats
     """Sum over the tokens of the policy's entropy, in nats."""
     divergences: Floats
-    """Sum over the tokens of exp(-l) - 1 + l, where l is the log-ratio to the reference model; 0 without a reference
-    model."""
+    """Sum over the tokens of exp(-l) - 1 + l, with l the log-ratio to the reference model; 0 without one."""
     grad_sq_norms: Floats
     """Squared gradient norms in the lm_head; NaN if `learner.energies` is off."""
 
@@ -95,7 +92,6 @@ class StepMetrics:
 
 
 def named(groups: Iterable[float], limit: int = 20) -> str:
-    """Return the group ids as text for users."""
     numbers = sorted({int(group) for group in groups})
     more = f" and {len(numbers) - limit} more" if len(numbers) > limit else ""
     return f"group{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers[:limit]))}{more}"

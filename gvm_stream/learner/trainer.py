@@ -1,5 +1,4 @@
-"""Training on one batch: choose the rows, then compute the gradient of each mini-batch and make a step, or report why
-not."""
+"""Training on one batch: choose the rows, then make a step with the gradient of each mini-batch, or report why not."""
 
 from __future__ import annotations
 
@@ -46,15 +45,13 @@ class StepResult(msgspec.Struct, frozen=True, kw_only=True):
     """Disposition -> rollout ids. Rollouts of a mini-batch that was skipped because of its figures count as
     zero_signal, since they changed nothing."""
     energies: dict[int, float]
-    """Rollout id -> gradient norm in the lm_head, for the rollouts trained on; empty if `learner.energies` is off."""
+    """Rollout id -> squared gradient norm in the lm_head, for those trained on; empty if `learner.energies` is off."""
     stats: StepStats
     clamped_tokens: int
     """Number of tokens whose log-ratio was beyond `losses.MAX_LOG_RATIO`."""
 
 
 class _Done(NamedTuple):
-    """The result of one mini-batch."""
-
     metrics: StepMetrics
     norm: float
     """Norm of the gradient before clipping."""
@@ -110,9 +107,8 @@ class Trainer:
         for prepared in self._gradient.prepare(parts, on_progress):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
                 break  # the log-probs of the other mini-batches would be as wrong
-            done.append(
-                self._mini_batch(step, prepared, plan, on_progress, measured=measured and not done, first=not done)
-            )
+            first = not done
+            done.append(self._mini_batch(step, prepared, plan, on_progress, measured=measured and first, first=first))
         for method in self._methods.learner:
             method.after_batch()
         metrics = StepMetrics.joined([d.metrics for d in done])
@@ -143,10 +139,9 @@ class Trainer:
             copies=sum(copies(group) for group in decoded),
         )
         grad_sq_norms = {}
-        if self._config.learner.energies == "lm_head" and not skipped:
-            grad_sq_norms = dict(
-                zip(metrics.rollout_ids.astype(int).tolist(), metrics.grad_sq_norms.tolist(), strict=True)
-            )
+        if learner.energies == "lm_head" and not skipped:
+            rollout_ids = metrics.rollout_ids.astype(int).tolist()
+            grad_sq_norms = dict(zip(rollout_ids, metrics.grad_sq_norms.tolist(), strict=True))
         return StepResult(
             trained=not skipped,
             reason=skipped.reason if skipped else "",
@@ -226,8 +221,7 @@ class Trainer:
         return _Done(metrics, norm, prepared.padding, found, skipped, tuple(rollout_ids))
 
     def _step(self, metrics: StepMetrics) -> tuple[float, Skip | None]:
-        """Clip the gradient and make a step. Return the gradient norm before clipping, and why the step was skipped if
-        it was."""
+        """Clip the gradient and make a step. Return the norm before clipping, and the reason for a skip."""
         norm = clip_gradient(self._model.parameters(), self._config.learner.max_grad_norm)
         if not math.isfinite(norm) or not norm:  # momentum and weight decay would still move the weights
             cause: SkipCause = "not_finite" if norm else "zero_gradient"
@@ -271,12 +265,10 @@ def _entropy(metrics: StepMetrics, plan: BatchPlan) -> float:
 
 
 def _without(dispositions: dict[str, tuple[int, ...]], left: set[int]) -> dict[str, tuple[int, ...]]:
-    """Return `dispositions` with the rollouts in `left` as zero_signal instead of trained, because they changed
-    nothing."""
-    trained = tuple(rollout_id for rollout_id in dispositions[Disposition.TRAINED] if rollout_id not in left)
-    silent = dispositions[Disposition.ZERO_SIGNAL] + tuple(
-        rollout_id for rollout_id in dispositions[Disposition.TRAINED] if rollout_id in left
-    )
+    """Return `dispositions` with the rollouts in `left`, which changed nothing, as zero_signal instead of trained."""
+    planned = dispositions[Disposition.TRAINED]
+    trained = tuple(rollout_id for rollout_id in planned if rollout_id not in left)
+    silent = dispositions[Disposition.ZERO_SIGNAL] + tuple(rollout_id for rollout_id in planned if rollout_id in left)
     return {**dispositions, str(Disposition.TRAINED): trained, str(Disposition.ZERO_SIGNAL): silent}
 
 

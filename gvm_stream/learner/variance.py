@@ -105,8 +105,7 @@ class GradientNoise:
         self._parts.append((share, tokens, shadow))
 
     def taken_out(self) -> None:
-        """Go on from the gradient before the last part, to which it has been set back. The measurement of the part
-        remains."""
+        """Go on from the gradient before the last part, to which it has been set back. The part stays measured."""
         self._now = self._before
 
     def result(self) -> NoiseStats:

@@ -35,7 +35,7 @@ UNKNOWN_LOGPROB = -20.0
 sizes, and the policy may sample from its padding."""
 API_KEY = "VLLM_API_KEY"
 MAX_REQUESTS = 64
-"""Largest number of requests that are under way at the same time. The server runs them together."""
+"""Largest number of requests in flight, which the server runs together."""
 TIMEOUT_S = 600.0
 TEXT = "The sum of 17 and 25 is 42.\n"
 
@@ -104,14 +104,12 @@ class DistillationMethod(LearnerMethod):
             batch.padded(scores.sampled), batch.padded(scores.logprobs), forward.candidate_logprobs
         )
         forward.responses = replace(forward.responses, lesson=teacher_logprobs)
-        forward.kl = reverse_kl(replace(teacher_logprobs, learner=teacher_logprobs.learner.detach()), rest=True).where(
-            batch.mask, 0.0
-        )
+        detached = replace(teacher_logprobs, learner=teacher_logprobs.learner.detach())
+        forward.kl = reverse_kl(detached, rest=True).where(batch.mask, 0.0)
 
 
 def check_tokens(config: Config) -> None:
-    """Raise ModelError if the teacher has another token for an id of the model, since its scores would then be of
-    other texts."""
+    """Raise ModelError if the teacher has another token for an id of the model: it would score other texts."""
     sources = {"model.path": config.model.source, "learner.teacher": config.learner.teacher_source}
     own, other = (token_ids(one) or load_tokenizer(one, key=key).get_vocab() for key, one in sources.items())
     for token, number in sorted(own.items(), key=itemgetter(1)):
@@ -150,9 +148,8 @@ class LocalTeacher:
             tokens = likeliest_tokens(hidden, weight, min(self._top_k, len(weight)), self._temperature, softcap)
             asked = torch.cat([known.target_ids[:, None], tokens], 1)
             logprobs, _ = token_logprobs(hidden, weight, asked, self._temperature, softcap)
-        return TeacherScores(
-            logprobs[:, 0].where(batch.target_ids < self._shared, UNKNOWN_LOGPROB), tokens, logprobs[:, 1:]
-        )
+        sampled = logprobs[:, 0].where(batch.target_ids < self._shared, UNKNOWN_LOGPROB)
+        return TeacherScores(sampled, tokens, logprobs[:, 1:])
 
 
 class ServerTeacher:

@@ -53,9 +53,7 @@ def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
 
     name, revision = split_revision(source)
     ends = (model.get_input_embeddings(), model.get_output_embeddings())
-    tied = tuple(
-        f"{PREFIX}{position}." for position, module in model.named_modules() if module in ends and is_tied(model)
-    )
+    tied = tuple(f"{PREFIX}{path}." for path, module in model.named_modules() if module in ends and is_tied(model))
     try:
         with warnings.catch_warnings(action="ignore"):  # what peft warns of is checked here
             config: Any = peft.PeftConfig.from_pretrained(name, revision=revision)
@@ -87,13 +85,13 @@ def _for_whole_model(model: PreTrainedModel, config: Any, tensors: dict[str, Ten
     `AutoModelForCausalLM` loads some, by their names in the whole model. `config` is changed to go with them."""
     if not has_text_class(model.config) or not any(name.startswith(f"{PREFIX}model.layers.") for name in tensors):
         return tensors
-    position = _text_prefix(model)
+    prefix = _text_prefix(model)
     for key in ("target_modules", "target_parameters"):
         if (names := getattr(config, key, None)) and not isinstance(names, str):
             setattr(config, key, [name.removeprefix("model.") for name in names])
     whole_names = tuple(f"{PREFIX}model.{name}." for name, _ in model.base_model.named_children())
     return {
-        name if name.startswith(whole_names) else name.replace(f"{PREFIX}model.", position, 1): tensor
+        name if name.startswith(whole_names) else name.replace(f"{PREFIX}model.", prefix, 1): tensor
         for name, tensor in tensors.items()
     }
 
@@ -103,8 +101,8 @@ def for_both_classes(model: PreTrainedModel, tensors: dict[str, Tensor]) -> dict
     that. peft takes those that fit; if none does, it only warns and adds nothing."""
     if not has_text_class(model.config):
         return tensors
-    position = _text_prefix(model)
-    return tensors | {name.replace(position, f"{PREFIX}model."): tensor.clone() for name, tensor in tensors.items()}
+    prefix = _text_prefix(model)
+    return tensors | {name.replace(prefix, f"{PREFIX}model."): tensor.clone() for name, tensor in tensors.items()}
 
 
 def _text_prefix(model: PreTrainedModel) -> str:

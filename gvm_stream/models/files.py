@@ -78,8 +78,8 @@ def base_of(source: str, *, download: bool = True) -> str:
     name = str(adapter.get("base_model_name_or_path") or "")
     if name:
         # peft writes a relative path as it was typed, in some folder above the adapter.
-        positions = [above / name for above in (Path.cwd(), *Path(source).absolute().parents)]
-        base = next((str(position) for position in positions if (position / "config.json").is_file()), "")
+        folders = [above / name for above in (Path.cwd(), *Path(source).absolute().parents)]
+        base = next((str(folder) for folder in folders if (folder / "config.json").is_file()), "")
         base = base or with_revision(name, adapter.get("revision") or "")
         folder = small_files(base, download=download)
         if (folder / "config.json").is_file() and not (folder / ADAPTER).exists():

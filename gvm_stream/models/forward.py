@@ -18,11 +18,8 @@ def response_states(model: PreTrainedModel, batch: MicroBatch) -> Tensor:
     """
     row, _, position = batch.index
     states: list[Tensor] = []
-    hook = model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0]))
-    try:
+    with model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0])):
         no_logits = model(input_ids=batch.token_ids, use_cache=False, logits_to_keep=position[:0]).logits
-    finally:
-        hook.remove()
     if no_logits.requires_grad and not states[0].requires_grad:
         # The lm_head alone is trained. FSDP sums gradients only if the backward pass goes through an output.
         states[0] = states[0] + no_logits.sum()
@@ -30,8 +27,7 @@ def response_states(model: PreTrainedModel, batch: MicroBatch) -> Tensor:
 
 
 def response_logprobs(model: PreTrainedModel, batch: MicroBatch, temperature: float) -> Tensor:
-    """Return the log-probs of the trained tokens under softmax(logits / temperature), float32 [B, T], 0 in the
-    padding, in nats."""
+    """Return the first result of `logprobs_and_entropies`, under softmax(logits / temperature)."""
     return logprobs_and_entropies(model, batch, response_states(model, batch), temperature)[0]
 
 

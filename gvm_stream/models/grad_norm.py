@@ -1,5 +1,4 @@
-"""Gradient norms of rollouts. The squared norm is the squared norm of grad log pi(y), where log pi(y) is summed over
-the tokens of a response, not averaged.
+"""Squared norms of the gradients grad log pi(y) of rollouts, where log pi(y) is summed over the tokens, not averaged.
 
 For the weight W of the lm_head the gradient is a sum of outer products, sum_t delta_t h_t^T, where h_t is the hidden
 state that predicts token y_t, and delta_t = (e(y_t) - pi_t) / temperature. A forward pass is therefore enough. The
@@ -23,8 +22,7 @@ from torch import Tensor
 from gvm_stream.models.head import capped
 
 TILE = 1 << 24
-"""Maximum number of logits at a time. They take 64 MiB of float32, and as much again while they are turned into
-probabilities."""
+"""Maximum number of logits at a time: 64 MiB of float32, and as much again while they become probabilities."""
 BUCKETS = 512
 """Number of buckets of the sketch. The relative standard deviation of a squared norm is at most sqrt(2 / BUCKETS) = 6
 %, and far less for gradients of full rank. The squared norms of rollouts of one prompt differ by several times that."""
@@ -69,8 +67,7 @@ def lm_head_grad_sq_norms(
 
 
 def cheaper(lengths: Sequence[int], vocabulary: int, width: int) -> Literal["exact", "sketch"]:
-    """Return the method with fewer multiply-adds beyond one computation of the logits, for V = `vocabulary` and d =
-    `width`.
+    """Return the method with fewer multiply-adds beyond one computation of the logits; V = `vocabulary`, d = `width`.
 
     For a response of T tokens, the exact method takes T min(T (V + d), V d), and T V d more if the logits have to be
     computed twice. A sketch of B buckets takes T (FOLDING V + min(T (B + d), B d)).
@@ -140,8 +137,7 @@ def _sketched(
 
 
 def _squared_norms(scores: Sequence[Tensor], states: Sequence[Tensor]) -> Tensor:
-    """Return ||s^T h||^2 of every pair s [T, w] and h [T, d], shape [R]. The Gram form is used where it takes fewer
-    multiply-adds."""
+    """Return ||s^T h||^2 [R] of the pairs s [T, w] and h [T, d], in Gram form where that takes fewer multiply-adds."""
     norms = []
     for s, h in zip(scores, states, strict=True):
         (t, w), d = s.shape, h.shape[1]

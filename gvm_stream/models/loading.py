@@ -68,9 +68,8 @@ def text_model(model: PreTrainedModel) -> nn.Module:
 
 def has_text_class(config: PreTrainedConfig) -> bool:
     """Return whether `AutoModelForCausalLM` loads only the text model of such a checkpoint."""
-    return type(config) in MODEL_FOR_CAUSAL_LM_MAPPING and MODEL_FOR_CAUSAL_LM_MAPPING[type(config)] is not _class_of(
-        config
-    )
+    mapping = MODEL_FOR_CAUSAL_LM_MAPPING
+    return type(config) in mapping and mapping[type(config)] is not _class_of(config)
 
 
 def first_line(error: BaseException) -> str:

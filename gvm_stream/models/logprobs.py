@@ -34,15 +34,14 @@ def token_logprobs(
     device = hidden.device.type
     dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
     chunk = max(1, CHUNK // len(weight))
-    positions = tokens.view(len(tokens), -1)
-    logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, positions, temperature, softcap, chunk)  # type: ignore[no-untyped-call]
+    columns = tokens.view(len(tokens), -1)
+    logprobs, entropies = _TokenLogprobs.apply(hidden.to(dtype), weight, columns, temperature, softcap, chunk)  # type: ignore[no-untyped-call]
     return logprobs.view(tokens.shape), entropies
 
 
 @torch.no_grad()
 def likeliest_tokens(hidden: Tensor, weight: Tensor, top_k: int, temperature: float, softcap: float = 0.0) -> Tensor:
-    """Return the ids of the `top_k` likeliest tokens at every place, int64 [N, most]. The other arguments are those of
-    `token_logprobs`."""
+    """Return the ids of the likeliest tokens at every place, int64 [N, top_k]. See `token_logprobs` for arguments."""
     low = weight.to(hidden.dtype)
     chunk = max(1, CHUNK // len(weight))
     with torch.autocast(hidden.device.type, enabled=False):

@@ -14,8 +14,7 @@ from torch import Tensor
 from gvm_stream.sample import Sample
 
 PASS = 128
-"""Fixed cost of a forward and backward pass, as a number of tokens that take as long. On a CPU, 64 to 256 are equally
-good."""
+"""Fixed cost of a forward and backward pass, in tokens that take as long. On a CPU, 64 to 256 are equally good."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -24,8 +23,7 @@ class MicroBatch:
 
     samples: tuple[Sample, ...]
     token_ids: Tensor
-    """int64 [B, L], 0 in the padding. No attention mask is needed, because in a causal model no token sees the padding
-    after it."""
+    """int64 [B, L], 0 in the padding. A causal model needs no attention mask: no token sees the padding after it."""
     index: tuple[Tensor, Tensor, Tensor]
     """For each trained token, int64 [N] each: its row, its column in tensors [B, T], and its column in `token_ids`."""
     mask: Tensor

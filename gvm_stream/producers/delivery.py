@@ -1,5 +1,4 @@
-"""Delivery of rollouts to the allocator. A rollout is kept until the allocator confirms it, and sent again if it may be
-lost."""
+"""Delivery of rollouts to the allocator. Each is kept, and sent again if need be, until the allocator confirms it."""
 
 from __future__ import annotations
 

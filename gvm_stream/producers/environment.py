@@ -45,13 +45,11 @@ class EnvironmentProcess:
 
     @property
     def rollouts(self) -> int:
-        """Number of rollouts that it has."""
         return len(self._inboxes)
 
     @contextlib.contextmanager
     def rollout(self, begin: m.Begin) -> Iterator[trio.MemoryReceiveChannel[EnvironmentEvent]]:
-        """Begin a rollout and give the channel with all messages about it. At the end of the block, the rollout ends
-        with its tools."""
+        """Begin a rollout and yield the channel with its messages. It ends, with its tools, when the block does."""
         self._inboxes[begin.rollout], inbox = trio.open_memory_channel[EnvironmentEvent](math.inf)
         self.send(begin)
         try:
@@ -104,7 +102,7 @@ class EnvironmentProcess:
         with trio.move_on_after(START_S) as timeout:
             async for chunk in process.stdout:
                 contents, received = split_frames(received + chunk)
-                for message in map(_decode, contents):
+                for message in map(_MESSAGES.decode, contents):
                     if isinstance(message, m.Turn | m.EpisodeEnded):
                         if inbox := self._inboxes.get(message.rollout):
                             inbox.send_nowait(message)
@@ -127,7 +125,3 @@ class EnvironmentProcess:
             with contextlib.suppress(ProcessLookupError):  # also for processes that it has left behind
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
-
-
-def _decode(content: bytes) -> m.FromEnvironment:
-    return _MESSAGES.decode(content)

@@ -40,8 +40,6 @@ class Episode:
 
 
 class Episodes(Relay):
-    """Rollouts that go on side by side, each in one of the environment's processes."""
-
     def __init__(
         self, config: Config, engine: EngineThread, processes: list[EnvironmentProcess], nursery: trio.Nursery
     ) -> None:
@@ -73,7 +71,6 @@ class Episodes(Relay):
     # --- a rollout ---
 
     async def _run(self, episode: Episode) -> None:
-        """Play a rollout to its end and report it."""
         request = episode.request
         process = min(self._processes, key=lambda process: process.rollouts)
         task = json.loads(request.judged.columns)
@@ -83,14 +80,12 @@ class Episodes(Relay):
         del self._episodes[request.id]
         transcripts = [episode.transcripts[speaker] for speaker in speakers or tuple(episode.transcripts)]
         tokens, logprobs, spans = joined(transcripts)
-        if not finish:
-            finish = "length" if episode.truncated else "stop"
         whole = Completion(
             id=request.id,
             tokens=tokens,
             logprobs=logprobs,
             spans=spans,
-            finish=finish,
+            finish=finish or ("length" if episode.truncated else "stop"),
             error=error,
             verdict=verdict,
             extra_cost=episode.extra_cost,
@@ -121,7 +116,8 @@ class Episodes(Relay):
                     )
                     return "", "", VerdictUnscorable(reason, "environment"), ()
                 case m.EpisodeEnded(problem=""):
-                    verdict = VerdictScored(event.reward, rule=_shown(event.parts), parts=event.scores)
+                    rule = ", ".join(f"{name} {value:g}" for name, value in event.parts.items())
+                    verdict = VerdictScored(event.reward, rule=rule, parts=event.scores)
                     return "", "", with_success(self._verifier, verdict), event.speakers
                 case m.EpisodeEnded():
                     return "", "", VerdictUnscorable(f"environment: {event.problem}", "environment"), ()
@@ -196,10 +192,6 @@ class Episodes(Relay):
         return m.TurnCompletion(
             turn=turn.turn, tokens=tuple(completion.tokens.tolist()), logprobs=logprobs, truncated=episode.truncated
         )
-
-
-def _shown(parts: dict[str, float]) -> str:
-    return ", ".join(f"{name} {value:g}" for name, value in parts.items())
 
 
 @asynccontextmanager

@@ -1,5 +1,4 @@
-"""Generates and judges the extra requests of a `RequestMethod`. To the session, this is an engine whose responses come
-with their rewards."""
+"""Generates and judges the extra requests of a `RequestMethod`. To the session, it is an engine that adds rewards."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ from gvm_stream.wire.messages import Canary
 log = logging.getLogger(__name__)
 
 FIRST_ID = 1 << 62
-"""Ids of the requests for extra responses begin here, above those of all work."""
+"""Ids of the requests for extra responses begin here, above all rollout ids."""
 COMPLETE = ("stop", "length")
 
 
@@ -50,8 +49,6 @@ class ExtraResponses:
 
 
 class RolloutInFlight:
-    """State of a rollout and its extra responses."""
-
     def __init__(self, request: Request) -> None:
         self.request = request
         self.tokens = 0
@@ -202,7 +199,6 @@ async def run_extra_requests(
     pool: VerifierPool,
     decode: Callable[[Sequence[int]], str],
 ) -> AsyncIterator[WithExtraRequests]:
-    """Make extra responses until the block ends."""
     await trio.to_thread.run_sync(method.setup_producer)
     async with trio.open_nursery() as nursery:
         answering = WithExtraRequests(method, engine, nursery, pool, decode)

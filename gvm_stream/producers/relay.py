@@ -1,4 +1,4 @@
-"""What stands between the session and the engine if a rollout takes more than one request to the engine."""
+"""Base class of the adapters between session and engine, for rollouts that take several requests."""
 
 from __future__ import annotations
 

@@ -15,15 +15,11 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import Tensor
-from transformers import PreTrainedModel
 
 from gvm_stream.errors import ModelError
-from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.loading import model_config
-from gvm_stream.models.packing import micro_batch
-from gvm_stream.producers.engines.base import Completion, Engine, Float32, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.reference import reference_logits
-from gvm_stream.sample import Sample
 from gvm_stream.weights.canary import canary_tokens
 
 TEMPERATURES = (0.5, 1.0, 1.5)
@@ -145,11 +141,3 @@ def _evidence(gains: Tensor) -> float:
     alike, and the smallest count for nothing."""
     gains = gains.clamp(-0.2, 0.2)
     return float(gains.sum() / (gains.square().sum() + 0.01).sqrt())
-
-
-@torch.no_grad()
-def learner_logprobs(model: PreTrainedModel, request: Request, completion: Completion) -> Float32:
-    """Return the log-probs of a response, float32 [T], as the learner computes them for its loss."""
-    batch = micro_batch([Sample.of(request.prompt_tokens, completion.tokens, completion.logprobs)])
-    logprobs: Float32 = response_logprobs(model, batch, request.temperature)[0].float().numpy()
-    return logprobs[: len(completion.tokens)]

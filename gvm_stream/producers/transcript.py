@@ -20,15 +20,15 @@ class Transcript:
     def __init__(self) -> None:
         self._context: list[int] = []
         """All tokens of the present context."""
-        self._tokens: list[Int32] = []
-        self._logprobs: list[Float32] = []
-        self._spans: list[Span] = []
-        self._length = 0
+        self.tokens: list[Int32] = []
+        self.logprobs: list[Float32] = []
+        self.spans: list[Span] = []
+        self.length = 0
         self.first_prompt = 0
         """Length of the first prompt."""
 
     def add(self, prompt: Sequence[int], completion: Completion) -> None:
-        if not self._spans:
+        if not self.spans:
             self.first_prompt = len(prompt)
         known = len(self._context)
         if known and list(prompt[:known]) == self._context:
@@ -36,23 +36,17 @@ class Transcript:
         else:
             self._observe(prompt, CONTEXT)
         self._context = [*prompt, *completion.tokens.tolist()]
-        self._tokens.append(completion.tokens)
-        self._logprobs.append(completion.logprobs)
-        self._spans += [
-            (version, self._length + start, self._length + stop) for version, start, stop in completion.spans
-        ]
-        self._length += completion.tokens.size
-
-    @property
-    def parts(self) -> tuple[list[Int32], list[Float32], list[Span]]:
-        return self._tokens, self._logprobs, self._spans
+        self.tokens.append(completion.tokens)
+        self.logprobs.append(completion.logprobs)
+        self.spans += [(version, self.length + start, self.length + stop) for version, start, stop in completion.spans]
+        self.length += completion.tokens.size
 
     def _observe(self, tokens: Sequence[int], kind: int) -> None:
         if tokens:
-            self._tokens.append(np.array(tokens, np.int32))
-            self._logprobs.append(np.zeros(len(tokens), np.float32))
-            self._spans.append((kind, self._length, self._length + len(tokens)))
-            self._length += len(tokens)
+            self.tokens.append(np.array(tokens, np.int32))
+            self.logprobs.append(np.zeros(len(tokens), np.float32))
+            self.spans.append((kind, self.length, self.length + len(tokens)))
+            self.length += len(tokens)
 
 
 def joined(transcripts: Iterable[Transcript]) -> tuple[Int32, Float32, tuple[Span, ...]]:
@@ -62,9 +56,8 @@ def joined(transcripts: Iterable[Transcript]) -> tuple[Int32, Float32, tuple[Spa
     spans: list[Span] = []
     length = 0
     for transcript in transcripts:
-        more_tokens, more_logprobs, more_spans = transcript.parts
-        tokens += more_tokens
-        logprobs += more_logprobs
-        spans += [(version, length + start, length + stop) for version, start, stop in more_spans]
-        length += sum(part.size for part in more_tokens)
+        tokens += transcript.tokens
+        logprobs += transcript.logprobs
+        spans += [(version, length + start, length + stop) for version, start, stop in transcript.spans]
+        length += transcript.length
     return np.concatenate(tokens), np.concatenate(logprobs), tuple(spans)

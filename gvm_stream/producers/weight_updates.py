@@ -1,5 +1,4 @@
-"""Weight updates of a producer: they keep the engine at the newest weights, and they take the engine out of work while
-its log-probs differ from the learner's."""
+"""Keeps a producer's engine at the newest weights, and out of work while its log-probs differ from the learner's."""
 
 from __future__ import annotations
 
@@ -59,7 +58,6 @@ class WeightUpdates:
         self._config, self._engine, self._weights, self._metrics = config, engine, weights, metrics
         self._ready, self._loaded, self._quarantine = ready, loaded, quarantine
         self._news = trio.Event()
-        self._outcomes: trio.MemorySendChannel[WeightsLoaded | WeightsFailed]
         self._outcomes, self._outcome = trio.open_memory_channel[WeightsLoaded | WeightsFailed](1)
         self.wanted: m.WeightsInfo | None = None
         self.version = -1
@@ -72,12 +70,10 @@ class WeightUpdates:
             self._news.set()
 
     async def take(self, outcome: WeightsLoaded | WeightsFailed) -> None:
-        """Pass on the engine's report about a weight update."""
         await self._outcomes.send(outcome)
 
     async def run(self) -> None:
-        """Load new weights whenever there are some, without end. Raise `ModelError` after `LOAD_ATTEMPTS` failures in a
-        row."""
+        """Load new weights whenever there are some. Raise `ModelError` after `LOAD_ATTEMPTS` failures in a row."""
         failures = 0
         while True:
             wanted = self.wanted

@@ -29,8 +29,7 @@ def answer_text(response: str, marker: str) -> str | None:
 
 
 def gold_text(gold: str) -> str:
-    """Return a gold answer without surrounding blanks. Of a solution that ends with `#### answer`, as in GSM8K, return
-    the answer."""
+    """Return a gold answer without surrounding blanks; of a solution that ends with `#### answer`, the answer."""
     _, _, answer = gold.rpartition("####")
     return gold.strip() if "\n" in answer.strip() else answer.strip() or gold.strip()
 

@@ -1,9 +1,8 @@
-"""The verifier `choice`. It finds the option letter that a response to a multiple-choice question gives as its
-answer."""
+"""The verifier `choice`. It finds the option letter that a response to a multiple-choice question gives."""
 
 from __future__ import annotations
 
-from gvm_stream.config import MathSection, VerifierSection
+from gvm_stream.config import VerifierSection
 from gvm_stream.verify.answers import UnreadableGold
 from gvm_stream.verify.extraction.extract import LETTER, Extraction, extract, gold_answer
 from gvm_stream.verify.extraction.normalise import normalise
@@ -19,17 +18,11 @@ def choice(settings: VerifierSection, item: VerifyItem) -> Verdict:
 
 
 def read_choice_gold(gold: str) -> str:
-    """Return the letter of `B`, `(B)`, `B) text` or of a worked solution as a capital. Raise UnreadableGold if there is
-    none."""
+    """Return the letter of `B`, `(B)`, `B) text` or of a worked solution as a capital, or raise UnreadableGold."""
     letter = _letter(gold_answer(gold, LETTER))
     if not letter:
         raise UnreadableGold(f"{gold[:60]!r} names no option letter")
     return letter
-
-
-def find_choice(answer: str) -> tuple[str, str]:
-    """Return the option letter and the rule that found it, or an empty string and the reason why there is none."""
-    return _only_letter(extract(answer, MathSection(), "", LETTER))
 
 
 def _only_letter(found: Extraction) -> tuple[str, str]:

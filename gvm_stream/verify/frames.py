@@ -41,8 +41,7 @@ def read_frame(stream: Readable) -> bytes | None:
 
 
 def _read(stream: Readable, size: int) -> bytes:
-    """Read `size` bytes, or fewer at the end of the stream. One read of an unbuffered stream returns only what the pipe
-    holds."""
+    """Read `size` bytes, or fewer at the end. One read of an unbuffered stream returns only what the pipe holds."""
     content = b""
     while len(content) < size and (more := stream.read(size - len(content))):
         content += more

@@ -1,5 +1,4 @@
-"""Reads gold answers that are alternatives, and finds those by which no response can be judged. This is done when the
-data are loaded."""
+"""Reads gold answers that are alternatives and, when the data are loaded, finds those that can judge no response."""
 
 from __future__ import annotations
 
@@ -133,8 +132,7 @@ def says_nothing(kind: str, gold: str) -> str:
 
 
 def require_settings(settings: VerifierSection, kind: str) -> None:
-    """Raise ConfigError if the verifier `kind` lacks something that it needs: a setting, the user's function or an
-    optional package."""
+    """Raise ConfigError if the verifier `kind` lacks a setting, the user's function or an optional package."""
     if problem := verifier_problem(settings, (kind,)):
         raise ConfigError(problem)
     if kind == "python":

@@ -66,7 +66,7 @@ def read_gym_gold(gold: str) -> tuple[Callable[[str, Entry], float], Entry]:
         if isinstance(points, str):
             raise UnreadableGold(f"the task {read.task} cannot judge the entry: {points}")
         return score, read.entry
-    for entry in (read.entry, _with_tuples(read.entry)):
+    for entry in (read.entry, {key: _tuples(member) for key, member in read.entry.items()}):
         points = _points(score, str(own), entry)
         if points == 1:
             return score, entry
@@ -96,13 +96,8 @@ def _points(score: Callable[[str, Entry], float], answer: str, entry: Entry) -> 
         return f"{type(error).__name__}: {str(error)[:100]}"
 
 
-def _with_tuples(value: object) -> Entry:
-    """Return the entry with tuples in place of lists. Some tasks compare with tuples, which JSON cannot represent."""
-    assert isinstance(value, dict)
-    return {key: _tuples(member) for key, member in value.items()}
-
-
 def _tuples(value: object) -> object:
+    """Return the value with tuples in place of lists. Some tasks compare with tuples, which JSON cannot represent."""
     if isinstance(value, Mapping):
         return {key: _tuples(member) for key, member in value.items()}
     return tuple(_tuples(member) for member in value) if isinstance(value, list) else value

@@ -139,8 +139,7 @@ def _same(left: object, right: object) -> bool:
 
 
 def _first_error(schema: Schema, value: Any) -> str:  # noqa: ANN401
-    """Return the first error of `value` by the schema, or an empty string. References to other documents are not
-    fetched."""
+    """Return the first error of `value` by the schema, or an empty string. Other documents are not fetched."""
     validator = validator_for(schema, default=Draft202012Validator)(schema, registry=Registry())
     errors = list(validator.iter_errors(value))  # collect all errors, so that a dead reference is always found
     return f"not valid by the schema: {errors[0].message[:200]}" if errors else ""

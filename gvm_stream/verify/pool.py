@@ -35,8 +35,7 @@ TIMEOUT_S = 0.03
 SLOW_FACTOR = 5.0
 """Multiple of the recent mean time of an item after which an item is slow."""
 GRACE_S = 5.0
-"""Time after which a worker that should have ended itself is killed, in seconds. It may have been stopped from
-outside."""
+"""Seconds after which a worker that should have ended itself is killed. It may have been stopped from outside."""
 MEAN_WEIGHT = 0.05
 """Weight of each new verdict in the moving average of the time of a verdict."""
 LATENCIES = 1000
@@ -67,8 +66,6 @@ class PoolStats(msgspec.Struct):
 
 
 class _Call(msgspec.Struct):
-    """State of one call of `verify`."""
-
     items: Sequence[VerifyItem]
     verdicts: list[Verdict]
     queue: deque[int]
@@ -205,8 +202,7 @@ class VerifierPool:
                 turn.call.tasks.start_soon(self._take_turn, turn.call)
 
     def _take(self, call: _Call, max_items: int) -> deque[int]:
-        """Take the next items from the queue. They are few if items take long, so that all workers are busy until the
-        end."""
+        """Take the next items from the queue: few if they take long, so that all workers are busy until the end."""
         share = math.ceil(len(call.queue) / (2 * self._settings.workers))
         size = min(share, 1 if self._keeps_slow else max_items, max(1, min(CHUNK, int(CHUNK_S / self._mean_s))))
         self.stats.waiting -= size

@@ -1,5 +1,4 @@
-"""The pool's side of the verifier processes: it starts their template, gets workers from it, exchanges messages with
-them and kills them."""
+"""The pool's side of the verifier processes: it starts their template, forks workers, talks to them and kills them."""
 
 from __future__ import annotations
 
@@ -23,8 +22,7 @@ from gvm_stream.verify.frames import READY, frame, split_frames
 from gvm_stream.verify.verdict import Verdict, VerifyItem
 
 START_S = 60.0
-"""Longest time that a template may take to start or to prepare for a kind of verifier, in seconds. It is long enough
-for a busy machine."""
+"""Seconds that a template may take to start or to prepare for a kind of verifier, enough for a busy machine."""
 STOP_S = 5.0
 """Longest time that a template may take to end, in seconds. After that it is killed."""
 NICE = 10
@@ -81,8 +79,7 @@ class WorkerProcess:
         await anyio.aclose_forcefully(self._stream)
 
     async def _frames(self) -> list[bytes]:
-        """Return the contents of all complete frames that have arrived, at least one. Waking up costs more than reading
-        a frame."""
+        """Return all complete frames that have arrived, at least one: waking up costs more than reading a frame."""
         contents, self._received = split_frames(self._received)
         while not contents:
             contents, self._received = split_frames(self._received + await self._stream.receive())
@@ -101,8 +98,7 @@ class Template:
         self._closed = False
 
     async def prepare(self, kinds: Set[str]) -> bool:
-        """Prepare later workers for these kinds of verifiers. Return True if earlier workers are not prepared for all
-        of them."""
+        """Prepare later workers for these kinds of verifiers. Return True if earlier workers lack one of them."""
         new = kinds - self._kinds
         self._kinds |= new
         if new and self._process is not None:

@@ -1,5 +1,4 @@
-"""The answers that were rejected most often for each prompt. If a model insists on one, the gold answer may be
-wrong."""
+"""The answers rejected most often for each prompt. If a model insists on one, the gold answer may be wrong."""
 
 from __future__ import annotations
 

@@ -80,11 +80,6 @@ def row_context(settings: VerifierSection, row: Mapping[str, object], prompt: ob
     return json.dumps(columns, default=str) if sources - {Given.RESPONSE, Given.ANSWER} else ""
 
 
-def needed_columns(path: str, row: Mapping[str, object]) -> str:
-    """Return `row_context` for one function."""
-    return row_context(VerifierSection(function=path), row, "")
-
-
 def call(
     path: str, item: VerifyItem, options: Mapping[str, object] | None = None, logged: dict[object, object] | None = None
 ) -> object:

@@ -89,7 +89,6 @@ def _best(verdicts: Sequence[Verdict]) -> Verdict:
 
 
 def judge_by(kind: str, settings: VerifierSection, item: VerifyItem) -> Verdict:
-    """Return the verdict of one verifier."""
     verify = own_verdict if ":" in kind and kind == settings.kind else VERIFIERS.get(kind)  # no row names code
     if verify is None:
         return VerdictUnscorable(f"there is no verifier {kind!r}")

@@ -1,5 +1,4 @@
-"""The questions to a verifier and its verdicts. A wrong response and one that could not be judged get different kinds
-of verdicts."""
+"""The questions to a verifier and its verdicts, which tell a wrong response from one that could not be judged."""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.nn.functional import logsigmoid
 
+from gvm_stream.compat.removed import choose
 from gvm_stream.estimators.advantages import Group, Measured
-from gvm_stream.estimators.choice import choose
 from gvm_stream.estimators.contrast import GroupAlignment
 
 

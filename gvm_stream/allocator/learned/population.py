@@ -84,7 +84,6 @@ class Population:
         return strength * mean, strength * (1 - mean), np.exp(cost.clip(0, MAX_LOG_COST))
 
     def fit(self, prompts: Ints, visits: Observed) -> None:
-        """Learn from visits to these prompts."""
         matrix, (prior_a, prior_b, _) = self.design.matrix(prompts), self.predict(prompts)
         a, b, n = prior_a + visits.known_successes, prior_b + visits.known_failures, visits.successes + visits.failures
         total = a + b

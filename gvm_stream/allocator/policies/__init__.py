@@ -18,14 +18,4 @@ from gvm_stream.allocator.policies.base import (
     register,
 )
 
-__all__ = [
-    "POLICIES",
-    "Coefficient",
-    "Design",
-    "Outcomes",
-    "Plan",
-    "Policy",
-    "PromptStats",
-    "make_policy",
-    "register",
-]
+__all__ = ["POLICIES", "Coefficient", "Design", "Outcomes", "Plan", "Policy", "PromptStats", "make_policy", "register"]

@@ -1,5 +1,4 @@
-"""Reinforce-Ada (arXiv 2510.04996): rollouts of a prompt are sampled in rounds until its group has something to learn
-from.
+"""Reinforce-Ada (arXiv 2510.04996): a prompt is sampled in rounds until its group has something to learn from.
 
 There are two designs. `reference` is the method as released: `keep` rollouts of the pool are trained on, half of each
 class if it has as many, with the advantage reward - mean of the pool. Stopping on the counts and keeping a balanced
@@ -43,8 +42,7 @@ class ReinforceAda(Policy, frozen=True, kw_only=True):
         raise NotImplementedError
 
     def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
-        """Return a first round and the rule for each prompt. Raise ValueError if all rounds together can exceed
-        `view.most`."""
+        """Return a first round and the rule for each prompt. Raise ValueError if the rounds exceed `max_rollouts`."""
         if self.round_size * self.max_rounds > view.max_rollouts:
             raise ValueError(
                 f"max_rounds = {self.max_rounds} of round_size = {self.round_size} exceed {view.max_rollouts} "

@@ -1,5 +1,4 @@
-"""The interface of a policy: a value per prompt, a plan made from the values and, in the adaptive designs, a stopping
-rule.
+"""The interface of a policy: a value per prompt, a plan made from them and, in adaptive designs, a stopping rule.
 
 A policy of your own subclasses `Policy`, usually with only `values`, and is named as `module:Class` or
 registered by `register`:
@@ -7,7 +6,7 @@ registered by `register`:
     class Mine(Policy, frozen=True, kw_only=True):
         exponent: float = 0.5                                  # a hyper-parameter, checked on construction
 
-        def values(self, view: View) -> Floats:
+        def values(self, view: PromptStats) -> Floats:
             return view.variance() ** self.exponent
 
 Everything that a policy sees (`PromptStats`) comes from earlier visits, so the leave-one-out gradient of every prompt
@@ -53,8 +52,7 @@ class PromptStats:
     posterior: Posterior
     """Posterior of the acceptance rates."""
     energy_success: Floats
-    """Expected squared gradient norm of an accepted rollout, ||grad log pi||^2; `energy_failure` is that of a rejected
-    one."""
+    """Expected ||grad log pi||^2 of an accepted rollout; `energy_failure` is that of a rejected one."""
     energy_failure: Floats
     cost: Floats
     """Expected tokens of a rollout."""
@@ -67,8 +65,7 @@ class PromptStats:
     most: int
     """`least` and `most` are the bounds on the rollouts of a visit."""
     price_factor: float
-    """Sequential design: the factor by which the planned price has to be multiplied to meet the budget, learned from
-    earlier steps."""
+    """Sequential design: the factor on the planned price that meets the budget, learned from earlier steps."""
     rng: np.random.Generator
     visit_cost: Floats = field(default_factory=lambda: np.zeros(1))
     """Expected tokens of a visit before its first rollout; [1] if they are the same for all prompts."""
@@ -95,8 +92,7 @@ class PromptStats:
         return between if self.grades is None else self.grades.gap * between + self.grades.within
 
     def variance(self, alpha: float = 1e-3) -> Floats:
-        """Return w^2 E[V], the posterior mean of the variance per rollout of the estimator in use. `alpha` damps that
-        of raft."""
+        """Return w^2 E[V], the posterior mean of the estimator's variance per rollout. `alpha` damps that of raft."""
         if self.coefficient == "raft":
             v = raft_variance(self.posterior, self.energy_success, alpha)
         elif self.coefficient == "reinforce":
@@ -150,8 +146,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Designs in which the policy can be used, the default first."""
 
     def values(self, view: PromptStats) -> Floats:
-        """Return the values [B], finite and at least 0. A prompt with n rollouts leaves the variance values / (n -
-        offset)."""
+        """Return the values [B], finite and >= 0. With n rollouts a prompt has the variance value / (n - offset)."""
         raise NotImplementedError
 
     def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
@@ -185,8 +180,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return prompts, budget
 
     def select(self, view: PromptStats, count: int) -> Ints | None:
-        """Return the positions of the `count` prompts to visit, given a view of all prompts, or None for the order of
-        the epoch."""
+        """Return the positions of `count` prompts to visit, given a view of all, or None for the order of the epoch."""
         return None
 
     def objective_factors(self, posterior: Posterior) -> Floats | float:
@@ -203,8 +197,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return False
 
     def coefficients(self, outcomes: Outcomes) -> Floats | None:
-        """Return the coefficients [n] of the scores in a prompt's gradient, or None for those of the design. Reference
-        designs only."""
+        """Reference designs: return the coefficients [n] of a prompt's scores, or None for those of the design."""
         return None
 
 

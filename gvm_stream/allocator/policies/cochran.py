@@ -1,5 +1,4 @@
-"""A policy that decides how many prompts share a step, by the variance of the whole batch including that between
-prompts."""
+"""A policy that decides how many prompts share a step, by the batch's variance including that between prompts."""
 
 from __future__ import annotations
 
@@ -81,10 +80,8 @@ class Cochran(Neyman, frozen=True, kw_only=True):
             case Rollouts(rollouts=rollouts):
                 total = prompts * rollouts
                 # The number is rounded such that the bounds of a visit admit the total.
-                count = min(
-                    max(round(total / best.rollouts), math.ceil(total / view.max_rollouts)),
-                    int(total / view.min_rollouts),
-                )
+                fewest, most = math.ceil(total / view.max_rollouts), int(total / view.min_rollouts)
+                count = min(max(round(total / best.rollouts), fewest), most)
                 return count, Rollouts(rollouts=total / count)
             case Tokens(tokens=tokens):
                 count = max(1, round(prompts * tokens / best.tokens))

@@ -43,8 +43,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     quantile: float = 0.95
     """Prompts above this quantile of the active ones have q = 1, so that training does not narrow down on a few."""
     margin: float = 0.1
-    """A prompt is hopeless if its expected acceptance rate is within this of 0, and solved if it is within this of
-    1."""
+    """A prompt is hopeless if its expected acceptance rate is within this of 0, and solved if within this of 1."""
     min_visits: int = 4
     """Before so many visits, the margin is `EARLY_MARGIN` times as wide. Where many gold answers are wrong, a single
     failure would otherwise eliminate the hard prompts, too."""
@@ -91,8 +90,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         return np.where(active, np.maximum(relative**power, min_share), min_share)
 
     def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
-        """Return rounds of the least rollouts with `reinforce`, otherwise those of `neyman`, and raise ValueError like
-        it."""
+        """Return rounds of `min_rollouts` with `reinforce`, otherwise those of `neyman`. Raise ValueError like it."""
         if view.coefficient != "reinforce":
             return super().plan_rounds(view, budget)
         cost = view.charged(budget)

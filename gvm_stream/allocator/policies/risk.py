@@ -1,5 +1,4 @@
-"""Allocation by the exact risk of RAFT for the number of rollouts at hand, where GVM uses its limit for many
-rollouts."""
+"""Allocation by the exact risk of RAFT for the rollouts at hand, where GVM uses its limit for many rollouts."""
 
 from __future__ import annotations
 
@@ -101,7 +100,7 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
         threshold = np.ones(len(scale))
         if math.isfinite(price):
             np.divide(price * view.price_factor * view.charged(budget), scale, out=threshold, where=scale > 0)
-        timeout = math.ceil(self.min_resolved * budget.rollouts)
+        patience = math.ceil(self.min_resolved * budget.rollouts)
         rounds = view.max_rollouts // self.round_size
         a, b = view.posterior.matched()
         rules = tuple(
@@ -113,7 +112,7 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
                 threshold=of_price,
                 signal_share=self.signal_share,
                 least=view.min_rollouts,
-                patience=timeout,
+                patience=patience,
             ).near()
             for of_a, of_b, of_price in zip(a.tolist(), b.tolist(), threshold.clip(1e-12, 1).tolist(), strict=True)
         )

@@ -150,8 +150,7 @@ class ViCurl(Uniform, frozen=True, kw_only=True):
             raise ValueError(f"full_after = {self.full_after} must be at least 1 batch")
 
     def share(self, view: PromptStats) -> float:
-        """Return the share of the prompts that the batch is drawn from. Raise ValueError if nothing says when it
-        reaches 1."""
+        """Return the share of prompts that the batch is drawn from. Raise ValueError if nothing says when it is 1."""
         full_after = self.full_after
         if full_after is None:
             if view.steps is None:

@@ -85,10 +85,8 @@ class Selector:
         order = shadows + np.lexsort((wanted[shadows:], strata[shadows:]))
         drawn = order[systematic_sample(inclusion[order], view.rng.random())]
         indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
-        states, costs = (
-            np.delete(self.policy.states(view.posterior, view.visits, view.grades), indices),
-            np.delete(view.cost, indices),
-        )
+        states = np.delete(self.policy.states(view.posterior, view.visits, view.grades), indices)
+        costs = np.delete(view.cost, indices)
         for state, tokens in zip(STATES, np.bincount(states, costs, len(STATES)).tolist(), strict=True):
             self.skipped_tokens[state] += self._rollouts * tokens
         weights = np.where(self.policy.unbiased & (indices >= shadows), 1 / chances[indices], 1.0)

@@ -1,5 +1,4 @@
-"""Which prompts a step gets: the next of the epoch, as many as the policy wants, those it picks, or a draw by
-chance."""
+"""Which prompts a step gets: the epoch's next, as many as the policy wants, those it picks, or a random draw."""
 
 from __future__ import annotations
 

@@ -10,8 +10,7 @@ from gvm_stream.allocator.arrays import Floats, Ints
 
 
 class Strata:
-    """Prompts of the same frequency and name of a stratum are one stratum. Its share is the sum of their
-    frequencies."""
+    """A stratum is the prompts of one frequency and name. Its share is the sum of their frequencies."""
 
     def __init__(self, runs: Iterable[tuple[int, float, str]] = ()) -> None:
         self.runs: list[tuple[int, float, str]] = []

@@ -9,14 +9,14 @@ in p.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from math import inf, log, log1p
 
 from gvm_stream.allocator.statistics.prior import log_marginal
 
 
 def log_ratio(successes: int, failures: int, p: float) -> float:
-    """Return log(mixture likelihood / likelihood of rate `p`), for 0 <= p <= 1. It is infinite if the counts are
-    impossible."""
+    """Return log(mixture likelihood / likelihood of rate `p`) for 0 <= p <= 1; infinite for impossible counts."""
     if (p == 0 and successes > 0) or (p == 1 and failures > 0):
         return inf
     likelihood = (successes * log(p) if successes else 0.0) + (failures * log1p(-p) if failures else 0.0)
@@ -35,8 +35,7 @@ def interval(successes: int, failures: int, alpha: float) -> tuple[float, float]
         return 0.0, 1.0
     peak = successes / (successes + failures)
 
-    def outside(p: float) -> bool:
-        return excludes(successes, failures, p, alpha)
+    outside = partial(excludes, successes, failures, alpha=alpha)
 
     low = 0.0 if successes == 0 else _boundary(outside, 0.0, peak)
     high = 1.0 if failures == 0 else _boundary(outside, 1.0, peak)
@@ -44,8 +43,7 @@ def interval(successes: int, failures: int, alpha: float) -> tuple[float, float]
 
 
 def _boundary(outside: Callable[[float], bool], beyond: float, within: float) -> float:
-    """Return the end of the interval between `beyond` and `within`, by bisection down to (nearly) neighbouring
-    floats."""
+    """Return the end of the interval between `beyond` and `within`, by bisection to (nearly) adjacent floats."""
     for _ in range(60):
         middle = (beyond + within) / 2
         if outside(middle):

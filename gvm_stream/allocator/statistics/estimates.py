@@ -1,5 +1,4 @@
-"""What is known of every prompt from earlier visits, in one flat table: discounted counts, squared norms, entropies and
-token costs.
+"""What earlier visits say of every prompt, in one flat table: discounted counts, gradient norms, entropies and costs.
 
 Counts age by *policy versions*, not by visits or wall time: a prompt seen 50 updates ago says less about the current
 policy than one seen at the last update (the form of CERO, arXiv 2606.05606, which keeps the prior proper). They age at
@@ -28,8 +27,7 @@ when the other speed predicts better."""
 SHRINK_COST = 2.0
 """Number of rollouts of mean cost that every prompt starts with."""
 SHRINK_NORM = 8.0
-"""Number of rollouts that every class of a prompt starts with, with the squared norm that the prompt and its length
-predict."""
+"""Number of rollouts with the predicted squared gradient norm that every class of a prompt starts with."""
 GLOBAL_MEMORY = 1024
 """Number of visits after which the weight of one in the mean cost over all prompts has decayed to 1/e."""
 
@@ -144,7 +142,7 @@ class Estimates:
         self._completed = keep * self._completed + completed
 
     def observe_grad_sq_norms(self, prompt: int, group: Sequence[GradNormObservation]) -> None:
-        """Count the squared norms (squared gradient norms, finite, >= 0) of scored rollouts of one visit."""
+        """Count the squared gradient norms (finite, >= 0) of scored rollouts of one visit."""
         row = self._table[prompt, SUCCESS_NORM:ENTROPY]
         sums = row.tolist()
         for (success, tokens, _), grad_sq_norm in zip(group, self._grad_norm.observe(group), strict=True):
@@ -169,8 +167,7 @@ class Estimates:
         )
 
     def grad_sq_norms(self, prompts: Ints, cost: Floats | None = None) -> tuple[Floats, Floats]:
-        """Return the mean squared gradient norm of an accepted and of a rejected rollout, [len(prompts)] each,
-        positive.
+        """Return the mean squared gradient norms of an accepted and a rejected rollout, [len(prompts)] each, above 0.
 
         The mean of a class is shrunk to that of the prompt, which covers both classes relative to what their lengths
         predict. That of the prompt is shrunk to the prediction. Before any squared norm has been observed, both are the
@@ -203,7 +200,6 @@ class Estimates:
 
     @property
     def knows_costs(self) -> bool:
-        """True once any rollout has been completed."""
         return self._completed > 0
 
     def costs(self, prompts: Ints) -> Floats:
@@ -228,10 +224,6 @@ class Estimates:
     def visits(self, prompts: Ints) -> Ints:
         """Return the number of counted visits [len(prompts)]."""
         return self._columns(prompts, VISITS, 1)[0].astype(np.int64)
-
-    def last_version(self, prompts: Ints) -> Ints:
-        """Return the policy version of the latest visit [len(prompts)], or -1 if there was none."""
-        return self._columns(prompts, VERSION, 1)[0].astype(np.int64)
 
     def evidence(self, prompt: int) -> tuple[int, int]:
         """Return the numbers of (successes, failures), without discount, since the prompt was added, reset or retired,
@@ -276,5 +268,4 @@ class Estimates:
 
 
 def _softplus(x: float) -> float:
-    """Return log(1 + e^x)."""
     return max(x, 0.0) + log(1 + exp(-abs(x)))

@@ -53,22 +53,18 @@ class Arm(msgspec.Struct):
         self.xt += error * tokens
 
     def log_product(self) -> tuple[float, float]:
-        """Return log(mean x mean t) and its variance, which is that of x / mean x + t / mean t over the number of
-        visits."""
+        """Return log(mean x mean t) and its variance: that of x / mean x + t / mean t, over the number of visits."""
         n, x, t = self.visits, self.x / self.visits, self.t / self.visits
         second = self.xx / n / (x * x) + self.tt / n / (t * t) + 2 * self.xt / n / (x * t)
         return math.log(x * t), max(0.0, second - 4) / (n - 1)
 
 
 class GainMeter(msgspec.Struct):
-    """The visits of both arms, from which the gain is estimated."""
-
     uniform: Arm = msgspec.field(default_factory=Arm)
     allocated: Arm = msgspec.field(default_factory=Arm)
 
     def observe(self, shadow: bool, error: float, tokens: float) -> None:
-        """Add a visit. `error` is in units of weight^2 squared norm; `tokens` is the number of all tokens spent on
-        it."""
+        """Add a visit. `error` is in units of weight^2 x squared gradient norm; `tokens` are all that it took."""
         (self.uniform if shadow else self.allocated).observe(error, tokens)
 
     def estimate(self) -> Gain:

@@ -1,4 +1,4 @@
-"""A model of the squared norm (squared gradient norm) of rollouts by class and length, learned from all prompts."""
+"""A model of the squared gradient norm of rollouts by class and length, learned from all prompts."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ MAX_RATIO = 30.0
 MEMORY = 4096
 """Number of rollouts after which the weight of one has decayed to 1/e; for the spread, number of visits."""
 BORROWED = 4.0
-"""Greatest number of rollouts that a class borrows from the other one. A class without rollouts relies on these
-alone."""
+"""Greatest number of rollouts that a class borrows from the other one. A class without any relies on these."""
 RIDGE = 1.0
 """Weight of slope 1 in squared log lengths, which is that of about four rollouts of usual spread."""
 LOG_MAX_RATIO = log(MAX_RATIO)
@@ -60,8 +59,7 @@ class GradNormModel:
         # observed, the predicted squared norm is the number of tokens.
         nothing = [1e-6, 0.0, 0.0, 0.0, 0.0, 1e-6]
         self._sums = {True: nothing, False: nothing.copy()}
-        """Discounted sums of 1, x, y, xx, xy and ratios for each class, where x = log tokens and y = log squared
-        norm."""
+        """For each class, discounted sums of 1, x, y, xx, xy and ratios; x = log tokens, y = log squared norm."""
         self._visits, self._within, self._around = 8.0, 1.0, 1.5
         """Discounted number of visits, and over these the variance of squared norms relative to their prediction:
         within a visit, and around 1. The initial values stand for a variance of 1 within a prompt and of 1/2 between
@@ -96,11 +94,8 @@ class GradNormModel:
             lowest[success] = (sums[2] - sums[1]) / sums[0] - LOG_MAX_RATIO
             sums[:] = [keep * total for total in sums]
         logs = []
-        for (
-            success,
-            tokens,
-            grad_sq_norm,
-        ) in group:  # no min and max, because the allocator's speed depends on this loop
+        # Without min and max, because the allocator's speed depends on this loop.
+        for success, tokens, grad_sq_norm in group:
             x = log(tokens) if tokens > 1 else 0.0
             y = log(grad_sq_norm) if grad_sq_norm > MIN_NORM else LOG_MIN
             logs.append((x, y))

@@ -40,12 +40,10 @@ class Posterior:
         return cls.of(1 + 1e9 * rates, 1 + 1e9 * (1 - rates))
 
     def take(self, indices: Ints) -> Posterior:
-        """Return the posterior of the prompts at `indices`."""
         return Posterior(*(getattr(self, field.name)[indices] for field in fields(self)))
 
     def moment(self, successes: int, failures: int) -> Floats:
-        """Return E[p^successes (1-p)^failures], [B], in closed form. It is the probability of one such sequence of
-        rewards."""
+        """Return E[p^successes (1-p)^failures], [B], in closed form: the probability of one such sequence."""
         return self._mix(lambda a, b: _beta_moment(a, b, successes, failures))
 
     def mean(self) -> Floats:

@@ -7,13 +7,11 @@ from math import exp, lgamma
 MIN_STRENGTH, MAX_STRENGTH = 0.05, 50.0
 """Bounds of both parameters of the prior."""
 MEMORY = 4096
-"""Number of visits after which the weight of one has decayed to 1/e. The policy learns, so the distribution of rates
-moves."""
+"""Visits after which the weight of one has decayed to 1/e. Rates move, because the policy learns."""
 
 
 def log_marginal(a: float, b: float, successes: int, failures: int) -> float:
-    """Return the logarithm of the probability of one sequence with these counts when p ~ Beta(a, b): log B(a+s, b+f) -
-    log B(a, b)."""
+    """Return log B(a+s, b+f) - log B(a, b), the log-probability of one such sequence when p ~ Beta(a, b)."""
     return (
         (lgamma(a + successes) - lgamma(a))
         + (lgamma(b + failures) - lgamma(b))

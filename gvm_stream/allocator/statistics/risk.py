@@ -39,7 +39,7 @@ class Risk(NamedTuple):
 
 
 def none_accepted(posterior: Posterior, max_rollouts: int) -> Floats:
-    """Return m [B, most + 1], the probability E(1-p)^n that none of n = 0..most rollouts is accepted."""
+    """Return m [B, L + 1], the probability E(1-p)^n that none of n = 0..L rollouts is accepted; L = `max_rollouts`."""
     return np.stack([posterior.moment(0, n) for n in range(max_rollouts + 1)], axis=1)
 
 
@@ -85,8 +85,7 @@ def rollouts_to_resolve(none: Floats, rollouts: int, share: float) -> Ints:
 def stopping_table(
     a: float, b: float, threshold: float, signal_share: float, round_size: int, max_rounds: int
 ) -> npt.NDArray[np.bool_]:
-    """Return where to stop, as [max_rounds, most], by rounds sampled and by accepted rollouts. The last round is left
-    out.
+    """Return where to stop, [max_rounds, round_size x max_rounds], by earlier rounds and by accepted rollouts.
 
     The table minimises the expected risk + `threshold` x rollouts of a Beta(a, b) prompt by backward induction over
     rollouts. This is the exact optimum, so no look-ahead has to be chosen for k = 0, where one rollout alone may not be
@@ -137,8 +136,7 @@ class RiskRule(StoppingRule, frozen=True, kw_only=True, tag="risk"):
             raise ValueError(f"{self}: signal_share must be between 0 and 1")
 
     def near(self) -> RiskRule:
-        """Return this rule with a, b and threshold rounded to two digits, so that the tables of most visits exist
-        already."""
+        """Return this rule with a, b and threshold rounded to two digits, so that most visits share their tables."""
         a, b, threshold = (float(f"{value:.1e}") for value in (self.a, self.b, self.threshold))
         return msgspec.structs.replace(self, a=a, b=b, threshold=threshold)
 

@@ -1,6 +1,6 @@
 """Variance of a prompt's gradient estimate per rollout, from acceptance rates and squared norms. Arrays are [B].
 
-Squared norms are expected squared norms of the score grad log pi(y): E+ of accepted rollouts, E- of the others.
+E+ is the expected squared norm of the score grad log pi(y) of accepted rollouts, E- that of the others.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def raft_variance(posterior: Posterior, norm_success: Floats, alpha: float = 1e-
 
 
 def gvm_value(p: Floats, grad_sq_norm: Floats, alpha: float = 1e-3, beta: float = 2.0) -> Floats:
-    """Return G^2 / (p + alpha p^(1-beta)) at known rates p, with squared norm = G^2. The numbers of rollouts in
+    """Return G^2 / (p + alpha p^(1-beta)) at known rates p, where G^2 is `grad_sq_norm`. The numbers of rollouts in
     Proposition 1 of arXiv 2505.02391 are proportional to its square root. At p = 0 the damping makes it 0. It needs
     alpha > 0 and beta > 1."""
     return grad_sq_norm * _damped_inverse(p, alpha, beta)

@@ -1,7 +1,5 @@
 """Optimisers of the learner, their learning rates, the clipping of gradients, and averages of the weights."""
 
-from __future__ import annotations
-
 from gvm_stream.learner.optimizers.adamw import make_optimizer as make_optimizer
 from gvm_stream.learner.optimizers.average import WeightAverage as WeightAverage
 from gvm_stream.learner.optimizers.choice import make_average as make_average

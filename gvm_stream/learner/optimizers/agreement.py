@@ -17,8 +17,8 @@ from gvm_stream.learner.variance import GradientNoise, local_part
 
 
 class GradientAgreement(GradientFilter):
-    """Takes a part out of the gradient if its cosine distance from the sum of the parts before it is above `most`. Call
-    `part` after the backward passes of each part and `finish` at the end. A second gradient is kept in between.
+    """Takes a part out of the gradient if its cosine distance from the sum of earlier parts exceeds `max_distance`.
+    Call `part` after the backward passes of each part and `finish` at the end. A second gradient is kept meanwhile.
 
     The paper takes the mean of the running gradient and each new one, so that the last parts count most. Here every
     part counts by its share, as without the filter.

@@ -46,7 +46,6 @@ class WeightAverage:
 
     @torch.no_grad()
     def exchange(self) -> None:
-        """Exchange the weights of the model with `tensors`."""
         for name, parameter in self._parameters.items():
             trained = parameter.detach().clone()
             parameter.copy_(self.tensors[name])

@@ -1,4 +1,4 @@
-"""This module makes what a configuration names: optimisers, an average of the weights, a filter of the gradient."""
+"""Makes what a configuration names: optimisers, an average of the weights, a filter of the gradient."""
 
 from __future__ import annotations
 

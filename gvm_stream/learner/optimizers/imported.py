@@ -74,8 +74,7 @@ class ImportedOptimizer(Optimizers):
 
 
 def check_imported(learner: LearnerSection) -> None:
-    """Raise ConfigError or ModelError unless the optimiser can make a step, be saved and be restored, on a small
-    model."""
+    """Raise ConfigError or ModelError unless the optimiser can step, be saved and be restored, on a small model."""
     model = nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16))
     optimizer = ImportedOptimizer(model, learner)
     model(torch.eye(16)).square().sum().backward()

@@ -12,8 +12,7 @@ from gvm_stream.models.adapters import whole
 
 
 def make_muon(model: nn.Module, learner: LearnerSection) -> torch.optim.Muon:
-    """Create Muon for the trainable matrices, except embeddings and lm_head. Its momentum is allocated at once, like
-    the moments of AdamW."""
+    """Create Muon for the trainable matrices except embeddings and lm_head, with its momentum allocated at once."""
     outside = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
     if isinstance(model, PreTrainedModel) and (head := model.get_output_embeddings()) is not None:
         outside.add(id(head.weight))

@@ -34,8 +34,7 @@ class Optimizers:
             optimizer.zero_grad()
 
     def averaged(self) -> AbstractContextManager[None]:
-        """Return a context in which the parameters have the values for evaluation, if the optimisers have others for
-        training."""
+        """Return a context in which the parameters have their values for evaluation, if there are such."""
         return nullcontext()
 
     def state_dict(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:

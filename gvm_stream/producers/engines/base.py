@@ -33,8 +33,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     temperature: float
     """0: greedy, always the likeliest token."""
     judged: VerifyItem = VerifyItem(answer="", response="")
-    """What the verifier needs beside the response; for rollouts in an environment, `columns` has the task. Engines
-    ignore it."""
+    """What the verifier needs beside the response; in an environment, `columns` has the task. Engines ignore it."""
     stop_token_ids: tuple[int, ...] = ()
     """Tokens that end this response, beside the end tokens of the engine."""
     kind: SampleKind = SampleKind.TRAINING
@@ -48,11 +47,9 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
 
     id: int
     tokens: Int32
-    """Token ids of the response, int32 [T], including the end token if there was one. They may be empty after an
-    abort."""
+    """Token ids of the response, int32 [T], with the end token if there was one. An abort may leave none."""
     logprobs: Float32
-    """Log-probs of the sampled tokens under softmax(logits / temperature), float32 [T]. Those of greedy responses have
-    no meaning."""
+    """Log-probs of the tokens under softmax(logits / temperature), float32 [T]; meaningless for greedy responses."""
     spans: tuple[tuple[int, int, int], ...]
     """Tuples (policy version, start, end) that cover [0, T) in order."""
     finish: str
@@ -87,8 +84,7 @@ class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
     cache_used: float
     """Share of the key-value cache in use, from 0 to 1."""
     preemptions: int
-    """How often running requests were put back into the queue for lack of key-value memory since the engine was
-    created."""
+    """How often running requests were put back for lack of key-value memory since the engine was created."""
 
 
 class Engine(Protocol):
@@ -97,55 +93,44 @@ class Engine(Protocol):
     @property
     def version(self) -> int:
         """Policy version with which the next token will be sampled."""
-        ...
 
     @property
     def generated_tokens(self) -> int:
         """Number of tokens sampled since the engine was created, including those of aborted requests."""
-        ...
 
     def submit(self, request: Request) -> None:
         """Queue a request. A request that can never run (for example because it is too long for the engine) ends as
         `error` in the next `step`."""
-        ...
 
     def abort(self, ids: list[int]) -> None:
         """End these requests with the tokens that they have. Their completions are returned by the next `step`. Unknown
         ids are ignored, because these requests have ended already."""
-        ...
 
     def step(self) -> list[Completion]:
         """Generate at least one token for every running request and return the requests that have ended. This is cheap
         when the engine is idle."""
-        ...
 
     def has_work(self) -> bool:
         """Return True while there is a submitted request that `step` has not returned."""
-        ...
 
     def progress(self) -> dict[int, int]:
         """Return the number of tokens so far for the id of every request that has not ended."""
-        ...
 
     def load(self) -> EngineLoad:
         """Return how full the engine is. This is cheap."""
-        ...
 
     def load_weights(self, path: Path, version: int) -> None:
         """Replace the weights by those of a safetensors file with Hugging Face names. The update is all or nothing:
         after a `WeightsError` the old weights and version stay in force."""
-        ...
 
     def score(self, tokens: Int32) -> Float32:
         """Return the log-probs of tokens 1 .. T - 1 of `tokens` (int32 [T]), each given the tokens before it, under
         softmax(logits) with the current weights. The result is float32 [C, T - 1] in nats, with a row for each of the C
         copies of the model that the engine samples with. Requests that end meanwhile are returned by the next
         `step`."""
-        ...
 
     def close(self) -> None:
         """Forget all requests, end all processes of the engine and free its memory."""
-        ...
 
 
 def own_engine(path: str) -> Callable[..., Engine]:

@@ -1,4 +1,4 @@
-"""The states of a request that the engines share: refused, running and complete."""
+"""What the engines share: their bookkeeping of requests, and the completions that end these."""
 
 from __future__ import annotations
 
@@ -7,6 +7,41 @@ from dataclasses import dataclass
 import numpy as np
 
 from gvm_stream.producers.engines.base import Completion, Float32, Int32, Request
+from gvm_stream.wire.payload import Span
+
+
+class QueuedEngine:
+    """Base class of the engines of this package, with the requests that have not begun or are not returned yet.
+
+    At most `slots` requests run at once, each of at most `max_length` tokens including the prompt. They are sampled
+    from plain softmax(logits / temperature), without the checkpoint's generation config. `kv_policy` says what a weight
+    update does to them: their keys and values are computed again (`recompute`) or stay as they are (`keep`).
+    """
+
+    version: int
+    generated_tokens = 0
+    _vllm_temperatures: tuple[float, float] | None = None
+
+    def __init__(self, slots: int, max_length: int, vocabulary: int, kv_policy: str, version: int) -> None:
+        self._slots, self._max_length, self._vocabulary = slots, max_length, vocabulary
+        self._recompute, self.version = kv_policy == "recompute", version
+        self._waiting: dict[int, Request] = {}
+        """Requests without a slot. They are held back here, so that none is tied to a policy version yet."""
+        self._ended: list[Completion] = []
+
+    def submit(self, request: Request) -> None:
+        problem = why_impossible(request, self._max_length, self._vocabulary)
+        if not problem and request.temperature and self._vllm_temperatures:
+            low, high = self._vllm_temperatures
+            if not low <= request.temperature <= high:
+                problem = f"temperature = {request.temperature:g}; vLLM samples at {low:g} .. {high:g}"
+        if problem:
+            self._ended.append(without_tokens(request, "error", f"request {request.id}: {problem}"))
+        else:
+            self._waiting[request.id] = request
+
+    def _abort_waiting(self, ids: list[int]) -> None:
+        self._ended += [without_tokens(self._waiting.pop(id), "abort") for id in ids if id in self._waiting]
 
 
 @dataclass
@@ -36,14 +71,14 @@ class Running:
 
 def without_tokens(request: Request, finish: str, error: str = "") -> Completion:
     """Return the completion of a request that never ran."""
-    return Completion(
-        id=request.id,
-        tokens=np.empty(0, np.int32),
-        logprobs=np.empty(0, np.float32),
-        spans=(),
-        finish=finish,
-        error=error,
-    )
+    return completion_of(request, [], [], (), finish, error)
+
+
+def completion_of(
+    request: Request, tokens: list[int], logprobs: list[float], spans: tuple[Span, ...], finish: str, error: str
+) -> Completion:
+    ids, values = np.array(tokens, np.int32), np.array(logprobs, np.float32)
+    return Completion(id=request.id, tokens=ids, logprobs=values, spans=spans, finish=finish, error=error)
 
 
 def why_impossible(request: Request, max_length: int, vocabulary: int) -> str:

@@ -202,8 +202,7 @@ def flush(stream: Any) -> None:  # noqa: ANN401
 
 
 def usage() -> tuple[int, float]:
-    """Return the number of the program's processes, and the CPU time of these and of the processes for which they have
-    waited, in seconds."""
+    """Return the number of the program's processes, and their CPU seconds with those of their reaped children."""
     processes, ticks = 0, 0
     for process in os.listdir("/proc"):
         if process.isdigit() and process != "1":

@@ -102,8 +102,6 @@ def _optional_import(node: ast.stmt) -> str:
 
 
 class JudgeTask:
-    """Tests that are ready to be run."""
-
     def __init__(self, gold: CodeGold) -> None:
         """Raise ValueError if the tests cannot be run."""
         self.gold = gold
@@ -157,9 +155,8 @@ class JudgeTask:
         token = secrets.token_bytes(16)  # only a run that reached the end prints it
         tolerance = min(sandbox.settings.tolerance, ROUNDING)
         ended = self._run_job(sandbox, [self._setup], token=token, tolerance=tolerance, **self._suite._asdict())
-        return ended.failure or (
-            "" if ended.stdout == token else "the program ended before its tests"
-        ), self.gold.asserts
+        failure = ended.failure or ("" if ended.stdout == token else "the program ended before its tests")
+        return failure, self.gold.asserts
 
     def _run_cases(self, program: str, sandbox: Sandbox) -> tuple[str, str]:
         cases, modules = self.gold.tests, common_imports(program)

@@ -38,8 +38,6 @@ log = logging.getLogger(__name__)
 
 
 class ProgramExit(msgspec.Struct, frozen=True):
-    """How a program ended."""
-
     failure: str
     """What went wrong, in words, or an empty string if the program ended with status 0 within its limits."""
     stdout: bytes

@@ -66,26 +66,17 @@ def read_suite(source: str, entry: str) -> Suite:
         _rewrite(part, imports_main=imports_main)
     classes = [node.name for node in tree.body if isinstance(node, ast.ClassDef)]
     with warnings.catch_warnings(action="ignore"):
-        return Suite(
-            compile(tree, "tests.py", "exec", dont_inherit=True, optimize=0),
-            functions,
-            classes,
-            pytest,
-            names,
-            compared,
-        )
+        code = compile(tree, "tests.py", "exec", dont_inherit=True, optimize=0)
+    return Suite(code, functions, classes, pytest, names, compared)
 
 
 def _compared(tree: ast.Module, functions: dict[str, bool], entry: str) -> set[str]:
     """Return each f of `assert f(...) == literal` in test code so plain that it cannot pass without these lines."""
     found = set()
     bodies = [tree.body]
-    if len({node.name for node in tree.body if isinstance(node, Function)}) == sum(
-        isinstance(n, Function) for n in tree.body
-    ):
-        bodies += [
-            n.body[1:] for n in tree.body if isinstance(n, Function) and n.name in functions and not n.decorator_list
-        ]
+    defined = [node for node in tree.body if isinstance(node, Function)]
+    if len({node.name for node in defined}) == len(defined):
+        bodies += [node.body[1:] for node in defined if node.name in functions and not node.decorator_list]
     for body in bodies:
         if not all(isinstance(node, ast.Assert | Import | Function) for node in body):
             break

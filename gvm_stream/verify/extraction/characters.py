@@ -24,15 +24,8 @@ _GREEK_NAMES = (
 )
 _GREEK = {
     **{chr(0x3B1 + place): f"\\{name} " for place, name in enumerate(_GREEK_NAMES.split()) if name != "_"},
-    **{
-        "Γ": "\\Gamma ",
-        "Δ": "\\Delta ",
-        "Θ": "\\Theta ",
-        "Λ": "\\Lambda ",
-        "Σ": "\\Sigma ",
-        "Φ": "\\Phi ",
-        "Ω": "\\Omega ",
-    },
+    **{"Γ": r"\Gamma ", "Δ": r"\Delta ", "Θ": r"\Theta ", "Λ": r"\Lambda ", "Σ": r"\Sigma ", "Φ": r"\Phi "},
+    "Ω": r"\Omega ",
 }
 _TABLE = str.maketrans({**_CHARACTERS, **_GREEK})
 _SUPERSCRIPTS = str.maketrans("⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻ⁿⁱ⁽⁾", "0123456789+-ni()")

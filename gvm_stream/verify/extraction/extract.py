@@ -43,8 +43,7 @@ NUMBER = re.compile(
         (?: \\[a-z]+\{ | (?<![A-Za-z0-9_]) \.? ) [0-9] (?: [0-9.,/:^{}] | [eE][-+]?(?=[0-9]) | \\pi )*""",
     re.VERBOSE,
 )
-"""A number with all that is written together with it, so that the last part of a clock time or of a power is not taken
-for a number."""
+"""A number with all that is attached to it, so that the end of a clock time or of a power is not taken for one."""
 
 
 class Extraction(msgspec.Struct, frozen=True):

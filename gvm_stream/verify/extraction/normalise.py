@@ -170,8 +170,7 @@ def _unwrap(text: str) -> str:
 
 
 def _bare_words(text: str) -> str:
-    """Return an answer that is a single `\\text{...}` without this wrapper. Text that only introduces the answer is
-    removed."""
+    """Unwrap an answer that is a single `\\text{...}`, and remove text that only introduces the answer."""
     while (match := re.fullmatch(r"\\text\{([^{}]*)\}|\{(.*)\}", text)) is not None:
         inside = match[1] if match[1] is not None else match[2]
         if match[1] is None and _braced(text, 0) != inside:

@@ -97,14 +97,14 @@ def _given(text: str, start: int, match: re.Match[str]) -> BoxedAnswer:
 def _with_listed(text: str, position: int, given: BoxedAnswer) -> BoxedAnswer:
     """Return the option whose letter is at `position` together with another one, if it begins a list of options or its
     sentence repeats the one before."""
+    letter = text[position]
     if other := said_before(text[max(0, position - 3 * REACH) : position], text[position + 1 : position + REACH]):
-        return given if other == text[position] else BoxedAnswer(given.start, given.end, f"{other} or {text[position]}")
-    listed = text[max(0, position - 8) : position].rstrip(" (").endswith("\n") and _NEXT_OPTION.match(
-        text, position + 1
-    )
-    if not listed or ord(listed[1]) != ord(text[position]) + 1:
+        return given if other == letter else BoxedAnswer(given.start, given.end, f"{other} or {letter}")
+    begins_line = text[max(0, position - 8) : position].rstrip(" (").endswith("\n")
+    listed = begins_line and _NEXT_OPTION.match(text, position + 1)
+    if not listed or ord(listed[1]) != ord(letter) + 1:
         return given
-    return BoxedAnswer(given.start, listed.end(), f"{text[position]} or {listed[1]}")
+    return BoxedAnswer(given.start, listed.end(), f"{letter} or {listed[1]}")
 
 
 def _is_letter(text: str, match: re.Match[str]) -> bool:

@@ -1,5 +1,4 @@
-"""Finds answers in sentences: "The answer is ...", "#### ...", "Answer: ..." and, without any of these, the closing
-sentence."""
+"""Finds answers in sentences: "The answer is ...", "#### ...", "Answer: ..." or else the closing sentence."""
 
 from __future__ import annotations
 
@@ -196,8 +195,7 @@ def _ending(sentence: str, finished: bool, concluding: bool) -> str:
 
 
 def _only_amount(sentence: str) -> str:
-    """Return the one number that a sentence states, apart from its calculation and its circumstances, or an empty
-    string."""
+    """Return the one number that a sentence states beside its calculation and circumstances, or an empty string."""
     result = sentence.rpartition("=")[2]
     if _UNSETTLED.search(result) or re.search(r"[\d\\^+<>]", _AMOUNT.sub("", result)):
         return ""
@@ -286,8 +284,7 @@ def _without_noun(text: str) -> str:
 
 
 def _words(text: str) -> list[str]:
-    """Return the words of prose in a text, without names of functions, products of two letters and anything in a
-    command."""
+    """Return the words of prose in a text, without function names, products of two letters and commands."""
     words = _WORD.findall(_NAMED.sub(" ", text))
     return [
         word
@@ -297,9 +294,7 @@ def _words(text: str) -> list[str]:
 
 
 def _undelimited(formula: str) -> str:
-    if formula.startswith("\\"):
-        return formula[2:-2]
-    return formula.strip("$")
+    return formula[2:-2] if formula.startswith("\\") else formula.strip("$")
 
 
 def _money(text: str) -> str:

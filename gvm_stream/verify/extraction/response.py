@@ -15,8 +15,7 @@ _ANSWER_OPENING = re.compile(r"<answer>", re.IGNORECASE)
 _ANSWER_CLOSING = re.compile(r"</answer>", re.IGNORECASE)
 
 _BOLD = re.compile(r"(?<![\w)\]}])\*\*(?=\S)|(?<=\S)\*\*(?![\w(\[{\\+-])")
-"""The two stars of Markdown bold, which have a blank or punctuation on one side. Between two operands they are a
-power."""
+"""The stars of Markdown bold, which have a blank or punctuation on one side. Between operands they are a power."""
 
 _STYLED = re.compile(
     r"\\(?:text(?:bf|it|rm|sf|tt)?|math(?:rm|bf|it|sf|tt)|boldsymbol|mbox|underline|emph) ?\{([^{}]*)\}"

@@ -1,5 +1,4 @@
-"""Splits amounts into number and unit: units of measurement and other nouns behind a number, and currencies on either
-side of it."""
+"""Splits amounts into number and unit: a unit of measurement or a noun behind it, or a currency on either side."""
 
 # ruff: noqa: RUF001  # units are written in many scripts
 from __future__ import annotations
@@ -34,13 +33,8 @@ _SYNONYMS = {
     **dict.fromkeys(("foot", "feet"), "ft"),
     **dict.fromkeys(("hour", "hr", "hrs"), "h"),
     **dict.fromkeys(("second", "sec"), "s"),
-    **dict.fromkeys(("minute",), "min"),
-    **dict.fromkeys(("gram",), "g"),
-    **dict.fromkeys(("kilogram",), "kg"),
+    **{"minute": "min", "gram": "g", "kilogram": "kg", "ounce": "oz", "yard": "yd", "mile": "mi"},
     **dict.fromkeys(("pound", "lbs"), "lb"),
-    **dict.fromkeys(("ounce",), "oz"),
-    **dict.fromkeys(("yard",), "yd"),
-    **dict.fromkeys(("mile",), "mi"),
     **dict.fromkeys(("litre", "liter", "l"), "L"),
     **dict.fromkeys(("degree", "deg", "\\circ"), "degree"),
     **dict.fromkeys(("\\dollar", "usd"), "dollar"),

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gvm_stream.config import MathSection
+from gvm_stream.verify.answers import unreadable
 from gvm_stream.verify.extraction.extract import LETTER, VALUE, Extraction, gold_answer
 from gvm_stream.verify.extraction.extract import extract as find_answer  # the old path `math.extract` takes that name
 from gvm_stream.verify.math.compare import Comparison, UnreadableGold, compare, readable_gold
 from gvm_stream.verify.math.words import option
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
+from gvm_stream.verify.verdict import Verdict, VerdictScored
 
 
 def verify_math(gold: str, response: str, options: MathSection, marker: str) -> Verdict:
@@ -30,16 +31,12 @@ def verify_math(gold: str, response: str, options: MathSection, marker: str) -> 
     try:
         if not found.answers:
             problem = readable_gold(expected)
-            return (
-                VerdictUnscorable(f"unreadable gold: {problem}", "unreadable_gold")
-                if problem
-                else VerdictScored(0.0, "", expected, found.rule)
-            )
+            return unreadable(problem) if problem else VerdictScored(0.0, "", expected, found.rule)
         result = compare(expected, found.answers, options)
         if not result.equal and len(found.answers) > 1:
             result = _each(expected, found.answers, options) or result
     except UnreadableGold as error:
-        return VerdictUnscorable(f"unreadable gold: {error}", "unreadable_gold")
+        return unreadable(error)
     return VerdictScored(float(result.equal), result.extracted, result.expected, f"{found.rule}; {result.rule}")
 
 

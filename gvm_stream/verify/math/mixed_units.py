@@ -31,8 +31,7 @@ class Amount(NamedTuple):
 
 
 def mixed_amount(text: str) -> Amount | None:
-    """Return the amount that a text gives in units of one kind, from the largest to the smallest. Return None if the
-    text is anything else."""
+    """Return the amount that a text gives in falling units of one kind, or None if it is anything else."""
     text = text.strip()
     if len(text) > LONGEST:
         return None

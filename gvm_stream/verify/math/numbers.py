@@ -23,8 +23,7 @@ _DECIMAL_COMMA = re.compile(r"([^\d,(\[{]*)(\d{1,3}(?:[. ]\d{3})+|\d+),(\d++[^,]
 LONGEST = 4000
 """Largest number of characters of a number that is read. Python itself refuses more than 4300 digits."""
 FULL_PRECISION = Fraction(1, 10**12)
-"""Largest relative error of a decimal that counts as the exact number, if it has at least `FULL_DIGITS` significant
-digits."""
+"""Largest relative error at which a decimal of at least `FULL_DIGITS` significant digits counts as exact."""
 FULL_DIGITS = 12
 
 
@@ -52,10 +51,8 @@ def plain(text: str) -> Plain | None:
     sign = -1 if (match["sign"] == "-") != (match["minus"] == "-") else 1
     if match["number"] is not None:
         return _decimal(sign, match["number"], int(match["exponent"] or 0))
-    above, below = (
-        match["a"] or match["c"] or match["e"] or match["g"],
-        match["b"] or match["d"] or match["f"] or match["h"],
-    )
+    above = match["a"] or match["c"] or match["e"] or match["g"]
+    below = match["b"] or match["d"] or match["f"] or match["h"]
     whole = match["whole"]
     if int(below) == 0 or (whole is not None and not 0 < int(above) < int(below)):  # 6 7/2 is no mixed number
         return None

@@ -21,8 +21,7 @@ LONGEST = 120
 
 
 def spoken_number(text: str) -> Fraction | None:
-    """Return the value of a text that is nothing but a number with at least one word in it, or None if the text is
-    anything else."""
+    """Return the value of a text that is just a number with at least one word in it, or else None."""
     text = text.lower().replace("-", " ")
     if len(text) > LONGEST or not re.search("[a-z]{3}", text):
         return None

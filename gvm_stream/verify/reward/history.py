@@ -30,7 +30,7 @@ class PartMeans(msgspec.Struct):
 
 class RewardHistory(msgspec.Struct):
     parts: dict[int, PartMeans] = {}
-    """For each batch that is not settled."""
+    """For each batch that is not committed."""
     guessed: bool = False
     unstated: bool = False
     """True if some outcomes came from a version that took every reward from 0.5 on for a success."""

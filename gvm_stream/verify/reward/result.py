@@ -10,8 +10,7 @@ from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 
 def read_result(value: object, source: str) -> Verdict:
-    """Return the verdict for a result; `source` begins its sentences. Of a tuple the first member counts, as in
-    verl."""
+    """Return the verdict for a result; `source` begins its sentences. Of a tuple the first member counts (verl)."""
     fields: Mapping[object, object] = {}
     if isinstance(value, Mapping):
         key = "score" if "score" in value else "reward"

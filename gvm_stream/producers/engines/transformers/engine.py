@@ -3,6 +3,9 @@
 Running requests occupy rows 0 .. n - 1 without gaps. When some end, the last rows move into their places; when enough
 rows are free, waiting requests are appended. A runner computes their logits: `slots.py` where it can, and
 `cohorts.py` for sliding windows, linear attention and convolutions.
+
+It exists beside the library's own continuous batching, which knows no policy versions, because a producer needs the
+version of every token and must be able to compute running requests again after a weight update.
 """
 
 from __future__ import annotations
@@ -14,8 +17,8 @@ from typing import Literal
 
 import torch
 
-from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
-from gvm_stream.producers.engines.requests import Running, why_impossible, without_tokens
+from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32
+from gvm_stream.producers.engines.requests import QueuedEngine, Running
 from gvm_stream.producers.engines.transformers.cohorts import CohortRunner
 from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.sampling import sample_tokens
@@ -30,15 +33,7 @@ REFILL_STEPS = 4
 """Free rows are filled at the latest after this many steps with a free row and a waiting request."""
 
 
-class TransformersEngine:
-    """A `producers.engine.Engine` on the transformers library, with at most `slots` requests at once, each of at most
-    `max_length` tokens including the prompt. It samples from plain softmax(logits / temperature) and does not use the
-    checkpoint's generation config.
-
-    `kv_policy` says what a weight update does to running requests: their keys and values are computed again with the
-    new weights (`recompute`) or stay as they are (`keep`).
-    """
-
+class TransformersEngine(QueuedEngine):
     def __init__(
         self,
         model_path: str,
@@ -52,48 +47,24 @@ class TransformersEngine:
         seed: int,
         version: int = 0,
     ) -> None:
-        position = torch.device(device)
-        self._slots, self._max_length = slots, max_length
-        self._model = load_causal_lm(model_path, dtype=getattr(torch, dtype), device=position, max_length=max_length)
-        self._vocabulary = self._model.get_input_embeddings().get_parameter("weight").shape[0]
-        self._recompute = kv_policy == "recompute"
-        self._generator = torch.Generator(position).manual_seed(seed)
-        self._version = version
-        self._generated = 0
-
-        self._waiting: dict[int, Request] = {}
+        torch_device = torch.device(device)
+        model = load_causal_lm(model_path, dtype=getattr(torch, dtype), device=torch_device, max_length=max_length)
+        vocabulary = model.get_input_embeddings().get_parameter("weight").shape[0]
+        super().__init__(slots, max_length, vocabulary, kv_policy, version)
+        self._model, self._generator = model, torch.Generator(torch_device).manual_seed(seed)
         self._running: list[Running] = []
-        self._ended: list[Completion] = []
         self._steps_held = 0
 
-        self._rows = RowTable(slots, max_length, position)
-        self._runner = (SlotRunner if attends_to_all(self._model, max_length) else CohortRunner)(
-            self._model, self._rows
-        )
+        self._rows = RowTable(slots, max_length, torch_device)
+        self._runner = (SlotRunner if attends_to_all(model, max_length) else CohortRunner)(model, self._rows)
         self._end_set = self._stop_set = frozenset(end_tokens)
         self._stop_tokens = self._rows.index(sorted(self._stop_set))
         """The end tokens, and all others at which any request has wanted to stop."""
 
-    @property
-    def version(self) -> int:
-        return self._version
-
-    @property
-    def generated_tokens(self) -> int:
-        return self._generated
-
-    def submit(self, request: Request) -> None:
-        problem = why_impossible(request, self._max_length, self._vocabulary)
-        if problem:
-            self._ended.append(without_tokens(request, "error", f"request {request.id}: {problem}"))
-        else:
-            self._waiting[request.id] = request
-
     @torch.inference_mode()
     def abort(self, ids: list[int]) -> None:
         wanted = set(ids)
-        for request_id in [request_id for request_id in self._waiting if request_id in wanted]:
-            self._ended.append(without_tokens(self._waiting.pop(request_id), "abort"))
+        self._abort_waiting([request_id for request_id in self._waiting if request_id in wanted])
         rows = [row for row, running in enumerate(self._running) if running.request.id in wanted]
         if rows:
             self._retire(rows, aborted=True)
@@ -118,7 +89,7 @@ class TransformersEngine:
     @torch.inference_mode()
     def load_weights(self, path: Path, version: int) -> None:
         copy_weights(self._model, path)
-        self._version = version
+        self.version = version
         for running, length in zip(self._running, self._rows.lengths(len(self._running)), strict=True):
             if running.versions[-1][0] != version:
                 running.versions.append((version, length - running.prompt_length))
@@ -134,23 +105,22 @@ class TransformersEngine:
         return logprobs[None]
 
     def close(self) -> None:
-        for rollout_id in (self._waiting, self._running, self._ended):
-            rollout_id.clear()
+        for requests in (self._waiting, self._running, self._ended):
+            requests.clear()
         self._runner.close()
 
     def _admit(self) -> None:
-        """Append waiting requests as rows."""
         first = len(self._running)
         count = min(self._slots - first, len(self._waiting))
         if count == 0:
             return
         self._steps_held += 1
-        timeout = self._runner.patience
-        if first > 0 and count < timeout * REFILL_SHARE * self._slots and self._steps_held < timeout * REFILL_STEPS:
+        patience = self._runner.patience
+        if first > 0 and count < patience * REFILL_SHARE * self._slots and self._steps_held < patience * REFILL_STEPS:
             return
         self._steps_held = 0
         requests = [self._waiting.pop(request_id) for request_id in list(islice(self._waiting, count))]
-        self._running.extend(Running(request, [(self._version, 0)]) for request in requests)
+        self._running.extend(Running(request, [(self.version, 0)]) for request in requests)
         self._rows.write(first, requests)
         self._runner.admit(range(first, first + count))
         if stops := {token for request in requests for token in request.stop_token_ids} - self._stop_set:
@@ -168,7 +138,7 @@ class TransformersEngine:
         sampled = logprob.isfinite()
         length += sampled
         over = (length >= self._rows.limit[:n]) | ~sampled
-        self._generated += n
+        self.generated_tokens += n
         rows = (over | (token[:, None] == self._stop_tokens).any(dim=1)).nonzero()[:, 0].tolist()
         if self._stop_set != self._end_set:
             rows = [row for row in rows if over[row] or self._stops(row, int(token[row]))]
@@ -193,11 +163,11 @@ class TransformersEngine:
                 finish = "error"
                 error = (
                     f"request {running.request.id}: the logits of response token {sampled} under policy version "
-                    f"{self._version} are not finite"
+                    f"{self.version} are not finite"
                 )
                 broken.append(row)
             self._ended.append(running.complete(tokens, logprobs, finish, error))
-        self._generated -= len(broken)
+        self.generated_tokens -= len(broken)
         self._runner.remove(rows, broken, self._close_gaps(rows))
 
     def _close_gaps(self, gone: list[int]) -> dict[int, int]:

@@ -1,5 +1,4 @@
-"""The state of the running requests in tensors with one row per request, so that a step needs no Python loop over
-them."""
+"""The running requests as tensors with one row each, so that a step needs no Python loop over them."""
 
 from __future__ import annotations
 
@@ -13,16 +12,14 @@ from gvm_stream.producers.engines.base import Float32, Int32, Request
 
 
 class RowTable:
-    """A table of `slots` rows of up to `length` tokens, including the prompt. The caller keeps track of the rows in
-    use."""
+    """`slots` rows of up to `length` tokens, including the prompt. The caller keeps track of the rows in use."""
 
     def __init__(self, slots: int, length: int, device: torch.device) -> None:
         self._device = device
         self.tokens = torch.zeros(slots, length, dtype=torch.int64, device=device)
         """Token ids of prompt and response, int64 [slots, length]."""
         self.logprobs = torch.zeros(slots, length, device=device)
-        """Log-probs of the tokens, float32 [slots, length], with the same index as `tokens`; undefined for the
-        prompt."""
+        """Log-probs of `tokens`, float32 [slots, length]; undefined for the prompt."""
         self.length = torch.ones(slots, dtype=torch.int64, device=device)
         """Number of tokens so far, int64 [slots]."""
         self.limit = torch.ones(slots, dtype=torch.int64, device=device)
@@ -31,7 +28,6 @@ class RowTable:
         """Sampling temperature, float32 [slots]."""
 
     def write(self, first: int, requests: Sequence[Request]) -> None:
-        """Write `requests` into rows first, first + 1, ..."""
         rows = slice(first, first + len(requests))
         width = max(len(request.prompt_tokens) for request in requests)
         prompts = np.zeros((len(requests), width), dtype=np.int64)
@@ -69,5 +65,4 @@ class RowTable:
             left = left[count:]
 
     def index(self, values: Sequence[int]) -> Tensor:
-        """Return `values` as an int64 tensor on the device of the table."""
         return torch.tensor(values, dtype=torch.int64, device=self._device)

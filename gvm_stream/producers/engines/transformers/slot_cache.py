@@ -28,8 +28,7 @@ class SlotCache(Cache):
         self._past = 0
 
     def expect_prefill(self, rows: Tensor, width: int) -> None:
-        """Prepare for a pass that computes positions 0 .. width - 1 of `rows` (int64 [B]) and attends to nothing
-        older."""
+        """Prepare for a pass over positions 0 .. width - 1 of `rows` (int64 [B]) that attends to nothing older."""
         positions = torch.arange(width, device=rows.device)
         self._targets = (rows[:, None] * self._length + positions).flatten()
         self._view, self._past = None, 0
@@ -44,8 +43,7 @@ class SlotCache(Cache):
     def update(
         self, key_states: Tensor, value_states: Tensor, layer_idx: int, *args: object, **kwargs: object
     ) -> tuple[Tensor, Tensor]:
-        """Store the new keys and values [B, heads, Q, size] and return all that the pass attends to,
-        [B, heads, width, size]."""
+        """Store the new keys and values [B, heads, Q, size]. Return all that are attended to, with width for Q."""
         if layer_idx not in self._stores:
             self._stores[layer_idx] = (self._allocate(key_states), self._allocate(value_states))
         keys, values = self._stores[layer_idx]
@@ -63,8 +61,7 @@ class SlotCache(Cache):
                 store[targets, :width] = store[sources, :width]
 
     def clear_rows(self, rows: Tensor) -> None:
-        """Set rows to 0 that hold values that are not finite. A masked position has weight 0, but 0 times nan is
-        nan."""
+        """Zero the rows that hold values that are not finite: a masked position has weight 0, but 0 x nan is nan."""
         for stores in self._stores.values():
             for store in stores:
                 store[rows] = 0

@@ -105,8 +105,7 @@ class SlotRunner:
                 )
 
     def _mask(self, positions: Tensor, width: int) -> Tensor:
-        """Return the additive attention mask [..., width] of queries at `positions` [...]: 0 up to the position and
-        -inf after it."""
+        """Return the additive mask [..., width] of queries at `positions` [...]: 0 up to each, -inf after it."""
         return torch.where(self._positions[:width] <= positions[..., None], 0.0, -torch.inf).to(self._dtype)
 
     def _forward(self, module: nn.Module, tokens: Tensor, positions: Tensor, mask: Tensor) -> ModelOutput:

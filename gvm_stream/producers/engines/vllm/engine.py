@@ -1,4 +1,4 @@
-"""vLLM in this process, as a `producers.engine.Engine`.
+"""vLLM in this process, as an `Engine`.
 
 vLLM's scheduler and model run inside `step`, in the thread that calls it, and every token is recorded here as soon as
 it is sampled. The policy version of every token, and the tokens of an aborted request, are therefore known exactly.
@@ -15,7 +15,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 
-import numpy as np
 import torch
 from vllm import EngineArgs, LLMEngine, SamplingParams
 from vllm.config.weight_transfer import WeightTransferConfig
@@ -30,7 +29,7 @@ from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.config.rules import check_engine_options
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
-from gvm_stream.producers.engines.requests import why_impossible, without_tokens
+from gvm_stream.producers.engines.requests import QueuedEngine, completion_of
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.weights.canary import LENGTH
 from gvm_stream.weights.causal_lm import Shapes, check_weights_file
@@ -66,23 +65,12 @@ class Sampled:
 
     def complete(self, finish: str, error: str = "") -> Completion:
         starts = [*self.versions, (-1, len(self.tokens))]
-        return Completion(
-            id=self.request.id,
-            tokens=np.array(self.tokens, np.int32),
-            logprobs=np.array(self.logprobs, np.float32),
-            spans=tuple((version, start, end) for (version, start), (_, end) in pairwise(starts)),
-            finish=finish,
-            error=error,
-        )
+        spans = tuple((version, start, end) for (version, start), (_, end) in pairwise(starts))
+        return completion_of(self.request, self.tokens, self.logprobs, spans, finish, error)
 
 
-class VllmEngine:
-    """An engine with at most `slots` requests at once, each of at most `max_length` tokens including the prompt. It
-    samples from plain softmax(logits / temperature), and a response ends with one of `end_tokens`.
-
-    `kv_policy` says what a weight update does to running requests: their keys and values are computed again with the
-    new weights (`recompute`) or stay as they are (`keep`).
-    """
+class VllmEngine(QueuedEngine):
+    _vllm_temperatures = VLLM_TEMPERATURES
 
     def __init__(
         self,
@@ -103,47 +91,20 @@ class VllmEngine:
         scheduler = self._core.engine_core.scheduler
         assert isinstance(scheduler, Scheduler)
         self._scheduler = scheduler
-        self._shapes, self._slots, self._max_length = shapes, slots, max_length
-        self._end_tokens = list(end_tokens)
-        self._recompute = kv_policy == "recompute"
-        self._pull = pull
-        self._vocabulary: int = llm.model_config.get_vocab_size()
-        self._version = version
+        super().__init__(slots, max_length, llm.model_config.get_vocab_size(), kv_policy, version)
+        self._shapes, self._end_tokens, self._pull = shapes, list(end_tokens), pull
         self._core.engine_core.set_weight_version(str(version))
 
-        self._waiting: dict[int, Request] = {}
-        """Requests that have not been passed to vLLM. It only gets as many as it may run, so that no waiting request is
-        tied to a policy version."""
         self._running: dict[str, Sampled] = {}
         self._keys: dict[int, str] = {}
         """Request id -> key in vLLM, for the running requests."""
-        self._ended: list[Completion] = []
         self._scores: dict[str, Float32] = {}
-        self._generated = self._started = 0
+        self._started = 0
         self._preempted = 0
         """Number of preemptions of requests that have ended."""
 
-    @property
-    def version(self) -> int:
-        return self._version
-
-    @property
-    def generated_tokens(self) -> int:
-        return self._generated
-
-    def submit(self, request: Request) -> None:
-        problem = why_impossible(request, self._max_length, self._vocabulary)
-        low, high = VLLM_TEMPERATURES
-        if not problem and request.temperature and not low <= request.temperature <= high:
-            problem = f"temperature = {request.temperature:g}; vLLM samples at {low:g} .. {high:g}"
-        if problem:
-            self._ended.append(without_tokens(request, "error", f"request {request.id}: {problem}"))
-        else:
-            self._waiting[request.id] = request
-
     def abort(self, ids: list[int]) -> None:
-        for request in [self._waiting.pop(id) for id in ids if id in self._waiting]:
-            self._ended.append(without_tokens(request, "abort"))
+        self._abort_waiting(ids)
         keys = [self._keys[id] for id in ids if id in self._keys]
         self._core.abort_requests(keys)
         for key in keys:
@@ -161,9 +122,8 @@ class VllmEngine:
         return bool(self._waiting or self._running or self._ended)
 
     def progress(self) -> dict[int, int]:
-        return dict.fromkeys(self._waiting, 0) | {
-            sampled.request.id: len(sampled.tokens) for sampled in self._running.values()
-        }
+        running = {sampled.request.id: len(sampled.tokens) for sampled in self._running.values()}
+        return dict.fromkeys(self._waiting, 0) | running
 
     def load(self) -> EngineLoad:
         running = len(self._scheduler.running)
@@ -179,7 +139,7 @@ class VllmEngine:
             self._pull(version)
         else:
             self._load_file(path, version)
-        self._version = version
+        self.version = version
         self._core.engine_core.set_weight_version(str(version))
         self._drop_cache()
 
@@ -213,8 +173,8 @@ class VllmEngine:
     def forget(self) -> None:
         """Abort and forget everything that was submitted."""
         self._core.abort_requests(list(self._running))
-        for rollout_id in (self._waiting, self._running, self._keys, self._ended):
-            rollout_id.clear()
+        for requests in (self._waiting, self._running, self._keys, self._ended):
+            requests.clear()
 
     def _new_key(self, name: object) -> str:
         self._started += 1
@@ -245,18 +205,18 @@ class VllmEngine:
             pooling_params=None,
             arrival_time=time.time(),
             lora_request=None,
-            cache_salt=str(self._version),
+            cache_salt=str(self.version),
             data_parallel_rank=None,
             priority=priority,
         )
 
     def _advance(self) -> None:
         """Run one scheduling step of vLLM."""
-        outputs = self._core.get_output()
-        for output in outputs.outputs:
+        for output in self._core.get_output().outputs:
             sampled = self._running.get(output.request_id)
-            if sampled is None:
-                self._take_score(output)
+            if sampled is None:  # a request of `score`
+                if (scores := output.new_prompt_logprobs_tensors) is not None:
+                    self._scores[output.request_id] = scores.logprobs[:, 0].float().numpy()
                 continue
             if output.new_token_ids:
                 self._take_tokens(sampled, output)
@@ -265,30 +225,23 @@ class VllmEngine:
 
     def _take_tokens(self, sampled: Sampled, output: EngineCoreOutput) -> None:
         assert output.new_logprobs is not None
-        if not sampled.versions or sampled.versions[-1][0] != self._version:
-            sampled.versions.append((self._version, len(sampled.tokens)))
+        if not sampled.versions or sampled.versions[-1][0] != self.version:
+            sampled.versions.append((self.version, len(sampled.tokens)))
         sampled.tokens += output.new_token_ids
         sampled.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
-        self._generated += len(output.new_token_ids)
+        self.generated_tokens += len(output.new_token_ids)
 
     def _finish(self, sampled: Sampled, reason: FinishReason) -> None:
-        match reason:
-            case FinishReason.STOP:
-                self._end(sampled.key, "stop")
-            case FinishReason.LENGTH:
-                self._end(sampled.key, "length")
-            case _:
-                self._end(sampled.key, "error", f"request {sampled.request.id}: vLLM ended it as {reason}")
+        if reason in (FinishReason.STOP, FinishReason.LENGTH):
+            self._end(sampled.key, "stop" if reason == FinishReason.STOP else "length")
+        else:
+            self._end(sampled.key, "error", f"request {sampled.request.id}: vLLM ended it as {reason}")
 
     def _end(self, key: str, finish: str, error: str = "") -> None:
         sampled = self._running.pop(key)
         del self._keys[sampled.request.id]
         self._preempted += sampled.preemptions
         self._ended.append(sampled.complete(finish, error))
-
-    def _take_score(self, output: EngineCoreOutput) -> None:
-        if output.new_prompt_logprobs_tensors is not None:
-            self._scores[output.request_id] = output.new_prompt_logprobs_tensors.logprobs[:, 0].float().numpy()
 
     def _drop_cache(self) -> None:
         """Have running requests computed again after an update, if `kv_policy` says so.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections.abc import AsyncIterator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from types import MappingProxyType
 from typing import Any
 
@@ -21,11 +21,9 @@ from gvm_stream.wire.weight_messages import CallName
 logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
 
 ANSWER_S = 30.0
-"""Maximum time in seconds to wait for the answer to a quick request. A server that does not answer in this time counts
-as dead."""
+"""Longest wait in seconds for the answer to a quick request. A server that takes longer counts as dead."""
 WORK_S = 600.0
-"""Maximum time in seconds to wait for the answer to a slow request, such as loading large weights, or a score that
-waits for running requests."""
+"""The same for a slow request, such as loading large weights, or a score that waits for running requests."""
 STREAM_INTERVAL = 8
 """Number of tokens between two messages of a generation."""
 API_KEY = "VLLM_API_KEY"
@@ -41,8 +39,6 @@ class Unreachable(ModelError):
 
 
 class StreamChunk(msgspec.Struct, frozen=True):
-    """A part of a generation."""
-
     tokens: list[int]
     logprobs: list[float]
     finish: str
@@ -86,7 +82,7 @@ class VllmServer:
             "stream": True,
             "cache_salt": salt,
         }
-        with self._named():
+        with _reaching(self.url):
             async with self._client.stream("POST", f"{self.url}/{GENERATE}", json=body) as answer:
                 if answer.status_code != httpx2.codes.OK:
                     await answer.aread()
@@ -130,8 +126,7 @@ class VllmServer:
             ) from missing
 
     async def pause(self, *, clear_cache: bool) -> None:
-        """Stop generating until `resume`. With `clear_cache`, the keys and values of running requests are computed
-        again afterwards."""
+        """Stop generating until `resume`. With `clear_cache`, running requests are computed again afterwards."""
         await self._post(f"pause?mode=keep&clear_cache={str(clear_cache).lower()}", {})
 
     async def resume(self) -> None:
@@ -201,7 +196,7 @@ class VllmServer:
         wait_s: float,
         headers: Mapping[str, str] = MappingProxyType({}),
     ) -> httpx2.Response:
-        with self._named():
+        with _reaching(self.url):
             answer = await self._client.request(
                 method, f"{self.url}/{route}", json=body, timeout=wait_s, headers={"connection": "close", **headers}
             )  # a server closes the connection after an error, and a reused one could fail the next request
@@ -219,23 +214,13 @@ class VllmServer:
             )
         return answer
 
-    def _named(self) -> Named:
-        return Named(self.url)
 
-
-class Named:
-    """Context manager that turns HTTP errors into a `ModelError` with the server's URL."""
-
-    def __init__(self, url: str) -> None:
-        self._url = url
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, httpx2.HTTPError):
-            reason = str(error) or type(error).__name__
-            raise Unreachable(f"the server {self._url} is not to be reached: {reason}") from error
+@contextmanager
+def _reaching(url: str) -> Iterator[None]:
+    try:
+        yield
+    except httpx2.HTTPError as error:
+        raise Unreachable(f"the server {url} is not to be reached: {str(error) or type(error).__name__}") from error
 
 
 def chunk_of(message: dict[str, Any], url: str) -> StreamChunk:

@@ -1,4 +1,4 @@
-"""External `vllm serve` processes as a `producers.engine.Engine`.
+"""External `vllm serve` processes as an `Engine`.
 
 The engine is synchronous, but its connections are asynchronous: a thread with a trio loop holds them and passes
 everything that arrives through a queue, from which `step` takes it.
@@ -27,12 +27,13 @@ import trio
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
-from gvm_stream.producers.engines.requests import why_impossible, without_tokens
+from gvm_stream.producers.engines.requests import QueuedEngine, completion_of
 from gvm_stream.producers.engines.vllm.server_client import API_KEY, StreamChunk, Unreachable, VllmServer
 from gvm_stream.weights.canary import LENGTH
 from gvm_stream.weights.causal_lm import Shapes, check_weights_file
 from gvm_stream.weights.files import checksum
 from gvm_stream.weights.nccl_receiver import NcclWeights
+from gvm_stream.wire.payload import Span
 
 log = logging.getLogger(__name__)
 
@@ -43,11 +44,9 @@ STEP_S = 0.05
 LOOK_S = 1.0
 """Time in seconds between two requests for the load of the servers."""
 ABORT_AGAIN_S = 0.2
-"""Time in seconds after which an abort is repeated, because a server ignores an abort that arrives before its
-request."""
+"""Seconds after which an abort is repeated, because a server ignores one that arrives before its request."""
 KEPT_S = 2.0
-"""Maximum time in seconds for which an idle connection is kept. A server closes it after five seconds, which could fail
-the next request."""
+"""Seconds for which an idle connection is kept. A server closes it after five, which could fail the next request."""
 GIVE_UP_S = 10.0
 """Time in seconds without an answer after which a server is given up."""
 CONNECTS = 2
@@ -57,8 +56,6 @@ IDLE = EngineLoad(running=0, waiting=0, cache_used=0.0, preemptions=0)
 
 @dataclass(eq=False)
 class Replica:
-    """A server, as the engine sees it."""
-
     server: VllmServer
     load: EngineLoad = IDLE
     put_back: int = 0
@@ -95,17 +92,19 @@ class RequestFailed:
     error: ModelError
 
 
-class VllmServerEngine:
-    """An engine with at most `slots` requests at once over all servers. Each request goes to the server with the
-    fewest. Requests with the same prompt go to the same server as long as no other has fewer, so that they share the
-    prefix. A request that fails ends as `error`. A server that does not answer for `GIVE_UP_S` is given up, and the
-    engine fails with the last one.
+class VllmServerEngine(QueuedEngine):
+    """An engine whose `slots` are shared among all servers. Each request goes to the server with the fewest. Requests
+    with the same prompt go to the same server as long as no other has fewer, so that they share the prefix. A request
+    that fails ends as `error`. A server that does not answer for `GIVE_UP_S` is given up, and the engine fails with the
+    last one.
 
     Servers are started with VLLM_SERVER_DEV_MODE=1, --enable-scale-out, --logprobs-mode processed_logprobs and
     --weight-transfer-config '{"backend": "gvm"}', or "nccl" if `pull_as` is given. `stream` says how servers that
     cannot read the weights files reach the learner. `pull_as` is the name under which the servers take weights by NCCL;
     if it is empty, they load them from files.
     """
+
+    _vllm_temperatures = VLLM_TEMPERATURES
 
     def __init__(
         self,
@@ -122,18 +121,13 @@ class VllmServerEngine:
         version: int = 0,
         seed: int = 0,
     ) -> None:
-        self._shapes, self._slots, self._max_length, self._vocabulary = shapes, slots, max_length, vocabulary
-        self._end_tokens, self._recompute = list(end_tokens), kv_policy == "recompute"
-        self._stream, self._version = stream or StreamSection(), version
+        super().__init__(slots, max_length, vocabulary, kv_policy, version)
+        self._shapes, self._end_tokens, self._stream = shapes, list(end_tokens), stream or StreamSection()
         self._salt, self._seeds = secrets.token_hex(8), random.Random(seed)
         """The salt keeps this run apart from earlier ones in the servers' prefix caches."""
-        self._waiting: dict[int, Request] = {}
-        """Requests that have not been sent to a server."""
         self._sent: dict[str, Sent] = {}
         self._by_id: dict[int, Sent] = {}
-        self._ended: list[Completion] = []
-        self._generated = self._started = 0
-        self._preemptions = 0
+        self._started = self._preemptions = 0
         self._home: dict[bytes, Replica] = {}
         """Prompt -> the server that got its last request."""
         self._news: queue.SimpleQueue[Came | RequestFailed | Exception] = queue.SimpleQueue()
@@ -151,27 +145,8 @@ class VllmServerEngine:
             self.close()
             raise
 
-    @property
-    def version(self) -> int:
-        return self._version
-
-    @property
-    def generated_tokens(self) -> int:
-        return self._generated
-
-    def submit(self, request: Request) -> None:
-        problem = why_impossible(request, self._max_length, self._vocabulary)
-        low, high = VLLM_TEMPERATURES
-        if not problem and request.temperature and not low <= request.temperature <= high:
-            problem = f"temperature = {request.temperature:g}; vLLM samples at {low:g} .. {high:g}"
-        if problem:
-            self._ended.append(without_tokens(request, "error", f"request {request.id}: {problem}"))
-        else:
-            self._waiting[request.id] = request
-
     def abort(self, ids: list[int]) -> None:
-        for request in [self._waiting.pop(id) for id in ids if id in self._waiting]:
-            self._ended.append(without_tokens(request, "abort"))
+        self._abort_waiting(ids)
         for sent in [self._by_id[id] for id in ids if id in self._by_id]:
             if not sent.aborted:
                 sent.aborted = True
@@ -209,8 +184,7 @@ class VllmServerEngine:
         )
 
     def load_weights(self, path: Path, version: int) -> None:
-        """Load the weights into one server after the other. A server that cannot take the weights that others have is
-        given up."""
+        """Load the weights into one server after the other. Give up one that cannot take what others have taken."""
         info = {} if self._replicas[0].pull else self._announcement(path, version)
         loaded = 0
         for replica in list(self._replicas):
@@ -229,7 +203,7 @@ class VllmServerEngine:
             loaded += 1
             if self._recompute:
                 replica.put_back += sum(sent.replica is replica for sent in self._sent.values())
-        self._version = version
+        self.version = version
 
     def _announcement(self, path: Path, version: int) -> dict[str, object]:
         check_weights_file(self._shapes, path)
@@ -247,8 +221,8 @@ class VllmServerEngine:
         return rows
 
     def close(self) -> None:
-        for rollout_id in (self._waiting, self._sent, self._by_id, self._ended):
-            rollout_id.clear()
+        for requests in (self._waiting, self._sent, self._by_id, self._ended):
+            requests.clear()
         if self._thread.is_alive():
             trio.from_thread.run_sync(self._scope.cancel, trio_token=self._token)
         self._thread.join()
@@ -264,13 +238,8 @@ class VllmServerEngine:
             self._call(server.resume)
 
     def _nccl_weights(self, server: VllmServer, name: str) -> NcclWeights:
-        return NcclWeights(
-            self._stream,
-            name,
-            workers=self._call(server.workers),
-            shapes=self._shapes,
-            call=partial(self._call, server.call),
-        )
+        workers, call = self._call(server.workers), partial(self._call, server.call)
+        return NcclWeights(self._stream, name, workers=workers, shapes=self._shapes, call=call)
 
     def _replicas_that_answer(self) -> list[Replica]:
         return [replica for replica in self._replicas if not replica.silent]
@@ -285,7 +254,7 @@ class VllmServerEngine:
         self._started += 1
         sent = Sent(request, f"{request.id}-{self._started}", replica)
         self._sent[sent.key] = self._by_id[request.id] = sent
-        self._spawn(self._generate, sent, f"{self._salt}-{self._version}", self._seeds.getrandbits(63))
+        self._spawn(self._generate, sent, f"{self._salt}-{self.version}", self._seeds.getrandbits(63))
 
     def _give_up(self, replica: Replica, error: Exception) -> None:
         """Go on without a server. Raise `ModelError` if it was the last one."""
@@ -312,28 +281,20 @@ class VllmServerEngine:
             return
         sent.tokens += news.chunk.tokens
         sent.logprobs += news.chunk.logprobs
-        self._generated += len(news.chunk.tokens)
+        self.generated_tokens += len(news.chunk.tokens)
         if news.chunk.finish:
-            self._end(sent, news.chunk)
+            self._end(sent, news.chunk.finish, news.chunk.spans)
 
     def _end_failed(self, sent: Sent, error: str) -> None:
         """End a request whose connection broke. Nobody knows for sure which version the last tokens are of."""
-        spans = ((self._version, 0, len(sent.tokens)),)
-        self._end(sent, StreamChunk(tokens=[], logprobs=[], finish="error", spans=spans), error)
+        self._end(sent, "error", ((self.version, 0, len(sent.tokens)),), error)
 
-    def _end(self, sent: Sent, last: StreamChunk, error: str = "") -> None:
+    def _end(self, sent: Sent, finish: str, spans: tuple[Span, ...], error: str = "") -> None:
         del self._sent[sent.key], self._by_id[sent.request.id]
-        known = last.finish in ("stop", "length", "abort")
-        self._ended.append(
-            Completion(
-                id=sent.request.id,
-                tokens=np.array(sent.tokens, np.int32),
-                logprobs=np.array(sent.logprobs, np.float32),
-                spans=last.spans if sent.tokens else (),
-                finish=last.finish if known else "error",
-                error="" if known else error or f"request {sent.request.id}: the server ended it as {last.finish}",
-            )
-        )
+        if finish not in ("stop", "length", "abort"):
+            finish, error = "error", error or f"request {sent.request.id}: the server ended it as {finish}"
+        spans = spans if sent.tokens else ()
+        self._ended.append(completion_of(sent.request, sent.tokens, sent.logprobs, spans, finish, error))
 
     def _call(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
         """Run the function in the trio loop and wait for its result. Raise `ModelError` if the loop has ended."""

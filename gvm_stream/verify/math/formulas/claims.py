@@ -108,8 +108,7 @@ def approximates(exact: Node, rounded: Node) -> bool:
 
 
 def as_decimal(node: Node) -> Plain | None:
-    """Return a number as it is written: a decimal with its sign, or an exact value. Return None if the formula is not a
-    rational number."""
+    """Return a number as it is written, a signed decimal or an exact value; None if it is not rational."""
     if node.head == "neg":
         inside = as_decimal(node.args[0])
         return inside and Plain(-inside.value, inside.decimals, inside.significant)

@@ -19,8 +19,7 @@ MAX_TERMS = 1_000
 
 
 class TooBig(ValueError):
-    """Raised for a computation that could take very long. Such formulas are equal only if they are written the same
-    way."""
+    """Raised for a computation that could take very long. Such formulas are equal only if written alike."""
 
 
 def fraction(node: Node, known: Mapping[str, Fraction] | None = None) -> Fraction | None:
@@ -119,8 +118,8 @@ def _series(node: Node, known: Mapping[str, Fraction]) -> Fraction | None:
     if last - first > most_terms(node):
         raise TooBig(f"{node.head} of more than {MAX_TERMS} terms")
     total = Fraction(node.head == "prod")
-    for position in range(first.numerator, last.numerator + 1):
-        value = fraction(term, {**known, index.text: Fraction(position)})
+    for number in range(first.numerator, last.numerator + 1):
+        value = fraction(term, {**known, index.text: Fraction(number)})
         if value is None:
             return None
         total = bounded(total + value if node.head == "sum" else total * value)
@@ -128,8 +127,7 @@ def _series(node: Node, known: Mapping[str, Fraction]) -> Fraction | None:
 
 
 def most_terms(series: Node) -> int:
-    """Return the largest number of terms of one series that keeps it below MOST_TERMS together with those nested in
-    it."""
+    """Return the most terms that one series may have, to stay below MAX_TERMS with those nested in it."""
     return int(MAX_TERMS ** (1 / _nesting(series)))
 
 
@@ -138,7 +136,7 @@ def _nesting(node: Node) -> int:
 
 
 def bounded(value: Fraction) -> Fraction:
-    """Return the value. Raise TooBig if it has more than MOST_BITS bits."""
+    """Return the value. Raise TooBig if it has more than MAX_BITS bits."""
     bits = max(value.numerator.bit_length(), value.denominator.bit_length())
     if bits > MAX_BITS:
         raise TooBig(f"a number of {bits} bits")

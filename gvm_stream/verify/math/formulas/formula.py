@@ -83,15 +83,8 @@ class _Reader(OperandReader):
         if self._depth > DEEPEST:
             raise Unreadable(f"nested deeper than {DEEPEST}")
         terms = [self._signed()]
-        while True:
-            if self._took("op", "+"):
-                terms.append(self._signed())
-            elif self._took("op", "-"):
-                terms.append(Node("neg", (self._signed(),)))
-            elif sign := self._took("cmd", "pm", "mp"):
-                terms.append(Node(sign, (self._signed(),)))
-            else:
-                break
+        while self._is("op", "+", "-") or self._is("cmd", "pm", "mp"):
+            terms.append(self._signed())
         self._depth -= 1
         return terms[0] if len(terms) == 1 else Node("+", tuple(terms))
 
@@ -133,12 +126,11 @@ class _Reader(OperandReader):
         if whole.kind != "num" or not whole.text.isdigit():
             return None
         if self._next(1).kind == "num" and self._next(2).text == "/" and self._next(3).kind == "num":
-            above, below, width = self._next(1).text, self._next(3).text, 4
-            start = None
+            above, below, after = self._next(1).text, self._next(3).text, self._at + 4
         elif self._next(1)[:2] == ("cmd", "frac"):
             start, self._at = self._at, self._at + 2
             upper, lower = self._argument(digit=True), self._argument(digit=True)
-            width, self._at, after = 0, start, self._at
+            self._at, after = start, self._at
             if upper.head != "num" or lower.head != "num":
                 return None
             above, below = upper.text, lower.text
@@ -146,7 +138,7 @@ class _Reader(OperandReader):
             return None
         if not (above.isdigit() and below.isdigit() and 0 < int(above) < int(below)):
             raise Unreadable(f"{whole.text} {above}/{below} is no mixed number")
-        self._at = self._at + width if start is None else after
+        self._at = after
         return Node("+", (Node("num", text=whole.text), Node("/", (Node("num", text=above), Node("num", text=below)))))
 
     def _power(self) -> Node:

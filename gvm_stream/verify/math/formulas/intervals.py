@@ -177,8 +177,8 @@ def _linear(left: Node, right: Node, operator: str, name: str) -> RealSet | None
     `operator` 0, whose coefficients follow from its values at four points."""
     difference = Node("+", (left, Node("neg", (right,))))
     variable = Node("sym", text=name)
-    positions = (number(difference.replaced({variable: Node("num", text=at)}), DIGITS) for at in ("0", "1", "5", "11"))
-    values: list[Real] = [value for value in positions if value is not None]
+    found = (number(difference.replaced({variable: Node("num", text=at)}), DIGITS) for at in ("0", "1", "5", "11"))
+    values: list[Real] = [value for value in found if value is not None]
     if len(values) < 4:
         return None
     slope, offset = values[1] - values[0], values[0]

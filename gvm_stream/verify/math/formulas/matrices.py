@@ -16,7 +16,7 @@ def carried_out(node: Node) -> Node:
     node = Node(node.head, args, node.text)
     tables = [_is_table(argument) for argument in args]
     if node.head == "+":
-        return _entrywise(node, list(args)) if all(tables) and len({_shape(table) for table in args}) == 1 else node
+        return _entrywise(args) if all(tables) and len({_shape(table) for table in args}) == 1 else node
     if sum(tables) != 1 or (node.head == "/" and tables[1]):
         return node
     position = tables.index(True)
@@ -41,16 +41,9 @@ def _each_entry(table: Node, change: Callable[[Node], Node]) -> Node:
     return Node("matrix", tuple(Node("row", tuple(map(change, row.args))) for row in table.args))
 
 
-def _entrywise(node: Node, tables: list[Node]) -> Node:
-    first = tables[0]
-    if first.head == "sequence":
-        entries = zip(*(table.args for table in tables), strict=True)
-        return Node("sequence", tuple(Node("+", alike) for alike in entries), "()")
-    rows = zip(*(table.args for table in tables), strict=True)
-    return Node(
-        "matrix",
-        tuple(
-            Node("row", tuple(Node("+", entries) for entries in zip(*(row.args for row in alike), strict=True)))
-            for alike in rows
-        ),
-    )
+def _entrywise(tables: tuple[Node, ...]) -> Node:
+    """Return the sum of vectors, of matrices, or of their rows."""
+    first, alike = tables[0], zip(*(table.args for table in tables), strict=True)
+    if first.head == "matrix":
+        return Node("matrix", tuple(map(_entrywise, alike)))
+    return Node(first.head, tuple(Node("+", entries) for entries in alike), first.text)

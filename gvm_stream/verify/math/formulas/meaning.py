@@ -17,7 +17,6 @@ from gvm_stream.verify.math.formulas.values import constant_ratio, number, same_
 from gvm_stream.verify.math.numbers import FULL_DIGITS, same_plain
 
 _ZERO = Node("num", text="0")
-_MIRRORED = {"<": ">", "<=": ">=", "=": "=", "!=": "!="}
 
 
 class Meaning:
@@ -47,7 +46,7 @@ class Meaning:
         """Compare parts of statements: coordinates of a pair, entries of a matrix, or one of several values."""
         if gold == answer:
             return True
-        for _, rule in _PARTS:
+        for rule in (Meaning._sets, Meaning._collection):
             verdict = rule(self, gold, answer)
             if verdict is not None:
                 return verdict
@@ -56,9 +55,7 @@ class Meaning:
     def _same_number(self, gold: Node, answer: Node) -> bool:
         if infinite(gold) or infinite(answer):
             return infinite(gold) == infinite(answer)
-        if same_value(gold, answer):
-            return True
-        return self._stands_for(gold, answer)
+        return same_value(gold, answer) or self._stands_for(gold, answer)
 
     def _stands_for(self, gold: Node, answer: Node) -> bool:
         """Return whether one side is a decimal that stands for the other number. The gold answer may be rounded to its
@@ -113,8 +110,7 @@ class Meaning:
         )
 
     def _sets(self, gold: Node, answer: Node) -> bool | None:
-        """Compare intervals, unions and inequalities as sets of reals. If both sides may be pairs of numbers, the rule
-        does not apply."""
+        """Compare intervals, unions and inequalities as sets of reals, unless both sides may be pairs of numbers."""
         one, other = real_set(gold), real_set(answer)
         if one is None or other is None or (one.plain and other.plain):
             return None
@@ -193,10 +189,6 @@ _STATEMENTS: tuple[tuple[str, Rule], ...] = (
     ("system", Meaning._system),
     ("equation up to a factor", Meaning._equation),
 )
-_PARTS: tuple[tuple[str, Rule], ...] = (
-    ("set of reals", Meaning._sets),
-    ("entries", Meaning._collection),
-)
 
 
 def _determined(asked: tuple[Claim, ...]) -> bool:
@@ -223,7 +215,7 @@ def _oriented(relation: Node) -> tuple[str, Node] | None:
     operator, (left, right) = relation.text, relation.args
     if operator in (">", ">="):
         left, right, operator = right, left, "<" if operator == ">" else "<="
-    if operator not in _MIRRORED:
+    if operator not in ("<", "<=", "=", "!="):
         return None
     return operator, Node("+", (left, Node("neg", (right,))))
 

@@ -15,7 +15,6 @@ class Node(msgspec.Struct, frozen=True):
     text: str = ""
 
     def walk(self) -> Iterator[Node]:
-        """Yield this node and all below it."""
         yield self
         for argument in self.args:
             yield from argument.walk()

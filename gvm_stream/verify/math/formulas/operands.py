@@ -241,8 +241,7 @@ class OperandReader(ABC):
         return applied if power is None else Node("^", (applied, power))
 
     def _bare_argument(self) -> Node:
-        """Read the argument of a function without brackets, as in \\sin 2x: the factors up to the next sign, bracket or
-        function."""
+        """Read an argument without brackets, as in \\sin 2x: the factors up to the next sign, bracket or function."""
         node = self._factor()
         while self._starts_factor() and self._next().text not in FUNCTIONS and self._next().text != "(":
             node = Node("*", (node, self._power()))
@@ -331,9 +330,5 @@ def _environment(head: str, rows: list[Node]) -> Node:
 
 
 def _starts_operand(name: str) -> bool:
-    return (
-        name in _LETTER_COMMANDS
-        or name in FUNCTIONS
-        or name in _MARKS
-        or name in ("frac", "binom", "sqrt", "{", "langle", "lfloor", "lceil", "sum", "prod", "begin")
-    )
+    others = ("frac", "binom", "sqrt", "{", "langle", "lfloor", "lceil", "sum", "prod", "begin")
+    return name in _LETTER_COMMANDS or name in FUNCTIONS or name in _MARKS or name in others

@@ -54,8 +54,7 @@ LONGEST = 4000
 
 
 def tokenise(text: str) -> list[Token]:
-    """Return the tokens of a formula. Raise Unreadable if it is too long or has a character that belongs to no
-    token."""
+    """Return the tokens of a formula. Raise Unreadable if it is too long or has a character of no token."""
     if len(text) > LONGEST:
         raise Unreadable(f"a formula of {len(text)} characters is longer than {LONGEST}")
     text = _MODULUS.sub(r"\\pmod{\1}", text)
@@ -142,8 +141,7 @@ def is_name(run: str) -> bool:
 
 
 def is_word(run: str) -> bool:
-    """Return whether a run of letters is a word such as `north` or `No`, and not a product such as `xy`, `abc` or
-    `AB`."""
+    """Return whether a run of letters is a word such as `north` or `No`, and no product such as `xy`, `abc` or `AB`."""
     if len(run) == 1:
         return False
     if len(run) == 2:

@@ -44,8 +44,7 @@ class Undefined(ValueError):
 
 
 def symbols(node: Node) -> frozenset[str]:
-    """Return the names of the symbols and words in a formula, without constants and the indices of sums and
-    products."""
+    """Return the symbols and words of a formula, without constants and the indices of sums and products."""
     if node.head in ("sym", "text"):
         return frozenset() if node.text in _CONSTANTS else frozenset((node.text,))
     found = frozenset().union(*map(symbols, node.args))
@@ -183,8 +182,7 @@ def _context(digits: int) -> MPContext:
 
 
 class _Contexts(threading.local):
-    """The contexts of mpmath of a thread, by their digits. They are kept because making one takes longer than using
-    it."""
+    """A thread's contexts of mpmath, by their digits. They are kept because making one takes longer than using it."""
 
     def __init__(self) -> None:
         self.of = functools.lru_cache(maxsize=32)(_context)
@@ -197,14 +195,7 @@ class _Point:
     """A point at which formulas are evaluated. The values of symbols are derived from their names, so that they do not
     depend on an order."""
 
-    def __init__(
-        self,
-        digits: int,
-        position: int = 0,
-        *,
-        integers: bool = False,
-        known_only: bool = False,
-    ) -> None:
+    def __init__(self, digits: int, position: int = 0, *, integers: bool = False, known_only: bool = False) -> None:
         """With `known_only`, an operation without known rules has no value. Otherwise a pseudo-random value is drawn
         for it, which is good only for comparisons."""
         self._mp = _contexts.of(digits)
