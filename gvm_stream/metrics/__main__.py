@@ -1,7 +1,5 @@
 """Print the page docs/metrics.md: `python -m gvm_stream.metrics > docs/metrics.md`"""
 
-from __future__ import annotations
-
 import sys
 
 from gvm_stream.metrics.docs import page

@@ -29,12 +29,7 @@ after it; its log says which. A learner on several GPUs is one process here: ran
 about those.
 """
 
-TITLES = {
-    "every": "Every process",
-    "allocator": "Allocator",
-    "producer": "Producers",
-    "learner": "Learner",
-}
+TITLES = {"every": "Every process", "allocator": "Allocator", "producer": "Producers", "learner": "Learner"}
 
 
 def page() -> str:

@@ -23,21 +23,19 @@ PORTS_TRIED = 50
 def serve(config: MetricsSection, registry: CollectorRegistry, health: Health) -> Iterator[int]:
     """Serve the endpoints on the first free port while the block runs. Yield the port, or 0 if nothing is served."""
     with ExitStack() as stack:
-        port = _listen(config, registry, health, stack)
-        if port:
-            log.info("metrics on http://%s:%d/metrics", config.host, port)
-        yield port
+        yield _listen(config, registry, health, stack) if config.port else 0
 
 
 def _listen(config: MetricsSection, registry: CollectorRegistry, health: Health, stack: ExitStack) -> int:
-    if config.port == 0:
-        return 0
     for port in range(config.port, config.port + PORTS_TRIED):
         try:
-            return stack.enter_context(http_endpoints(config.host, port, registry, health))
+            stack.enter_context(http_endpoints(config.host, port, registry, health))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 log.warning("no metrics: metrics.host = %r cannot be used: %s", config.host, error.strerror)
                 return 0
+        else:
+            log.info("metrics on http://%s:%d/metrics", config.host, port)
+            return port
     log.warning("no metrics: ports %d to %d are all in use", config.port, config.port + PORTS_TRIED - 1)
     return 0

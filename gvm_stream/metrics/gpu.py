@@ -12,8 +12,7 @@ from gvm_stream.metrics.registry import Metrics
 
 
 def watch_gpu(metrics: Metrics, device: str) -> None:
-    """Show the memory of a CUDA device and, if nvidia-ml-py is installed, its utilization. Do nothing for other
-    devices."""
+    """Show the memory of a CUDA device and, with nvidia-ml-py, its utilization. Do nothing for other devices."""
     if torch.device(device).type == "cuda":
         metrics.at_scrape(partial(_read, metrics, torch.device(device)))
 

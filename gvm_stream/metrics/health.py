@@ -15,8 +15,7 @@ PATIENCE_S = 3600.0
 
 
 class Health:
-    """The state of health of one process. Its main loop writes the state, and the thread that answers probes reads
-    it."""
+    """The main loop of a process writes this state, and the thread that answers probes reads it."""
 
     def __init__(self, bound_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         """`bound_s` is the number of seconds without a turn of the main loop after which the process counts as hanging.
@@ -29,7 +28,6 @@ class Health:
         """What the process waits for before it can take part in the run. Empty if it takes part."""
 
     def turn(self) -> None:
-        """Record that the main loop has made a turn."""
         self._turned_at = self._clock()
 
     @contextmanager
@@ -44,7 +42,7 @@ class Health:
 
     @property
     def is_busy(self) -> bool:
-        """True inside the block of `busy`, for up to `TIMEOUT_S`."""
+        """True inside the block of `busy`, for up to `PATIENCE_S`."""
         return self._clock() - self._busy_since <= PATIENCE_S
 
     @asynccontextmanager

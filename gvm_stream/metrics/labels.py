@@ -1,7 +1,5 @@
 """Values of metric labels that several processes use. Each is a closed set."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 Reason = Literal[

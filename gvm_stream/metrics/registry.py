@@ -89,28 +89,24 @@ class Metrics(Collector):
             del self._gauges[name, label]
 
     def observe(self, name: str, value: float) -> None:
-        """Add a value to a histogram. A value that is not finite is ignored, because the histogram's sum would never be
-        finite again."""
+        """Add a value to a histogram, unless it is not finite: the sum would never be finite again."""
         if math.isfinite(value):
             histogram = self._histograms[name]
             histogram.counts[bisect_left(histogram.bounds, value)] += 1
             histogram.sum += value
 
     def observe_counts(self, name: str, counts: Mapping[int, int] | Mapping[float, int]) -> None:
-        """Add many values to a histogram at once. `counts` maps each value to its number of occurrences. All values
-        must be finite."""
+        """Add finite values to a histogram. `counts` maps each to its number of occurrences."""
         histogram = self._histograms[name]
         for value, number in counts.items():
             histogram.counts[bisect_left(histogram.bounds, value)] += number
             histogram.sum += value * number
 
     def progress(self, seconds_ago: float = 0.0) -> None:
-        """Record that the process made progress, `seconds_ago` seconds ago."""
         self._gauges[PROGRESS, self.role] = time.time() - seconds_ago
 
     def at_scrape(self, read: Callable[[], None]) -> None:
-        """Call `read` before every scrape, in the thread of the scrape, to set metrics that nothing else sets. It must
-        be quick."""
+        """Call `read`, which must be quick, before every scrape and in its thread, to set what nothing else sets."""
         self._readers.append(read)
 
     def watch_disk(self, folder: Path) -> None:
@@ -135,8 +131,7 @@ class Metrics(Collector):
         yield from map(self._family, self._specs)
 
     def serve(self, config: MetricsSection, health: Health) -> AbstractContextManager[int]:
-        """Serve /metrics, and /healthz and /readyz of `health`, on the first free port while the block runs. The
-        context manager gives the port, or 0 if nothing is served."""
+        """Serve /metrics, /healthz and /readyz, as `endpoint.serve` does."""
         return serve(config, self.registry, health)
 
     def _put(self, series: dict[tuple[str, str], float], name: str, label: str, value: float) -> None:

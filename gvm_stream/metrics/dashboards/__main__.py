@@ -1,7 +1,5 @@
 """Write one JSON file for each dashboard: `python -m gvm_stream.metrics.dashboards [FOLDER]`"""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

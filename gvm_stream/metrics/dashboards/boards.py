@@ -1,7 +1,4 @@
-"""All dashboards by name. This module defines two of them: the overview, and the one that shows what allocation
-gains."""
-
-from __future__ import annotations
+"""All dashboards by name, and two of them: the overview, and the one that shows what allocation gains."""
 
 from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, number, quantiles
 from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
@@ -22,6 +19,8 @@ from gvm_stream.metrics.dashboards.shared import (
     VARIANCE,
     VERDICTS,
     ZERO_SIGNAL,
+    rate,
+    rate_by,
     spent,
 )
 
@@ -113,7 +112,7 @@ ALLOCATION = dashboard(
                 "Tokens not spent",
                 "What the visits that were passed over would have taken.",
                 TOKENS_PER_S,
-                Curve(f"rate(gvm_tokens_skipped_total[{PER_S}])", "{{state}}"),
+                rate("gvm_tokens_skipped_total", "{{state}}"),
                 stacked=True,
             ),
             graph(
@@ -132,13 +131,7 @@ ALLOCATION = dashboard(
                 Curve(spent("gvm_group_tokens", "tokens"), "tokens"),
             ),
             histogram("Group size", "Rollouts of the groups that closed.", "none", "gvm_group_rollouts"),
-            graph(
-                "Why visits end",
-                "A second.",
-                "none",
-                Curve(f"sum by (reason) (rate(gvm_exits_total[{PER_S}]))", "{{reason}}"),
-                stacked=True,
-            ),
+            graph("Why visits end", "A second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True),
         ],
         "On whom": [
             graph(
@@ -184,10 +177,4 @@ ALLOCATION = dashboard(
     },
 )
 
-BOARDS = {
-    "overview": OVERVIEW,
-    "allocation": ALLOCATION,
-    "engines": ENGINES,
-    "learner": LEARNER,
-    "stream": STREAM,
-}
+BOARDS = {"overview": OVERVIEW, "allocation": ALLOCATION, "engines": ENGINES, "learner": LEARNER, "stream": STREAM}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from copy import deepcopy
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from grafana_foundation_sdk.builders.common import ReduceDataOptions, StackingConfig, VizLegendOptions
 from grafana_foundation_sdk.builders.common import VizTooltipOptions as Tooltip
@@ -41,8 +41,8 @@ from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 _SELECTOR = re.compile(r"\b(gvm_[a-z_]+)(?:\{([^}]*)\})?")
-WIDTH = {"stat": 4, "graph": 8}
-HEIGHT = {"stat": 4, "graph": 8}
+SIZE = {"stat": 4, "graph": 8}
+"""Width and height."""
 
 
 class Curve(NamedTuple):
@@ -53,6 +53,7 @@ class Curve(NamedTuple):
 
 
 Panel: TypeAlias = Timeseries | Stat | Heatmap
+P = TypeVar("P", Timeseries, Stat, Heatmap)
 
 
 def scoped(expr: str) -> str:
@@ -66,14 +67,9 @@ def scoped(expr: str) -> str:
 
 
 def graph(title: str, about: str, unit: str, *series: Curve, stacked: bool = False) -> Timeseries:
-    panel = (
-        Timeseries()
-        .title(title)
-        .description(about)
+    panel: Timeseries = (
+        _described(Timeseries(), title, about, "graph")
         .unit(unit)
-        .datasource(SOURCE)
-        .span(WIDTH["graph"])
-        .height(HEIGHT["graph"])
         .fill_opacity(40 if stacked else 0)
         .show_points(VisibilityMode.NEVER)
         .legend(
@@ -94,13 +90,8 @@ def number(title: str, about: str, unit: str, expr: str, *, bad_below: float | N
     if bad_below is not None:
         colors = [Threshold(color="red", value=None), Threshold(color="green", value=bad_below)]
     return (
-        Stat()
-        .title(title)
-        .description(about)
+        _described(Stat(), title, about, "stat")
         .unit(unit)
-        .datasource(SOURCE)
-        .span(WIDTH["stat"])
-        .height(HEIGHT["stat"])
         .graph_mode(BigValueGraphMode.NONE)
         .reduce_options(ReduceDataOptions().calcs(["lastNotNull"]))
         .thresholds(ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps(colors))
@@ -112,12 +103,7 @@ def histogram(title: str, about: str, unit: str, metric: str) -> Heatmap:
     """Return a heat map of how the values of a histogram metric are distributed over time."""
     expr = f"sum by (le) (increase({metric}_bucket[$__rate_interval]))"
     return (
-        Heatmap()
-        .title(title)
-        .description(about)
-        .datasource(SOURCE)
-        .span(WIDTH["graph"])
-        .height(HEIGHT["graph"])
+        _described(Heatmap(), title, about, "graph")
         .calculate(False)
         .y_axis(YAxisConfig().unit(unit))
         .with_target(_query(Curve(expr, "{{le}}")).format(PromQueryFormat.HEATMAP))
@@ -164,6 +150,10 @@ def dashboard(name: str, title: str, about: str, rows: dict[str, list[Panel]]) -
 
 def to_json(board: Dashboard) -> str:
     return str(JSONEncoder(sort_keys=True, indent=2).encode(board.build())) + "\n"
+
+
+def _described(panel: P, title: str, about: str, size: str) -> P:
+    return panel.title(title).description(about).datasource(SOURCE).span(SIZE[size]).height(SIZE[size])
 
 
 def _query(series: Curve) -> Dataquery:

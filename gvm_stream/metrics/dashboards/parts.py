@@ -1,7 +1,5 @@
 """One dashboard for each part of a run, to find out why something goes wrong."""
 
-from __future__ import annotations
-
 from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, quantiles
 from gvm_stream.metrics.dashboards.shared import (
     CPU,
@@ -21,6 +19,8 @@ from gvm_stream.metrics.dashboards.shared import (
     TOKENS_PER_S,
     VARIANCE,
     VERDICTS,
+    rate,
+    rate_by,
 )
 
 ENGINES = dashboard(
@@ -30,10 +30,7 @@ ENGINES = dashboard(
     {
         "Sampling": [
             graph(
-                "Tokens a second",
-                "Of every producer.",
-                TOKENS_PER_S,
-                Curve(f"rate(gvm_engine_tokens_total[{PER_S}])", "{{instance}}"),
+                "Tokens a second", "Of every producer.", TOKENS_PER_S, rate("gvm_engine_tokens_total", "{{instance}}")
             ),
             graph(
                 "Rollouts in the engine",
@@ -54,7 +51,7 @@ ENGINES = dashboard(
                 "Preemptions a second",
                 "Rollouts that the engine puts back for want of key-value memory, and computes again.",
                 "none",
-                Curve(f"rate(gvm_engine_preemptions_total[{PER_S}])", "{{instance}}"),
+                rate("gvm_engine_preemptions_total", "{{instance}}"),
             ),
             PRODUCERS_WAIT,
         ],
@@ -79,18 +76,12 @@ ENGINES = dashboard(
             quantiles("Time of a verdict", "From completion to verdict.", "s", "gvm_verify_seconds"),
             graph("Verifier queue", "Responses that wait.", "none", Curve("gvm_verifier_waiting", "{{instance}}")),
             VERDICTS,
-            graph(
-                "Unscorable a second",
-                "By cause.",
-                "none",
-                Curve(f"sum by (cause) (rate(gvm_unscorable_total[{PER_S}]))", "{{cause}}"),
-                stacked=True,
-            ),
+            graph("Unscorable a second", "By cause.", "none", rate_by("cause", "gvm_unscorable_total"), stacked=True),
             graph(
                 "Verifier processes lost a second",
                 "They crashed or ran into the time limit.",
                 "none",
-                Curve(f"rate(gvm_verifier_killed_total[{PER_S}])", "{{instance}}"),
+                rate("gvm_verifier_killed_total", "{{instance}}"),
             ),
         ],
         "Machines": [CPU, MEMORY, GPU, GPU_USE],
@@ -132,7 +123,7 @@ LEARNER = dashboard(
                 "Clamped tokens a second",
                 "Their log-ratio was out of bounds.",
                 "none",
-                Curve(f"rate(gvm_tokens_clamped_total[{PER_S}])", "clamped"),
+                rate("gvm_tokens_clamped_total", "clamped"),
             ),
         ],
         "Time": [
@@ -144,8 +135,8 @@ LEARNER = dashboard(
                 "Batches a second",
                 "By what was done.",
                 "none",
-                Curve(f"sum by (result) (rate(gvm_learner_batches_total[{PER_S}]))", "{{result}}"),
-                Curve(f"rate(gvm_batches_repeated_total[{PER_S}])", "repeated"),
+                rate_by("result", "gvm_learner_batches_total"),
+                rate("gvm_batches_repeated_total", "repeated"),
             ),
             graph(
                 "Batches skipped",
@@ -189,7 +180,7 @@ STREAM = dashboard(
                 "Ended a second",
                 "Attempts, by outcome.",
                 "none",
-                Curve(f"sum by (outcome) (rate(gvm_rollouts_total[{PER_S}]))", "{{outcome}}"),
+                rate_by("outcome", "gvm_rollouts_total"),
                 stacked=True,
             ),
             graph(
@@ -201,11 +192,7 @@ STREAM = dashboard(
             ),
             graph("Running", "Attempts issued and not ended.", "none", Curve("gvm_rollouts_running", "running")),
             graph(
-                "Rollouts by fate",
-                "As for tokens.",
-                "none",
-                Curve("gvm_rollouts_by_fate", "{{fate}}"),
-                stacked=True,
+                "Rollouts by fate", "As for tokens.", "none", Curve("gvm_rollouts_by_fate", "{{fate}}"), stacked=True
             ),
             graph(
                 "Cut off a second",
@@ -220,7 +207,7 @@ STREAM = dashboard(
                 "What the run waits for",
                 "Part of the time; several at once count each.",
                 SHARE,
-                Curve(f"sum by (reason) (rate(gvm_run_wait_seconds_total[{PER_S}]))", "{{reason}}"),
+                rate_by("reason", "gvm_run_wait_seconds_total"),
             ),
             PRODUCERS_WAIT,
             LEARNER_WAIT,
@@ -230,14 +217,14 @@ STREAM = dashboard(
                 "Not used a second",
                 "Messages that could not be read or used, and results that had been reported before.",
                 "none",
-                Curve(f"rate(gvm_messages_refused_total[{PER_S}])", "refused"),
-                Curve(f"rate(gvm_rollouts_duplicate_total[{PER_S}])", "duplicate"),
+                rate("gvm_messages_refused_total", "refused"),
+                rate("gvm_rollouts_duplicate_total", "duplicate"),
             ),
             graph(
                 "Refused a second",
                 "Connections that may not join the run, by reason.",
                 "none",
-                Curve(f"sum by (reason) (rate(gvm_connections_refused_total[{PER_S}]))", "{{reason}}"),
+                rate_by("reason", "gvm_connections_refused_total"),
             ),
             graph("Spool", "Size on disk.", "bytes", Curve("gvm_spool_bytes", "spool")),
             graph("Spool queue", "Turns not on disk yet.", "none", Curve("gvm_spool_waiting", "turns")),

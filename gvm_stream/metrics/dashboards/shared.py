@@ -9,6 +9,14 @@ TOKENS_PER_S = "suffix: tokens/s"
 SHARE = "percentunit"
 
 
+def rate(counter: str, legend: str) -> Curve:
+    return Curve(f"rate({counter}[{PER_S}])", legend)
+
+
+def rate_by(label: str, counter: str) -> Curve:
+    return Curve(f"sum by ({label}) (rate({counter}[{PER_S}]))", "{{" + label + "}}")
+
+
 def spent(metric: str, limit: str) -> str:
     """Return the query for the mean of a histogram metric, divided by a budget."""
     mean = f"sum by (run) (rate({metric}_sum[{PER_S}])) / sum by (run) (rate({metric}_count[{PER_S}]))"
@@ -68,16 +76,10 @@ DISK = graph(
     Curve("gvm_disk_free_bytes", "{{role}} {{instance}}"),
 )
 MEMORY = graph(
-    "Resident memory",
-    "Of every process.",
-    "bytes",
-    Curve("gvm_process_resident_memory_bytes", "{{role}} {{instance}}"),
+    "Resident memory", "Of every process.", "bytes", Curve("gvm_process_resident_memory_bytes", "{{role}} {{instance}}")
 )
 CPU = graph(
-    "CPU",
-    "Cores in use by every process.",
-    "none",
-    Curve(f"rate(gvm_process_cpu_seconds_total[{PER_S}])", "{{role}} {{instance}}"),
+    "CPU", "Cores in use by every process.", "none", rate("gvm_process_cpu_seconds_total", "{{role}} {{instance}}")
 )
 GPU = graph(
     "GPU memory",
@@ -96,7 +98,7 @@ VERDICTS = graph(
     "Verdicts a second",
     "Unscorable is a failure of the verifier, never a wrong answer.",
     "none",
-    Curve(f"sum by (verdict) (rate(gvm_verdicts_total[{PER_S}]))", "{{verdict}}"),
+    rate_by("verdict", "gvm_verdicts_total"),
     stacked=True,
 )
 PRODUCERS_WAIT = graph(
@@ -109,5 +111,5 @@ LEARNER_WAIT = graph(
     "Learner's idle share",
     "Part of the time in which the learner waited for a batch: sampling is the bottleneck.",
     SHARE,
-    Curve(f"rate(gvm_learner_wait_seconds_total[{PER_S}])", "batch"),
+    rate("gvm_learner_wait_seconds_total", "batch"),
 )
