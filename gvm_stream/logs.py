@@ -22,8 +22,7 @@ from gvm_stream.errors import plain
 Format = Literal["human", "json"]
 
 BURST = 10
-"""Maximum number of lines from one place in the code that are written within `WINDOW_S` seconds. Further ones are only
-counted."""
+"""Number of lines from one place in the code that are written within `WINDOW_S` seconds. More are only counted."""
 WINDOW_S = 10.0
 NOISY = (
     "datasets", "filelock", "fsspec", "httpcore", "httpx", "huggingface_hub", "matplotlib", "transformers", "urllib3",
@@ -32,8 +31,6 @@ NOISY = (
 
 
 class _Event(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A line of the JSON log."""
-
     time: str
     """Time in ISO 8601, UTC."""
     level: str

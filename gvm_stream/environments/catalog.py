@@ -34,7 +34,6 @@ class Source(Protocol):
 
     def rebuild(self, split: m.Split, data: str) -> object:
         """Return the task whose content is this JSON text."""
-        ...
 
 
 @contextmanager

@@ -56,10 +56,8 @@ class Chat(Harness[ChatConfig]):
             tools, dispatch, connections = await connect_mcp(servers, stack)
             while True:
                 body = {"model": ctx.model, "messages": messages, **({"tools": tools} if tools else {})}
-                headers = {"Authorization": f"Bearer {secret}"}
-                async with http.post(
-                    f"{endpoint.rstrip('/')}/chat/completions", json=body, headers=headers
-                ) as response:
+                url, headers = f"{endpoint.rstrip('/')}/chat/completions", {"Authorization": f"Bearer {secret}"}
+                async with http.post(url, json=body, headers=headers) as response:
                     if response.status == HTTPStatus.BAD_REQUEST:  # no room is left: the task judges what there is
                         break
                     if response.status != HTTPStatus.OK:

@@ -18,8 +18,7 @@ from gvm_stream.environments.endpoint import SPEAKER
 from gvm_stream.environments.renderers import make_renderer, renderer_of
 
 MODEL_ERRORS = ("EmptyModelResponseError", "OverlongPromptError")
-"""Errors of `verifiers` that say something about the response, which has its reward. All others are faults of the
-environment."""
+"""Errors of `verifiers` that are due to the response, which has its reward. All others are the environment's."""
 
 
 class ClassicEnvironment:
@@ -56,9 +55,8 @@ class ClassicEnvironment:
         done = await self._env.run_rollout(task, self._client, self._setup.model, sampling)
         error = done.get("error")
         if error and error.get("error") not in MODEL_ERRORS:
-            return m.EpisodeEnded(
-                rollout=0, problem=" ".join(f"{error.get('error')}: {error.get('error_chain_repr')}".split())
-            )
+            problem = f"{error.get('error')}: {error.get('error_chain_repr')}"
+            return m.EpisodeEnded(rollout=0, problem=" ".join(problem.split()))
         parts = {name: float(value) for name, value in (done.get("metrics") or {}).items()}
         return m.EpisodeEnded(rollout=0, reward=float(done["reward"]), parts=parts, scores=parts, speakers=(speaker,))
 

@@ -48,8 +48,7 @@ class ListTasks(EnvironmentMessage, tag="list", frozen=True, kw_only=True):
 
 
 class Begin(EnvironmentMessage, tag="begin", frozen=True, kw_only=True):
-    """Begins a rollout of a task. The answers are a `Turn` for each time that the model is to speak, and
-    `EpisodeEnded`."""
+    """Begins a rollout of a task. The answers are a `Turn` whenever the model is to speak, and `EpisodeEnded`."""
 
     rollout: int
     split: Split

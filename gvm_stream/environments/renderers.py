@@ -15,8 +15,7 @@ OWN = "gvm_stream.environments.template:ChatTemplateRenderer"
 
 
 def by_template(model: str, given: dict[str, Any]) -> bool:
-    """Return whether a model is rendered by its chat template: if the library has no renderer for it, and the user
-    names none."""
+    """Return whether a model is rendered by its chat template: the library has no renderer, and the user names none."""
     return given.get("name", "default") == "default" and (bool(given) or model not in MODEL_RENDERER_MAP)
 
 
@@ -38,7 +37,6 @@ def renderer_settings(model: str, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def make_renderer(model: str, given: dict[str, Any]) -> Renderer:
-    """Return the renderer itself."""
     tokenizer = load_tokenizer(model)
     if by_template(model, given):
         return ChatTemplateRenderer(tokenizer, DefaultRendererConfig(**given))

@@ -98,8 +98,7 @@ class TasksetEnvironment:
         return m.EpisodeEnded(rollout=0, reward=trace.reward, parts=parts, scores=scores, speakers=(trace.id,))
 
     def _config(self, setup: m.Setup) -> dict[str, Any]:
-        """Return the configuration of the environment. Agents for which nothing else is said hold their conversation in
-        this process."""
+        """Agents for which nothing else is configured hold their conversation in this process."""
         from gvm_stream.environments import chat
 
         sys.modules[CHAT] = chat

@@ -26,8 +26,7 @@ CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
 
 
 class _KeepingTags:
-    """A tokenizer that does not count tags such as <tool_call> among its special tokens, which the library takes out
-    of every response."""
+    """A tokenizer whose special tokens, which the library strips from responses, lack tags such as <tool_call>."""
 
     def __init__(self, tokenizer: Any, end_tokens: list[int]) -> None:  # noqa: ANN401
         self._tokenizer = tokenizer

@@ -43,11 +43,9 @@ class Environment(Source, Protocol):
 
     def serving(self, url: str) -> AbstractAsyncContextManager[None]:
         """Keep what all rollouts share. `url` is the address of the model."""
-        ...
 
     async def play(self, task: Any, joins: Speaker) -> EpisodeEnded:  # noqa: ANN401
         """Run a rollout to its end and judge it. The number of the rollout is filled in later."""
-        ...
 
 
 def load(setup: Setup) -> Environment:

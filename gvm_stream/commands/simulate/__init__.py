@@ -1,2 +1,1 @@
-"""`gvm-stream simulate`: estimate what a policy would save, in a simulated world with known acceptance rates and
-squared norms."""
+"""`gvm-stream simulate`: estimate what a policy would save, in a world with known rates and gradient norms."""

@@ -38,6 +38,13 @@ def _pair(text: str) -> tuple[float, float]:
     return float(first), float(second)
 
 
+RUN = (
+    ("per-prompt", float, 16.0, "mean number of rollouts per prompt (default: 16; on records 2, 8 and 32 in all)"),
+    ("batch", int, 0, "number of prompts in a step; 0: all (default: 0)"),
+    ("steps", int, 24, "number of batches, each of which makes one policy version (default: 24)"),
+    ("seeds", int, 5, "number of simulated worlds to average over (default: 5)"),
+    ("slots", int, 256, "number of rollouts generated at the same time (default: 256)"),
+)
 WORLD = (
     ("prompts", int, "512", "N", "prompts, all in every step unless --batch says otherwise"),
     ("coefficient", str, "rloo", "NAME", "gradient estimator: rloo, reinforce (both of p) or raft (of log p)"),
@@ -72,7 +79,6 @@ class _Given(argparse.Action):
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
-    """Set up `parser` as the parser of `gvm-stream simulate`."""
     parser.description = DESCRIPTION
     parser.register("action", None, _Given)
     parser.add_argument(
@@ -87,33 +93,8 @@ def add_command(parser: argparse.ArgumentParser) -> None:
         help="names of policies, separated by commas; NAME/DESIGN selects another design; uniform is always run "
         "(default: neyman; on records neyman,vade,elimination)",
     )  # fmt: skip
-    parser.add_argument(
-        "--per-prompt",
-        type=float,
-        default=16.0,
-        metavar="N",
-        help="mean number of rollouts per prompt (default: 16; on records 2, 8 and 32 in all)",
-    )
-    parser.add_argument(
-        "--batch", type=int, default=0, metavar="N", help="number of prompts in a step; 0: all (default: 0)"
-    )  # fmt: skip
-    parser.add_argument(
-        "--steps",
-        type=int,
-        default=24,
-        metavar="N",
-        help="number of batches, each of which makes one policy version (default: 24)",
-    )
-    parser.add_argument(
-        "--seeds", type=int, default=5, metavar="N", help="number of simulated worlds to average over (default: 5)"
-    )
-    parser.add_argument(
-        "--slots",
-        type=int,
-        default=256,
-        metavar="N",
-        help="number of rollouts generated at the same time (default: 256)",
-    )
+    for name, number_type, number, text in RUN:
+        parser.add_argument(f"--{name}", type=number_type, default=number, metavar="N", help=text)
     parser.add_argument("--json", action="store_true", help="print one JSON object per policy")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw error against tokens")
     world = parser.add_argument_group("the world")

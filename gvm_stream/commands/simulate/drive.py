@@ -1,5 +1,4 @@
-"""Simulation of a run in simulated time. Samplers ask the allocator for work and tell it the outcomes, and a learner
-settles the batches."""
+"""A run in simulated time: samplers ask the allocator for work and tell it outcomes, and a learner commits batches."""
 
 from __future__ import annotations
 
@@ -38,8 +37,7 @@ class SimulatedStep:
     correct: dict[int, bool]
     """Maps each rollout id scored for this batch to whether the response is right, whatever the verifier said."""
     generated: float
-    """Tokens generated for this batch and those before it, whatever became of them. The fixed cost of visits is
-    included."""
+    """Tokens generated for this batch and earlier ones, whatever became of them, with the fixed cost of visits."""
     prompts: int
     """Number of prompts that share the batch."""
 
@@ -56,8 +54,7 @@ class _Attempt(NamedTuple):
 
 
 def drive(allocator: OnlineAllocator, world: World, *, steps: int, slots: int = 256) -> Iterator[SimulatedStep]:
-    """Simulate a run until `steps` batches are settled, with `slots` rollouts at a time. Yield each batch before it is
-    settled.
+    """Simulate `steps` batches with `slots` rollouts at a time. Yield each batch before it is committed.
 
     The allocator must have the prompts `world.ids` and must have been started. A token takes one unit of time, so that
     short responses come back first. The learner takes no time and makes one policy version from every batch.
@@ -99,9 +96,7 @@ class _Host:
         for item in self._allocator.ask(slots - len(self._running), self._version):
             self._launch(item)
         if not self._reports:
-            raise RuntimeError(
-                f"the allocator has no work though batch {self._allocator.committed_steps} is not complete"
-            )
+            raise RuntimeError(f"the allocator has no work though batch {self._version} is not complete")
         self._now, _, attempt, outcome = heapq.heappop(self._reports)
         if attempt.key in self._cancelled:
             self._cancelled.remove(attempt.key)
@@ -121,9 +116,8 @@ class _Host:
         dispositions: dict[Disposition, list[int]] = {Disposition.TRAINED: [], Disposition.ZERO_SIGNAL: []}
         for group in groups:
             signal = any(member.coefficient for member in group.members)
-            dispositions[Disposition.TRAINED if signal else Disposition.ZERO_SIGNAL] += [
-                member.rollout_id for member in group.members
-            ]
+            disposition = Disposition.TRAINED if signal else Disposition.ZERO_SIGNAL
+            dispositions[disposition] += [member.rollout_id for member in group.members]
         self._allocator.commit(self._allocator.committed_steps, self._version + 1, dispositions)
 
     def cancel_all(self) -> None:

@@ -18,8 +18,7 @@ class ExperimentResult:
     measured: Measurement
     oracle_over_uniform: float
     predicted: float
-    """Mean of V / (n - offset), divided by that for uniform numbers of rollouts. V is the allocator's own estimate at
-    the end."""
+    """Mean of V / (n - offset) over that for uniform numbers of rollouts; V is the allocator's last estimate."""
     shadow_gain: float | None
 
 

@@ -15,16 +15,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.commands.simulate.drive import SimulatedStep
 from gvm_stream.commands.simulate.world import World
 
-Bools = npt.NDArray[np.bool_]
 BINS = (0.0, 0.05, 0.1, 0.25, 0.5, 1.0)
 """Edges of the difficulty bins, as true acceptance rates."""
 
@@ -71,8 +68,7 @@ class Measurement:
 
     @property
     def bound(self) -> float:
-        """Mean of `variance`. It is NaN if batches have only some of the prompts, because it does not include their
-        random choice."""
+        """Mean of `variance`; NaN if batches have only some of the prompts, whose random choice it leaves out."""
         return float(self.variance.mean()) if self.whole else float("nan")
 
     @property
@@ -103,23 +99,11 @@ class Measurement:
 def measure(world: World, steps: Iterable[SimulatedStep]) -> Measurement:
     """Measure the batches of a simulation. No batch may have the same prompt twice."""
     rows = [_measure_step(world, step) for step in steps]
-    return Measurement(*(np.array(column) for column in zip(*rows, strict=True)))
+    return Measurement(**{name: np.array([row[name] for row in rows]) for name in rows[0]})
 
 
-class _Row(NamedTuple):
-    """One row of each array of `Measurement`."""
-
-    noise: Floats
-    deviation: Floats
-    variance: Floats
-    rollouts: Ints
-    resolved: Bools
-    acceptance: Floats
-    generated: float
-    prompts: int
-
-
-def _measure_step(world: World, step: SimulatedStep) -> _Row:
+def _measure_step(world: World, step: SimulatedStep) -> dict[str, object]:
+    """Return one row of each array of `Measurement`."""
     count = world.settings.prompts
     members = [(int(group.prompt), group.weight, member) for group in step.groups for member in group.members]
     prompts = np.array([i for i, _, _ in members], np.int64)
@@ -137,21 +121,20 @@ def _measure_step(world: World, step: SimulatedStep) -> _Row:
         mean += np.bincount(at, weight * np.where(right, truth.mean_success[at], truth.mean_failure[at]), count)
     rollouts = np.bincount(prompts, minlength=count)
     truth = world.truth(step.version)
-    return _Row(
-        noise=noise,
-        deviation=mean - truth.target,
-        variance=truth.variance / np.maximum(rollouts - world.offset, 1),
-        rollouts=rollouts,
-        resolved=np.bincount(prompts, accepted, count) > 0,
-        acceptance=truth.acceptance,
-        generated=step.generated / count,
-        prompts=step.prompts,
-    )
+    return {
+        "noise": noise,
+        "deviation": mean - truth.target,
+        "variance": truth.variance / np.maximum(rollouts - world.offset, 1),
+        "rollouts": rollouts,
+        "resolved": np.bincount(prompts, accepted, count) > 0,
+        "acceptance": truth.acceptance,
+        "generated": step.generated / count,
+        "prompts": step.prompts,
+    }
 
 
 def oracle_over_uniform(world: World, per_prompt: float, min_rollouts: int, max_rollouts: int) -> float:
-    """Return the bound of the best allocation, divided by that of the uniform allocation for the same tokens, with all
-    true values known.
+    """Return the bound of the best allocation over that of the uniform one for the same tokens, by the true values.
 
     The best numbers follow n_i - offset ~ sqrt(V_i / c_i) (Neyman 1934, with costs). Fractions are allowed, and the
     limits are the same.

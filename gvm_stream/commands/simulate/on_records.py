@@ -45,17 +45,15 @@ def simulate_records(options: argparse.Namespace, configure: Configure) -> None:
     runs = [(seed, name, size) for seed in range(options.seeds) for name in policies for size in budgets]
     console = Console(stderr=True)
     with threadpool_limits(1):
-        for seed, name, size in track(
-            runs, "replaying", console=console, transient=True, disable=not console.is_terminal
-        ):
+        shown = track(runs, "replaying", console=console, transient=True, disable=not console.is_terminal)
+        for seed, name, size in shown:
             gains[name] += replay(records, sample_rows(records, size, seed), policies[name], budgets[size], seed)
         carried = carry_over(records, options.batch or RECORDED_BATCH)
     columns = {f"{budget:g}": size for size, some in budgets.items() for budget in some}
     made = (settings.make_policy() for settings in policies.values())
     knowing = next((policy for policy in made if isinstance(policy, Elimination)), Elimination())
-    gains["oracle"] = np.repeat(
-        [oracle(records, knowing, seed) for seed in range(options.seeds)], len(columns)
-    ).tolist()
+    oracles = [oracle(records, knowing, seed) for seed in range(options.seeds)]
+    gains["oracle"] = np.repeat(oracles, len(columns)).tolist()
     rows = [{"policy": name, "model": records.model, **_figures(of, columns)} for name, of in gains.items()]
     if options.json:
         rows += [{"model": records.model, "r_squared": carried}] if carried else []

@@ -11,11 +11,9 @@ from gvm_stream.commands.simulate.measure import Measurement
 
 
 def plot_errors(measured: Mapping[str, Sequence[Measurement]], path: Path) -> None:
-    """Plot the mean squared error of the mean of all gradients so far against all tokens so far, as means over the
-    seeds.
+    """Plot the mean squared error of the mean gradient so far against the tokens so far, as means over the seeds.
 
-    Both axes are logarithmic, so the horizontal distance between two curves is the factor of tokens that one policy
-    saves.
+    Both axes are logarithmic, so the horizontal distance of two curves is the factor of tokens that one policy saves.
     """
     import matplotlib as mpl
 

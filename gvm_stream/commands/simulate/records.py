@@ -1,5 +1,4 @@
-"""Reads recorded outcomes: a file of records, the directory of a run, or what `gvm-stream prompts --json` has
-written."""
+"""Reads recorded outcomes: a file of records, the directory of a run, or the output of `gvm-stream prompts --json`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Runs the allocator's planner and estimates on records. The model stands still, so this measures signal, not
-learning."""
+"""Runs the allocator's planner and estimates on records. The model stands still: this measures signal, not learning."""
 
 from __future__ import annotations
 
@@ -29,9 +28,8 @@ def replay(records: Records, rows: Ints, settings: Settings, budgets: list[float
     rates, costs = records.true_rates(rows, rng), records.costs[rows]
     per_step = max(1, round(len(rows) / STEPS_PER_EPOCH / settings.budget.rollouts))
     steps = round(max(budgets) * STEPS_PER_EPOCH) + 1
-    allocator = _allocator(
-        records, rows, msgspec.structs.replace(settings, prompts_per_step=per_step, steps=steps), seed
-    )
+    settings = msgspec.structs.replace(settings, prompts_per_step=per_step, steps=steps)
+    allocator = _allocator(records, rows, settings, seed)
     observe, spent, step, gains = allocator.estimates.observe, np.zeros(len(rows)), 0, []
     for budget in budgets:
         while spent.sum() < budget * len(rows):

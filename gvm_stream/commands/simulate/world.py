@@ -84,8 +84,6 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SimulatedRollout(NamedTuple):
-    """The result of an attempt at a rollout."""
-
     correct: bool
     accepted: bool
     """The verdict."""
@@ -116,8 +114,7 @@ class Truth(NamedTuple):
 
 
 class World:
-    """The prompts of a simulated world. The same seed gives the same prompts and the same drift, in whatever order
-    rollouts are drawn."""
+    """The same seed gives the same prompts and the same drift, in whatever order rollouts are drawn."""
 
     def __init__(self, settings: WorldSettings, seed: int) -> None:
         self.settings = settings
@@ -180,12 +177,8 @@ class World:
         p, grad_sq_norm, signal = self._acceptance[self._age(version)], self.energy, self.settings.signal
         size = np.sqrt(signal * grad_sq_norm)
         if self.settings.coefficient != "raft":
-            success, failure, target, variance = (
-                (1 - p) * size,
-                -p * size,
-                p * (1 - p) * size,
-                p * (1 - p) * grad_sq_norm,
-            )
+            success, failure, target = (1 - p) * size, -p * size, p * (1 - p) * size
+            variance = p * (1 - p) * grad_sq_norm
         else:
             success, failure, target = size, -size * np.minimum(1, p / (1 - p)), size
             variance = grad_sq_norm / (p + self.settings.damping / p)

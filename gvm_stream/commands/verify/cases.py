@@ -1,9 +1,8 @@
-"""Conformance cases, which have a gold answer, a response and the verdict that people agree on. A case file has one
-JSON object per line."""
+"""Conformance cases: a gold answer, a response and the verdict that people agree on, one JSON object per line."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -64,8 +63,7 @@ class CaseReport(Counts, frozen=True, kw_only=True):
 
 
 def read_cases(path: Path) -> list[Case]:
-    """Return the cases in a file. Raise DataError if the file cannot be read or has no case, or if a line is not a
-    valid case."""
+    """Return the cases in a file. Raise DataError if it cannot be read, has no case, or has a line that is none."""
     try:
         lines = path.read_bytes().removeprefix(b"\xef\xbb\xbf").splitlines()
     except OSError as error:
@@ -87,21 +85,16 @@ def read_cases(path: Path) -> list[Case]:
 
 
 def count(judged: Sequence[Judged]) -> Counts:
-    def number(property_holds: Callable[[Judged], bool]) -> int:
-        return sum(map(property_holds, judged))
-
     return Counts(
         total=len(judged),
-        right=number(lambda one: one.right),
-        wrong_accepts=number(lambda one: one.accepted and not one.case.expected),
-        wrong_rejects=number(lambda one: not one.accepted and one.case.expected),
-        unscorable=number(lambda one: one.unscorable),
+        right=sum(one.right for one in judged),
+        wrong_accepts=sum(one.accepted and not one.case.expected for one in judged),
+        wrong_rejects=sum(not one.accepted and one.case.expected for one in judged),
+        unscorable=sum(one.unscorable for one in judged),
         wrong_ids=[one.case.id for one in judged if not one.right],
     )
 
 
 def report(judged: Sequence[Judged]) -> CaseReport:
-    counts = count(judged)
-    return CaseReport(
-        **msgspec.structs.asdict(counts), non_policy=count([one for one in judged if not one.case.policy])
-    )
+    non_policy = count([one for one in judged if not one.case.policy])
+    return CaseReport(**msgspec.structs.asdict(count(judged)), non_policy=non_policy)

@@ -30,7 +30,6 @@ NO_RUN = [f"model.path={NO_MODEL}", "data.train=none", "verifier.kind=math"]
 
 
 def add_commands(parser: argparse.ArgumentParser) -> None:
-    """Add the commands to the parser of `gvm-stream verify`."""
     verbs = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
     def add(name: str, command: Callable[[argparse.Namespace, list[str]], int], text: str) -> argparse.ArgumentParser:
@@ -97,8 +96,7 @@ def _object(argument: str) -> str:
 
 
 def _config(file: Path | None, overrides: Sequence[str], standard: Sequence[str] = ()) -> Config:
-    """Return the configuration in `file`. Without a file, return one made from the `standard` values and the
-    overrides."""
+    """Return the configuration in `file`, or without one that of the `standard` values and the overrides."""
     from gvm_stream.config.file import apply_override, load_config, parse_config
 
     if file is not None:
@@ -117,16 +115,13 @@ def _config(file: Path | None, overrides: Sequence[str], standard: Sequence[str]
 
 def _kind(kind: str | None) -> dict[str, object]:
     """Return the keys that select the verifier `kind` alone, or no keys if it is None."""
-    return (
-        {}
-        if kind is None
-        else {"verifier.kind": kind, "verifier.weights": {}} | ({} if kind == "python" else {"verifier.functions": {}})
-    )
+    if kind is None:
+        return {}
+    return {"verifier.kind": kind, "verifier.weights": {}} | ({} if kind == "python" else {"verifier.functions": {}})
 
 
 def _given(keys: Mapping[str, object]) -> list[str]:
-    """Return overrides for the options that were given. They are written as JSON, whose texts and numbers are also
-    valid in TOML."""
+    """Return overrides for the options that were given, as JSON, whose texts and numbers are valid TOML."""
     return [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in keys.items() if value is not None]
 
 
