@@ -1,10 +1,8 @@
 """How many generated tokens does a held-out accuracy cost? Real runs through the whole stream, method by method.
 
 Every method gets the same model, prompts and seeds; learning rates were tuned for either family of methods (`--rates`).
-An evaluation on the way has an error of some .02, so the curve of a run is made monotone by least squares before the
-tokens at which it reaches an accuracy are read off, and tokens of evaluations do not count. Intervals are 95 %
-t-intervals over seeds, those of ratios on the logarithm. Times do not matter here, so several runs share the machine;
-with `--folder` finished runs are kept, and a benchmark that was interrupted goes on.
+Tokens to an accuracy and their intervals are those of `gvm-stream compare`. Times do not matter here, so several runs
+share the machine; with `--folder` finished runs are kept, and a benchmark that was interrupted goes on.
 
     python -m benchmarks.frontier --json [--task arithmetic|letters] [--seeds 0,1,2,3,4] [--methods NAMES]
         [--rates 1e-4,2e-4] [--set KEY=VALUE ...] [--jobs 3] [--folder DIR] [--plot FILE]
@@ -13,22 +11,19 @@ with `--folder` finished runs are kept, and a benchmark that was interrupted goe
 from __future__ import annotations
 
 import json
-import math
 import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
-from benchmarks.report import finish, free_address, machine, mean_interval, parser, say
-
-Floats = npt.NDArray[np.float64]
+from benchmarks.report import finish, free_address, machine, parser, say
+from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
+from gvm_stream.commands.compare.intervals import mean_interval
 
 ONE_EACH = {
     "run.steps": 200,
@@ -134,28 +129,8 @@ def summary(report: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def monotone(accuracy: Sequence[float], weights: Sequence[float]) -> Floats:
-    """The rising curve nearest to these accuracies: pools neighbours that fall (isotonic regression)."""
-    blocks: list[tuple[float, float, int]] = []
-    for value, weight in zip(accuracy, weights, strict=True):
-        blocks.append((value, weight, 1))
-        while len(blocks) > 1 and blocks[-2][0] > blocks[-1][0]:
-            (a, m, i), (b, n, j) = blocks[-2:]
-            blocks[-2:] = [((a * m + b * n) / (m + n), m + n, i + j)]
-    return np.concatenate([np.full(count, value) for value, _, count in blocks])
-
-
-def tokens_to(run: dict[str, Any], accuracy: float) -> float | None:
-    """Training tokens at which the run reaches it; None: not before its end."""
-    rising = monotone(run["accuracy"], run["samples"])
-    for (x, low), (y, high) in pairwise(zip(run["tokens"], rising.tolist(), strict=True)):
-        if high >= accuracy:
-            return float(y if low >= accuracy else x + (y - x) * (accuracy - low) / (high - low))
-    return None
-
-
-def accuracy_at(run: dict[str, Any], tokens: float) -> float:
-    return float(np.interp(tokens, run["tokens"], monotone(run["accuracy"], run["samples"])))
+def curve(run: dict[str, Any]) -> LearningCurve:
+    return LearningCurve(run["tokens"], run["accuracy"], run["samples"])
 
 
 def compare(
@@ -164,9 +139,10 @@ def compare(
     """Of each method the tokens to every target, its accuracy after `most` tokens, and how many times fewer tokens it
     takes than the bases."""
     result: dict[str, Any] = {}
+    curves = {method: {seed: curve(run) for seed, run in of.items()} for method, of in runs.items()}
     for method, of in runs.items():
         row: dict[str, Any] = {
-            "accuracy_at_equal_tokens": mean_interval([accuracy_at(run, most) for run in of.values()]),
+            "accuracy_at_equal_tokens": mean_interval([curve(run).accuracy_at(most) for run in of.values()]),
             "pass_at_k": {
                 k: mean_interval([run["pass_at_k"][k] for run in of.values()])
                 for k in next(iter(of.values()))["pass_at_k"]
@@ -176,7 +152,7 @@ def compare(
             "fewer_than": {},
         }
         for target in targets:
-            found = {seed: tokens_to(run, target) for seed, run in of.items()}
+            found = {seed: curve(run).cost_to(target) for seed, run in of.items()}
             reached = [tokens for tokens in found.values() if tokens is not None]
             row["tokens_to"][str(target)] = {
                 "seeds": found,
@@ -185,24 +161,11 @@ def compare(
             }
             for base in bases:
                 if base in runs and base != method:
-                    row["fewer_than"].setdefault(base, {})[str(target)] = _ratio(runs[base], of, target)
+                    row["fewer_than"].setdefault(base, {})[str(target)] = cost_ratio(
+                        curves[base], curves[method], target
+                    )
         result[method] = row | {"runs": of}
     return result
-
-
-def _ratio(base: dict[int, dict[str, Any]], of: dict[int, dict[str, Any]], target: float) -> dict[str, Any] | None:
-    """Tokens of `base` over those of the method, by seed; a base that ends before counts with all that it took, so that
-    the ratio is at least this. None where the method itself does not get there."""
-    logs = []
-    for seed in base.keys() & of.keys():
-        mine = tokens_to(of[seed], target)
-        if mine is None:
-            return None
-        logs.append(math.log((tokens_to(base[seed], target) or base[seed]["tokens"][-1]) / mine))
-    found = mean_interval(logs)
-    mean, half = found["mean"] or 0.0, found["half_width"]
-    interval = None if half is None else [math.exp(mean - half), math.exp(mean + half)]
-    return {"times": math.exp(mean), "interval": interval}
 
 
 def plot(runs: dict[str, dict[int, dict[str, Any]]], path: Path) -> None:

@@ -21,7 +21,8 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.report import finish, free_address, machine, mean_interval, parser, say
+from benchmarks.report import finish, free_address, machine, parser, say
+from gvm_stream.commands.compare.intervals import mean_interval
 
 CONFIG = Path(__file__).parents[1] / "examples" / "arithmetic_groups.toml"
 BASE = "uniform_grpo"

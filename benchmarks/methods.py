@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.experts import make_experts
-from benchmarks.frontier import GROUPS, ONE_EACH, accuracy_at, summary, tokens_to, train
-from benchmarks.report import finish, machine, mean_interval, parser, say
+from benchmarks.frontier import GROUPS, ONE_EACH, curve, summary, train
+from benchmarks.report import finish, machine, parser, say
+from gvm_stream.commands.compare.intervals import mean_interval
 
 ROOT = Path(__file__).parents[1]
 CONFIG = ROOT / "examples" / "arithmetic.toml"
@@ -140,10 +141,10 @@ def compare(runs: dict[str, dict[int, dict[str, Any]]], most: float) -> dict[str
     """Of each method: accuracy after `most` generated tokens, tokens to TARGET, trained sequences and seconds."""
     result = {}
     for name, of in runs.items():
-        reached = [tokens for run in of.values() if (tokens := tokens_to(run, TARGET)) is not None]
-        accuracy = {seed: accuracy_at(run, most) for seed, run in of.items()}
+        reached = [tokens for run in of.values() if (tokens := curve(run).cost_to(TARGET)) is not None]
+        accuracy = {seed: curve(run).accuracy_at(most) for seed, run in of.items()}
         family = runs.get(METHODS[name].family, {})
-        gains = [accuracy[seed] - accuracy_at(family[seed], most) for seed in accuracy.keys() & family.keys()]
+        gains = [accuracy[seed] - curve(family[seed]).accuracy_at(most) for seed in accuracy.keys() & family.keys()]
         result[name] = {
             "accuracy": mean_interval(list(accuracy.values())),
             "over_family": mean_interval(gains) if gains else None,

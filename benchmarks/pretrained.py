@@ -25,8 +25,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from benchmarks.report import finish, free_address, machine, mean_interval, parser, say
+from benchmarks.report import finish, free_address, machine, parser, say
 from examples.smollm2.make import FOLDER, write_prompts
+from gvm_stream.commands.compare.intervals import mean_interval
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.models.files import base_of, is_adapter

@@ -1,16 +1,13 @@
-"""What the benchmarks share: their command line, statistics, and one JSON object last on standard output."""
+"""What the benchmarks share: their command line, and one JSON object last on standard output."""
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
 import os
 import platform
 import socket
-import statistics
 import sys
-from collections.abc import Sequence
 from typing import Any
 
 
@@ -29,16 +26,6 @@ def free_address() -> str:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"tcp://127.0.0.1:{probe.getsockname()[1]}"
-
-
-def mean_interval(values: Sequence[float]) -> dict[str, float | None]:
-    """Mean and half-width of its 95 % t-interval (None for a single value)."""
-    mean = statistics.fmean(values)
-    if len(values) < 2:
-        return {"mean": mean, "half_width": None}
-    t95 = {2: 12.706, 3: 4.303, 4: 3.182, 5: 2.776, 6: 2.571, 7: 2.447, 8: 2.365, 9: 2.306, 10: 2.262}
-    t = t95.get(len(values), 2.262)  # beyond the table the value for ten: a little too wide
-    return {"mean": mean, "half_width": t * statistics.stdev(values) / math.sqrt(len(values))}
 
 
 def say(text: str) -> None:

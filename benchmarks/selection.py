@@ -1,7 +1,7 @@
 """What the allocator saves: policy `elimination` against one rollout for each prompt, through the whole stream.
 
 Both have the learner of the arithmetic example, the same model, prompts and seeds. `benchmarks.pools` describes the
-pools, and `benchmarks.frontier` how tokens are read off a curve. Times mean something with `--jobs 1`. With `--folder`,
+pools, and `gvm-stream compare` how tokens are read off a curve. Times mean something with `--jobs 1`. With `--folder`,
 a benchmark that was interrupted goes on.
 
     python -m benchmarks.selection --json [--pools plain,mixed] [--methods NAMES] [--seeds 0,1,2,3,4]

@@ -11,8 +11,9 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from benchmarks.pools import write_pool
-from benchmarks.report import finish, machine, mean_interval, parser
+from benchmarks.report import finish, machine, parser
 from examples.trl_grpo import train
+from gvm_stream.commands.compare.intervals import mean_interval
 
 WAYS = {"alone": "TRL alone, groups of 8", "elimination": "groups of 8 for the prompts that elimination selects"}
 

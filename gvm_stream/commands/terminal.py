@@ -39,6 +39,12 @@ class PlainConsole(Console):
         signal.raise_signal(signal.SIGINT)
 
 
+def one_line(text: str, style: str = "") -> Text:
+    """Return text that is cut off where it does not fit. In a table, give it a column that may wrap: only those become
+    narrower, so that the others keep their figures."""
+    return Text(plain(text), style, no_wrap=True, overflow="ellipsis")
+
+
 def number(value: float | None, digits: int = 3) -> str:
     """Return the value with `digits` significant digits, or a dash if it is not known or not finite."""
     return f"{value:.{digits}g}" if value is not None and math.isfinite(value) else UNKNOWN
@@ -52,18 +58,18 @@ def share(value: float | None) -> str:
 def count(value: float) -> str:
     """Return a number as text, for example 12,345 or 1.23 M."""
     for unit, scale in (("T", 1e12), ("G", 1e9), ("M", 1e6)):
-        if value >= scale:
+        if value >= max(1e6, 0.9995 * scale):
             return f"{value / scale:.3g} {unit}"
     return f"{value:,.0f}"
 
 
 def size(value: float) -> str:
     """Return a number of bytes as text with a binary unit."""
-    for unit in ("B", "KiB", "MiB"):
-        if value < 1024:
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if value < 999.5:
             return f"{value:.3g} {unit}"
         value /= 1024
-    return f"{value:,.3g} GiB"
+    return f"{value:.3g} TiB"
 
 
 def duration(seconds: float) -> str:
@@ -99,7 +105,7 @@ def without_verdict(reasons: dict[str, int]) -> str:
     if not reasons:
         return ""
     reason, number = max(reasons.items(), key=lambda item: item[1])
-    return f"{sum(reasons.values()):,} responses, {number:,} of them because of: {reason}"
+    return f"{sum(reasons.values()):,} responses, {number:,} of them because of: {plain(reason)}"
 
 
 def responses(tokens: float, cut_share: float) -> str:
@@ -157,33 +163,34 @@ def left(status: Status) -> str:
     return f"about {duration(status.seconds / status.step * (status.steps - status.step))} left"
 
 
-def line(status: Status, rates: Rates) -> str:
-    """Return the state of the run in one line, for logs."""
-    parts = [
-        f"{duration(status.seconds):>11}",
-        f"{status.phase:>10}",
-        f"batch {status.step}/{status.steps}",
-        f"version {status.version}",
-        f"{status.rollouts:,} rollouts",
+def line(status: Status, rates: Rates, width: float = math.inf) -> str:
+    """Return the state of the run in one line, for logs. What matters least is left out until it fits `width`."""
+    last, speed = status.last_step, rates.per_second
+    measured = last if last and last.response_tokens else None
+    ranked = [
+        (0, f"{duration(status.seconds):>11}  {plain(status.phase):>10}  batch {status.step}/{status.steps}"),
+        (2, left(status)),
+        (7, f"version {status.version}"),
+        (6, f"{status.rollouts:,} rollouts"),
+        (4, f"{speed[0]:,.0f} tokens/s" if speed else ""),
+        (3, f"reward {share(last.reward_mean)}" if last else ""),
+        (5, f"lag {last.mean_lag:.2f}" if last else ""),
+        (8, responses(measured.response_tokens, measured.cut_share) if measured else ""),
+        (9, f"{measured.unsolved_groups} of {measured.groups} unsolved" if measured else ""),
+        (1, f"held-out {share(status.accuracy[-1][1])}" if status.accuracy else ""),
     ]
-    if rates.per_second:
-        parts.append(f"{rates.per_second[0]:,.0f} tokens/s")
-    if status.last_step is not None:
-        last = status.last_step
-        parts.append(f"reward {share(last.reward_mean)}  lag {last.mean_lag:.2f}")
-        if last.response_tokens:
-            parts.append(responses(last.response_tokens, last.cut_share))
-            parts.append(f"{last.unsolved_groups} of {last.groups} unsolved")
-    if status.accuracy:
-        parts.append(f"held-out {share(status.accuracy[-1][1])}")
-    return "  ".join(parts)
+    while len(text := "  ".join(part for _, part in ranked if part)) > width and len(ranked) > 1:
+        ranked.remove(max(ranked))
+    return text
 
 
 def accuracy(status: Status) -> str:
-    """Return the newest held-out accuracy, followed by the first one."""
-    if not status.accuracy:
-        return "not measured yet"
-    (first_step, first), (step, last) = status.accuracy[0], status.accuracy[-1]
+    return evaluated(status.accuracy) if status.accuracy else "not measured yet"
+
+
+def evaluated(accuracies: Sequence[tuple[int, float]]) -> str:
+    """Return the newest held-out accuracy, followed by the first one. Each is given with its batch."""
+    (first_step, first), (step, last) = accuracies[0], accuracies[-1]
     before = f" ({share(first)} after {first_step})" if step != first_step else ""
     return f"{share(last)} after batch {step}{before}"
 
@@ -236,7 +243,7 @@ def label(peer: PeerStatus) -> str:
 def processes(peers: Sequence[PeerStatus]) -> Table:
     """Return a table with one row per process, in the given order."""
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
-    table.add_column("process", no_wrap=True, overflow="ellipsis", min_width=12)
+    table.add_column("process", min_width=12)
     for name in ("version", "in hand", "credits", "oldest", "silent", "here for"):
         table.add_column(name, no_wrap=True, justify="right")
     for peer in peers:
@@ -244,7 +251,7 @@ def processes(peers: Sequence[PeerStatus]) -> Table:
         behind = f" (-{peer.versions_behind})" if rollout_ids and peer.versions_behind else ""
         version = f"{peer.version}{behind}" if peer.version >= 0 else UNKNOWN
         table.add_row(
-            label(peer),
+            one_line(label(peer)),
             Text(version, "yellow" if behind else ""),
             f"{peer.in_flight:,}" if rollout_ids else UNKNOWN,
             f"{peer.credits:,}" if rollout_ids else UNKNOWN,
@@ -259,13 +266,13 @@ def waits(status: Status, limit: int | None = None, *, wrap: bool = True) -> Tab
     """Return a table of what the run and its processes wait for, and for how long. The run comes first, then the
     longest wait. The table has at most `limit` rows."""
     table = Table.grid(padding=(0, 2))
-    table.add_column(no_wrap=True, style="dim", min_width=3)
+    table.add_column(style="dim", min_width=3)
     table.add_column(no_wrap=True, justify="right")
-    table.add_column(no_wrap=not wrap, overflow="fold" if wrap else "ellipsis")
+    table.add_column(overflow="fold")
     found = sorted(status.waits, key=lambda wait: (wait.who != "run", -wait.seconds))
     shown = found if limit is None or len(found) <= limit else found[: max(0, limit - 1)]
     for wait in shown:
-        table.add_row(wait.who, duration(wait.seconds), wait.what)
+        table.add_row(one_line(wait.who), duration(wait.seconds), wait.what if wrap else one_line(wait.what))
     if len(shown) < len(found):
         table.add_row("...", "", f"and {len(found) - len(shown)} more")
     return table

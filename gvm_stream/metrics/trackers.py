@@ -2,14 +2,19 @@
 names that they have in Prometheus.
 
 Every process has its own tracker run, which is named by the process's role and belongs to the group of the gvm-stream
-run. Nothing leaves the machine: W&B writes offline (`wandb sync` uploads the files), trackio writes to its local folder
-(`trackio show` displays it), and TensorBoard writes to the run directory.
+run. trackio writes to its local folder (`trackio show` displays it), and TensorBoard writes to the run directory. W&B
+follows the user's own mode (WANDB_MODE, `wandb offline`). If that is online, but there is no login or no server, it
+writes to the run directory, from where `wandb sync` uploads the files.
 """
 
 from __future__ import annotations
 
+import io
+import logging
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,11 +22,15 @@ from typing import Any, NamedTuple
 from gvm_stream.config import TrackerName
 from gvm_stream.errors import ConfigError
 
+logger = logging.getLogger(__name__)
+
 Log = Callable[[int, Mapping[str, float]], None]
 """Function that records values by name, given the number of training batches done. It does not wait for a disk or a
 network."""
 
 PROJECT = "gvm-stream"
+WANDB_PATIENCE_S = {"init_timeout": 10.0, "finish_timeout": 20.0}
+"""How long a process waits for the server of W&B, unless the user's own settings say how long."""
 
 
 class Tracked(NamedTuple):
@@ -76,21 +85,39 @@ def _tensorboard(tracked: Tracked) -> Iterator[Log]:
 @contextmanager
 def _wandb(tracked: Tracked) -> Iterator[Log]:
     wandb = import_module("wandb")
-    run = wandb.init(
-        project=PROJECT,
+    own, plain = wandb.setup().settings, wandb.Settings()
+    patience = {key: s for key, s in WANDB_PATIENCE_S.items() if getattr(own, key, 0) == getattr(plain, key, None)}
+    start = partial(
+        wandb.init,
+        project=own.project or PROJECT,
         name=tracked.name,
         group=tracked.folder.name,
         job_type=tracked.role,
         dir=str(tracked.folder),
         config=dict(tracked.config),
-        mode="offline",
         # W&B must not capture the process's standard output and error.
-        settings=wandb.Settings(silent=True, console="off"),
+        settings=wandb.Settings(silent=True, console="off", **patience),
     )
+    try:
+        with _without_terminal():
+            run = start()
+    except wandb.Error as error:
+        logger.warning("W&B writes offline, to %s: %s", tracked.folder / "wandb", error)
+        run = start(mode="offline")
     try:
         yield lambda step, scalars: run.log(dict(scalars), step=step)
     finally:
         run.finish()
+
+
+@contextmanager
+def _without_terminal() -> Iterator[None]:
+    """Hide standard input while the block runs, so that W&B raises an error where it would ask for a login."""
+    stdin, sys.stdin = sys.stdin, io.StringIO()
+    try:
+        yield
+    finally:
+        sys.stdin = stdin
 
 
 @contextmanager

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
+import subprocess
+import sys
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
@@ -19,20 +22,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
-from gvm_stream.broker.record import Record
+from gvm_stream.broker.record import Record, SetRow
 from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound, RolloutLog
 from gvm_stream.cli import main
-from gvm_stream.commands.report import charts
+from gvm_stream.commands.report import charts, file
 from gvm_stream.commands.report.charts import Series
 from gvm_stream.commands.report.objective import POINTS, implied
 from gvm_stream.commands.report.page import render
 from gvm_stream.commands.report.verdicts import allocation_helps, bottleneck, collapsed, learned, sound
 from gvm_stream.config import ModelSection
+from gvm_stream.config.file import MAX_DEPTH
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import save_prompt_set
 from tests.support import ROOT
-from tests.support.browser import browser
+from tests.support.browser import check_looks
+from tests.support.command_line import error_of
 from tests.support.report_samples import ALLOCATION, CONFIG, GAIN, TOKENS, eval_row, record, report, step_row
+from tests.support.status_samples import NOISE
 
 MODEL = ROOT / "examples" / "arithmetic" / "model"
 
@@ -223,6 +229,22 @@ def test_long_curves_are_means_of_neighbours_and_say_so() -> None:
     assert chart.note == "N. A point is the mean of 7."
 
 
+def y_ticks(svg: str) -> list[float]:
+    return [float(tick) for tick in re.findall(r'class="tick y"[^>]*>([^<]*)<', svg)]
+
+
+@pytest.mark.parametrize("y", [[0, 0], [1, 1], [0.01, 0.99]])
+def test_the_axis_of_shares_and_their_bars_stay_between_0_and_1(y: list[float]) -> None:
+    svg = charts.line_chart("t", "x", [0, 1], [Series("y", y, [0.1 * y[0], 0.1 * y[1]])], shares=True).svg
+    assert 0 <= min(y_ticks(svg)) < max(y_ticks(svg)) <= 1
+    ends = re.findall(r'class="error s0".*?y1="(.*?)" y2="(.*?)"', svg)
+    assert all(charts.TOP <= float(end) <= charts.HEIGHT - charts.BOTTOM for bar in ends for end in bar)
+
+
+def test_negative_values_keep_their_axis() -> None:
+    assert min(y_ticks(charts.line_chart("t", "x", [0, 1], [Series("y", [-0.4, 2])], shares=True).svg)) <= -0.4
+
+
 # --- the page ---
 
 
@@ -353,6 +375,31 @@ def test_texts_of_a_run_are_never_markup() -> None:
     assert "&lt;b&gt;&amp;" in page
 
 
+def test_only_the_loss_has_a_negative_axis() -> None:
+    noise = msgspec.structs.replace(NOISE, variance=-0.001, standard_error=0.01)
+    steps = [step_row(i, noise=noise if i else NOISE, response_tokens=9.0, cut_share=0.0) for i in range(3)]
+    page = render(report(Record(steps=steps, evaluations=[eval_row(0, 0.0), eval_row(3, 0.01)])), "a run")
+    drawn = re.findall('<svg [^>]*aria-label="(.*?)"(.*?)</svg>', page)
+    assert {"Gradient variance", "Cut off", "Held-out accuracy by tokens"} <= dict(drawn).keys()
+    assert [title for title, svg in drawn if re.search('class="tick[^>]*>-', svg)] == ["Loss"]
+
+
+def test_names_bring_no_control_characters_and_no_markup() -> None:
+    name = "<i>\x1b\x00\r\x9b\u202e"
+    sets = {name: SetRow(0.5, 0.01, 9, {"1": 0.5, "2": 0.6}, {})}
+    history = Record(
+        steps=[msgspec.structs.replace(step_row(0), parts={name: 1.0})],
+        evaluations=[msgspec.structs.replace(eval_row(0, 0.5), sets=sets)],
+        without_verdict={name: 1},
+    )
+    config = msgspec.to_builtins(CONFIG)
+    config["data"] |= {"system": name, "chat_template_kwargs": {name: name}}
+    changes = {"reason": name, "faults": {name: 1}, "environment": {name: name}, "config": config}
+    page = render(report(history, outcome="failed", **changes), name)
+    assert not re.search("[\x00-\x09\x0b-\x1f\x9b\u202e]|<i>|&#13;", page)
+    assert page.count(r"&lt;i&gt;\u001b\u0000\r\u009b\u202e") > 15
+
+
 def test_the_environment_is_shown() -> None:
     page = render(report(), "a run")
     assert f"<td>packages.trio</td><td>{trio.__version__}</td>" in page
@@ -396,11 +443,14 @@ def test_the_command_writes_the_page_into_the_run_or_where_told(
     ("content", "words"),
     [
         (None, "it is written when a run ends: watch it with gvm-stream top"),
-        ("{", "is not the report of a run: Expecting property name"),
+        ("{", "is not the report of a run: Input data was truncated"),
         ("7", "is not the report of a run"),
         ('{"outcome": "finished"}', "it has no tokens, allocation, history, config"),
         (json.dumps({**report(), "config": {"then": 1}}), "is of another version of gvm-stream"),
+        (json.dumps({**report(), "history": {"steps": 1, "evaluations": [None]}}), "or damaged"),
+        (json.dumps({**report(), "seconds": "long"}), "or damaged"),
     ],
+    ids=lambda value: str(value)[:20],
 )
 def test_without_a_usable_report_there_is_one_sentence(
     tmp_path: Path, content: str | None, words: str, capsys: pytest.CaptureFixture[str]
@@ -419,29 +469,66 @@ def test_a_folder_that_is_no_run_and_an_override_are_refused(
     assert "--run.steps=3 has no meaning here" in capsys.readouterr().err
 
 
-# --- in a browser ---
+@pytest.mark.parametrize(
+    ("given_", "out"), [("report.json", "report.html"), ("config.json", "report.html"), ("old.json", "old.html")]
+)
+def test_the_command_takes_a_file(tmp_path: Path, given_: str, out: str, capsys: pytest.CaptureFixture[str]) -> None:
+    (folder_with(tmp_path, json.dumps(report())) / "old.json").write_text(json.dumps(report()))
+    assert main(["report", str(tmp_path / given_)]) == 0
+    assert capsys.readouterr().out == f"{tmp_path / out}\n"
 
-BACKGROUND = "getComputedStyle(document.body).backgroundColor"
-SMALLEST_TEXT = "Math.min(...[...document.querySelectorAll('svg text')].map(e => e.getBoundingClientRect().height))"
-OUTSIDE = """[...document.querySelectorAll('svg text')].filter(e => {
-  const text = e.getBoundingClientRect(), svg = e.closest('svg').getBoundingClientRect();
-  return text.left < svg.left || text.right > svg.right || text.top < svg.top || text.bottom > svg.bottom;
-}).map(e => e.textContent)"""
+
+# --- limits ---
+
+
+def confined(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """The command with 2 GB of address space, and bound by the modes of files even as root."""
+    bound = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"] * (os.getuid() == 0)
+    command = [*bound, "prlimit", "--as=2000000000", sys.executable, "-m", "gvm_stream", *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+@pytest.mark.parametrize("command", ["report", "compare"])
+def test_a_report_beyond_the_limits_is_refused_in_a_sentence(command: str, tmp_path: Path) -> None:
+    path = tmp_path / "report.json"
+    for content, words in (
+        ("[" * 1_000_000, "is nested more than 64 levels deep"),
+        ("[" + "[]," * 6_000_000, "has more than 10,000,000 values"),
+    ):
+        path.write_text(content)
+        assert words in error_of(confined(command, tmp_path), 2)
+    os.truncate(path, 8 << 30)
+    assert "is larger than 256 MiB" in error_of(confined(command, tmp_path), 2)
+
+
+@pytest.mark.parametrize(("depth", "status"), [(file.MAX_DEPTH, 0), (file.MAX_DEPTH + 1, 2)])
+def test_the_stated_nesting_is_the_greatest(depth: int, status: int, tmp_path: Path) -> None:
+    deep = json.loads("[" * (depth - 1) + "]" * (depth - 1))
+    assert main(["report", str(folder_with(tmp_path, json.dumps({**report(), "deep": deep})))]) == status
+
+
+def test_the_limits_hold_a_run_of_150_000_batches_with_the_deepest_configuration() -> None:
+    written = msgspec.json.format(msgspec.json.encode(RUNS["long"]))
+    assert len(written) / 2000 * 150_000 < file.MAX_BYTES
+    assert sum(map(written.count, (b",", b"[", b"{"))) / 2000 * 150_000 < file.MAX_VALUES
+    assert MAX_DEPTH + 1 < file.MAX_DEPTH
+
+
+@pytest.mark.parametrize(
+    ("command", "locked", "mode"),
+    [("report", "report.json", 0), ("report", "", 0o500), ("report", "", 0), ("compare", "", 0), ("status", "", 0)],
+)
+def test_a_lack_of_permission_is_said(command: str, locked: str, mode: int, tmp_path: Path) -> None:
+    (folder_with(tmp_path, json.dumps(report())) / locked).chmod(mode)
+    done = confined(command, tmp_path)
+    (tmp_path / locked).chmod(0o700)
+    assert "Permission denied" in error_of(done, 1 if mode else 2)
+
+
+# --- in a browser ---
 
 
 def test_the_page_opens_offline_in_light_and_dark_on_desks_and_phones(tmp_path: Path) -> None:
     path = tmp_path / "report.html"
     path.write_text(render(report(), "a run"))
-    looks = {}
-    with browser(tmp_path / "profile") as page:
-        for width in (1280, 360):
-            for dark in (False, True):
-                page.open(path, width=width, dark=dark)
-                looks[width, dark] = page.screenshot(), page.evaluate(BACKGROUND)
-                assert page.evaluate("document.documentElement.scrollWidth") == width
-                assert page.evaluate(SMALLEST_TEXT) >= 10
-                assert page.evaluate(OUTSIDE) == []
-        assert set(page.requests) == {path.as_uri()}
-        assert page.complaints == []
-    assert looks[1280, False][1] == looks[360, False][1] != looks[1280, True][1]
-    assert len({png for png, _ in looks.values()}) == 4
+    check_looks(path, tmp_path / "profile")

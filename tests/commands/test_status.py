@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -18,10 +19,14 @@ from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.commands import stream_of
 from gvm_stream.commands.watch.status import ask, observer, picture
 from gvm_stream.config import StreamSection
+from gvm_stream.config.file import written
 from gvm_stream.errors import ConfigError
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.messages import Hello, Refused, Status, StatusRequest, ToPeer, Wait, Welcome
+from tests.support.command_line import error_of, gvm
 from tests.support.doubles import ScriptedAllocator, local_stream, scripted_allocator
+from tests.support.report_samples import CONFIG as SETTINGS
+from tests.support.report_samples import report
 from tests.support.status_samples import STATS, new_run, peer, status
 from tests.support.stream_processes import CONFIG
 
@@ -82,7 +87,7 @@ async def test_what_others_have_named_is_shown_as_it_is_written_and_changes_no_t
     sample = status(run=name, peers=(peer("producer", name),), waits=(Wait(who="run", what=name, seconds=1),))
     done = await asked(local_stream(), answers=(WELCOME, sample))
     assert done.stdout.count(r"\u001b[31m[red]\n:smile:\u009b 日本 👩‍💻") == 2
-    assert r"producer \u001b[31m[red]\n" in done.stdout
+    assert r"producer \u001b[31m[red]" in done.stdout
     assert done.stdout.replace("\n", "").translate({0x1B: None, 0x9B: None}) == done.stdout.replace("\n", "")
     done = await asked(local_stream(), "--json", answers=(WELCOME, sample))
     assert "\x9b" not in done.stdout
@@ -217,3 +222,91 @@ def test_the_allocator_is_found_by_configuration_or_address_with_overrides() -> 
     assert stream_of(CONFIG, None, ["--stream.address=tcp://h:2"]).address == "tcp://h:2"
     with pytest.raises(ConfigError, match="not both"):
         stream_of(CONFIG, "tcp://h:1", [])
+
+
+def test_a_reason_for_a_missing_verdict_changes_no_terminal() -> None:
+    assert r"because of: \u001b[2J" in printed(status(without_verdict={"\x1b[2J": 3}))
+
+
+# --- the directory of a run ---
+
+
+def run_in(folder: Path, **files: StreamSection | dict[str, object]) -> Path:
+    """Write config.json and resumed.json with these addresses, and report.json, in the given order."""
+    folder.mkdir()
+    run = msgspec.structs.replace(SETTINGS.run, dir=f"runs/{folder.name}")
+    for second, (name, content) in enumerate(files.items()):
+        path = folder / f"{name}.json"
+        if isinstance(content, dict):
+            path.write_text(json.dumps(content))
+        else:
+            path.write_bytes(written(msgspec.structs.replace(SETTINGS, run=run, stream=content)))
+        os.utime(path, (second, second))
+    return folder
+
+
+async def answered(stream: StreamSection, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """`gvm-stream status` while the run "arithmetic" listens at `stream`."""
+
+    async def answer(allocator: ScriptedAllocator) -> None:
+        for message in (WELCOME, status()):
+            await allocator.receive()
+            allocator.say(message)
+
+    async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
+        nursery.start_soon(answer, allocator)
+        done = await trio.to_thread.run_sync(gvm, "status", *arguments)
+        nursery.cancel_scope.cancel()
+    return done
+
+
+@pytest.mark.parametrize("command", ["status", "top"])
+@pytest.mark.parametrize("file", ["", "config.json", "report.json"])
+def test_a_run_that_has_ended_says_so_with_its_result(
+    command: str, file: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = run_in(tmp_path / "a\x1b", config=local_stream(), report=report(outcome="interrupted", reason="\x1b[2J"))
+    assert main([command, str(folder / file)]) == 0
+    out, err = capsys.readouterr()
+    assert r"run a\u001b has ended: interrupted" in out
+    assert "0.453 after batch 30 (0.333 after 0)" in out
+    assert "--resume" in out
+    assert "\x1b" not in out
+    assert err == ""
+
+
+def test_the_result_as_json_has_the_names_of_a_status(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["status", str(run_in(tmp_path / "a", config=local_stream(), report=report())), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["phase"], found["step"], found["accuracy"][0]) == ("finished", 30, [0, 0.333])
+    assert found.keys() - set(Status.__struct_fields__) == {"reason"}
+
+
+async def test_a_resumed_run_is_asked_at_its_new_address_in_spite_of_its_old_report(tmp_path: Path) -> None:
+    stream = local_stream()
+    folder = run_in(tmp_path / "arithmetic", config=local_stream(), report=report(), resumed=stream)
+    assert "run arithmetic: training" in (await answered(stream, folder)).stdout
+
+
+async def test_another_run_at_the_same_address_is_not_taken_for_this_one(tmp_path: Path) -> None:
+    stream = local_stream()
+    sentence = error_of(await answered(stream, run_in(tmp_path / "killed", config=stream)), 1)
+    assert 'is that of the run "arithmetic", not of "killed"; if the run' in sentence
+    done = await answered(stream, run_in(tmp_path / "copied", report=report(), config=stream))
+    assert "run copied has ended: finished" in done.stdout
+    assert "this is how the run ended last" in done.stderr
+
+
+async def test_a_configuration_file_is_taken_as_the_plain_argument(tmp_path: Path) -> None:
+    stream = local_stream()
+    (tmp_path / "a.toml").write_text(f'model.path = "m"\ndata.train = "t"\nstream.address = "{stream.address}"')
+    assert "run arithmetic: training" in (await answered(stream, tmp_path / "a.toml")).stdout
+
+
+def test_a_folder_that_is_no_run_and_two_ways_to_name_a_run_are_refused(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["status", str(tmp_path)]) == main(["top", str(tmp_path), "--address", "tcp://127.0.0.1:1"]) == 2
+    first, second = capsys.readouterr().err.splitlines()
+    assert "without config.json" in first
+    assert "not both" in second

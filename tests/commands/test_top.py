@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import trio
 
+from gvm_stream.commands import terminal
 from gvm_stream.commands.terminal import PlainConsole
 from gvm_stream.commands.watch.top_view import LATE_S, TopView, picture
 from gvm_stream.config import StreamSection
@@ -68,7 +69,47 @@ def test_a_name_with_control_characters_takes_one_line_and_is_legible(size: tupl
     view.problem = name
     lines = drawn(view, *size, now=NOW + 75)
     assert len(lines) == size[1]
-    assert sum(r"\u001b[2J[red]\nz" in line for line in lines) == 4
+    assert sum(r"\u001b[2J[red]" in line for line in lines) == 4
+
+
+def large_run(second: int) -> Status:
+    last = msgspec.structs.replace(
+        STATS, response_tokens=12_261.2, cut_share=0.125, groups=1024, unsolved_groups=1009, grad_norm=0.000123
+    )
+    name = "gpu-node-" * 20
+    return status(
+        run="qwen2.5-math-7b-" * 9, step=12_345, steps=100_000, version=12_345, seconds=9e5 + second, last_step=last,
+        rollouts=123_456_789 + 1234 * second, expired=12_345, duplicates=123, refused=1234, spool_waiting=1234,
+        spool_bytes=1020 << 20, accuracy=tuple((100 * i, i / 200) for i in range(120)),
+        tokens={"generated": 10**12 + 1_234_567 * second, "trained": 10**12 - 999_999, "zero_signal": 999_999},
+        peers=(peer("producer", name, version=12_345, versions_behind=12, in_flight=10_240, joined_s=9e5),),
+        waits=(Wait(who=f"producer {name}", what="work " * 40, seconds=4000),),
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("size", [*SIZES, (120, 24)])
+def test_long_names_are_cut_and_large_numbers_are_not(size: tuple[int, int]) -> None:
+    lines = drawn(view_of(large_run(0), large_run(1)), *size)
+    assert len(lines) == size[1]
+    assert max(map(len, lines)) <= size[0]
+    shown = ["training, 10 d 10 h", "tokens/s", "1.23 M, 1,234 rollouts/s", "noise/signal", "12345 (-12)", "10,240"]
+    shown += ["1 h 06 min", "999,999", "12,345 expired, 123 reported twice, 1,234 refused"]
+    if size[0] == 120:
+        shown += ["12,261 tokens, 12% cut off", "grad norm 0.000123", "0.996 GiB, 1,234 turns not on disk yet"]
+    assert [words for words in shown if words not in "\n".join(lines)] == []
+
+
+def test_a_line_leaves_out_what_matters_least_until_it_fits() -> None:
+    view = view_of(large_run(0), large_run(1))
+    assert "1009 of 1024 unsolved" in terminal.line(large_run(1), view.rates)
+    short = terminal.line(large_run(1), view.rates, 120)
+    assert len(short) <= 120
+    assert short.endswith("batch 12345/100000  about 73 d 23 h left  1,234,567 tokens/s  reward 0.412  held-out 0.595")
+
+
+def test_numbers_just_below_a_unit_have_no_exponent() -> None:
+    assert [terminal.count(999_999), terminal.count(999_999_999)] == ["999,999", "1 G"]
+    assert [terminal.size(1020), terminal.size(1500 << 30)] == ["0.996 KiB", "1.46 TiB"]
 
 
 @pytest.mark.parametrize("size", SIZES)
@@ -280,7 +321,7 @@ async def test_it_outlives_the_allocator_finds_the_next_one_and_needs_no_colour(
         assert not COLOUR.search(screen.output)
 
 
-LINE = re.compile(r"^ +4 min 12 s +training  batch 3\d/120  version 34 .* held-out 0\.465\n", re.M)
+LINE = re.compile(r"^ +4 min 12 s +training  batch 3\d/120  about .* left .* held-out 0\.465\n", re.M)
 
 
 async def test_without_a_terminal_it_writes_lines() -> None:
@@ -298,3 +339,4 @@ async def test_without_a_terminal_it_writes_lines() -> None:
         assert await process.wait() == 0
         nursery.cancel_scope.cancel()
     assert "\x1b" not in text
+    assert max(map(len, text.splitlines())) <= 120

@@ -10,8 +10,9 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks import gpu_learner, learner, methods
+from benchmarks import frontier, gpu_learner, learner, learning, methods, pretrained
 from benchmarks.completions import Completed
+from tests.support import ROOT
 
 
 @pytest.fixture(autouse=True)
@@ -99,3 +100,55 @@ def test_the_table_of_methods_is_replaced_and_says_what_is_certain(tmp_path: Pat
     methods.write(table, page)
     methods.write(table, page)
     assert page.read_text() == f"before\n{methods.BEGIN}{table}{methods.END}after\n"
+
+
+def published(name: str) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads((ROOT / "benchmarks" / "results" / f"{name}.json").read_text())
+    return found
+
+
+def runs_of(result: dict[str, Any]) -> dict[str, Any]:
+    return {name: row["runs"] for name, row in result["methods"].items()}
+
+
+def leaves(tree: Any, path: str = "") -> dict[str, Any]:
+    if not isinstance(tree, dict | list):
+        return {path: tree}
+    members = tree.items() if isinstance(tree, dict) else enumerate(tree)
+    return {key: leaf for name, member in members for key, leaf in leaves(member, f"{path}/{name}").items()}
+
+
+def assert_same(computed: dict[str, Any], stored: dict[str, Any]) -> None:
+    found, expected = leaves(computed), leaves(stored)
+    assert {key: found.get(key, "missing") for key in expected} == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["frontier", "frontier_ablations", "frontier_letters", "mixture", "mixture_few_hopeless", "selection",
+     "selection_rivals"],
+)  # fmt: skip
+def test_published_costs_of_an_accuracy_follow_from_the_published_curves(name: str) -> None:
+    for result in published(name).get("pools", {"": published(name)}).values():
+        rows, runs = result["methods"], runs_of(result)
+        targets = [float(target) for target in next(iter(rows.values()))["tokens_to"]]
+        bases = [base for row in rows.values() for base in row["fewer_than"]]
+        computed = frontier.compare(runs, targets, result["equal_tokens"], bases)
+        if "seconds_to" in next(iter(rows.values())):
+            timed = {
+                method: {seed: run | {"tokens": run["seconds_at"]} for seed, run in of.items()}
+                for method, of in runs.items()
+            }
+            for method, row in frontier.compare(timed, targets, 0, bases).items():
+                computed[method] |= {"seconds_to": row["tokens_to"], "faster_than": row["fewer_than"]}
+        assert_same(computed, rows)
+
+
+def test_published_accuracies_of_methods_follow_from_the_published_curves() -> None:
+    result = published("methods")
+    assert_same(methods.compare(runs_of(result), result["equal_tokens"]), result["methods"])
+    result = published("pretrained")
+    assert_same(pretrained.compare(runs_of(result))["methods"], result["methods"])
+    result = published("learning")
+    runs = runs_of(result)
+    assert_same(learning.compare(runs, list(runs[learning.BASE]))["methods"], result["methods"])

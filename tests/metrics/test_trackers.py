@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import pty
+import socket
 import sqlite3
 import struct
 import subprocess
@@ -81,6 +84,20 @@ def read_trackio(folder: Path) -> list[tuple[int, float]]:
 READ = {"tensorboard": read_tensorboard, "wandb": read_wandb, "trackio": read_trackio}
 
 
+@pytest.fixture(autouse=True)
+def _offline(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """W&B has no login and no settings of the user, and its server is a port of this test that refuses."""
+    for name in [name for name in os.environ if name.startswith(("WANDB_", "XDG_")) or name == "NETRC"]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("WANDB_BASE_URL", f"http://127.0.0.1:{server.getsockname()[1]}")
+        yield
+
+
 @pytest.mark.parametrize("name", get_args(TrackerName))
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 def test_metrics_are_there_under_their_names_afterwards(
@@ -90,6 +107,31 @@ def test_metrics_are_there_under_their_names_afterwards(
     monkeypatch.setenv("TRACKIO_DIR", str(tmp_path / "trackio"))
     subprocess.run([sys.executable, "-c", WRITE, name, str(tmp_path)], check=True, timeout=60)
     assert READ[name](tmp_path) == [(1, 0.5), (2, 0.25)]
+
+
+def test_wandb_follows_the_users_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("wandb")
+    monkeypatch.setenv("WANDB_MODE", "disabled")
+    subprocess.run([sys.executable, "-c", WRITE, "wandb", str(tmp_path)], check=True, timeout=60)
+    assert not list(tmp_path.glob("wandb/*run-*"))
+
+
+@pytest.mark.parametrize("logged_in", [False, True], ids=["no login", "no server"])
+def test_wandb_online_neither_asks_nor_hangs_but_writes_offline(
+    logged_in: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("wandb")
+    monkeypatch.delenv("WANDB_MODE")
+    monkeypatch.setenv("TERM", "xterm")
+    if logged_in:
+        monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
+        monkeypatch.setenv("WANDB_INIT_TIMEOUT", "3")
+    ours, its = pty.openpty()
+    with open(ours, "rb", buffering=0) as screen, open(its, "wb") as terminal:
+        command = [sys.executable, "-c", WRITE, "wandb", str(tmp_path)]
+        subprocess.run(command, stdin=terminal, stderr=terminal, check=True, timeout=60)
+        assert b"W&B writes offline" in screen.read(65536)
+    assert read_wandb(tmp_path) == [(1, 0.5), (2, 0.25)]
 
 
 def test_none_is_fine(tmp_path: Path) -> None:

@@ -14,6 +14,13 @@ from typing import Any
 
 import pytest
 
+BACKGROUND = "getComputedStyle(document.body).backgroundColor"
+SMALLEST_TEXT = "Math.min(...[...document.querySelectorAll('svg text')].map(e => e.getBoundingClientRect().height))"
+OUTSIDE = """[...document.querySelectorAll('svg text')].filter(e => {
+  const text = e.getBoundingClientRect(), svg = e.closest('svg').getBoundingClientRect();
+  return text.left < svg.left || text.right > svg.right || text.top < svg.top || text.bottom > svg.bottom;
+}).map(e => e.textContent)"""
+
 
 class Page:
     """One tab. `requests` and `complaints` grow while it is driven."""
@@ -99,3 +106,22 @@ def browser(profile: Path) -> Iterator[Page]:
         process.wait()
         os.close(command_write)
         os.close(answer_read)
+
+
+def check_looks(path: Path, profile: Path) -> str:
+    """Check that a page is legible and fetches nothing, in light and dark on desks and phones. Return its text."""
+    looks = {}
+    with browser(profile) as page:
+        for width in (1280, 360):
+            for dark in (False, True):
+                page.open(path, width=width, dark=dark)
+                looks[width, dark] = page.screenshot(), page.evaluate(BACKGROUND)
+                assert page.evaluate("document.documentElement.scrollWidth") == width
+                assert page.evaluate(SMALLEST_TEXT) >= 10
+                assert page.evaluate(OUTSIDE) == []
+        assert set(page.requests) == {path.as_uri()}
+        assert page.complaints == []
+        text: str = page.evaluate("document.body.innerText")
+    assert looks[1280, False][1] == looks[360, False][1] != looks[1280, True][1]
+    assert len({png for png, _ in looks.values()}) == 4
+    return text

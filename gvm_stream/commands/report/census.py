@@ -44,4 +44,6 @@ def _calibration(rows: list[dict[str, float]]) -> Chart:
     errors = [Z95 * math.sqrt(row["expected"] * (1 - row["expected"]) / row["rollouts"]) for row in rows]
     series = [Series("observed", [row["observed"] for row in rows], errors), Series("expected", expected)]
     note = "Share of accepted rollouts. Above the diagonal, the policy learns faster than the estimates follow."
-    return line_chart("Calibration", "acceptance rate expected before the visit", expected, series, note=note)
+    return line_chart(
+        "Calibration", "acceptance rate expected before the visit", expected, series, note=note, shares=True
+    )

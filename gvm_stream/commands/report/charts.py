@@ -15,6 +15,7 @@ from xml.etree import ElementTree
 from markupsafe import Markup
 
 from gvm_stream.commands.terminal import count
+from gvm_stream.errors import plain
 
 WIDTH, HEIGHT = 360, 200
 LEFT, RIGHT, TOP, BOTTOM = 58, 16, 10, 36
@@ -68,6 +69,14 @@ class Axis:
         return self.start + (value - low) / (high - low) * (self.end - self.start)
 
 
+Curves = Sequence[tuple[Sequence[float], Series]]
+"""Series, each with its values of x."""
+
+
+def unmeasured(title: str, note: str = "Nothing was measured.") -> Chart:
+    return Chart(title, Markup(), note)
+
+
 def line_chart(
     title: str,
     x_label: str,
@@ -77,32 +86,62 @@ def line_chart(
     include: Sequence[float] = (),
     note: str = "",
     doubling: bool = False,
+    shares: bool = False,
 ) -> Chart:
     """Return a chart of curves over common values x [N], with y [N] each. NaN is a gap. The range of the y axis
-    includes the values in `include`. With `doubling`, x must be two or more powers of 2, which are drawn at equal
-    distances."""
+    includes the values in `include`. It goes below 0, or for `shares` above 1, only if a value does. With `doubling`,
+    x must be two or more powers of 2, which are drawn at equal distances."""
     x, series, group = _thinned(x, series)
     if not any(math.isfinite(y) for curve in series for y in curve.y):
-        return Chart(title, Markup(), note="Nothing was measured.")
-    values = [*include, *(end for curve in series for end in _ends(curve))]
-    if doubling:
-        across = Axis(min(x), max(x), LEFT, WIDTH - RIGHT, x, doubling=True)
-    else:
-        across = _axis(min(x), max(x), LEFT, WIDTH - RIGHT, whole=all(map(float.is_integer, map(float, x))))
-    up = _axis(min(values), max(values), HEIGHT - BOTTOM, TOP)
-    svg = _canvas(title, f"{', '.join(s.label for s in series)} over {x_label}", across, up, x_label)
-    for index, curve in enumerate(series):
-        _draw(svg, index, x, curve, across, up, x_label)
+        return unmeasured(title)
+    svg, _ = _lines(title, x_label, [(x, curve) for curve in series], include, doubling=doubling, shares=shares)
     if group > 1:
         note = f"{note} A point is the mean of {group}.".strip()
     return Chart(
         title,
-        Markup(ElementTree.tostring(svg, encoding="unicode")),
+        _markup(svg),
         note,
         [s.label for s in series] if len(series) > 1 else (),
         [x_label, *(s.label for s in series)],
-        [[text(x[i]), *(_with_error(s, i) for s in series)] for i in range(0, len(x), math.ceil(len(x) / MAX_ROWS))],
+        [[text(x[i]), *(_with_error(s, i) for s in series)] for i in _rows(x)],
     )
+
+
+def curves_chart(title: str, x_label: str, curves: Curves, *, level: float | None, note: str) -> Chart:
+    """Return a chart of shares that were measured at different values of x, with a dashed line at `level`."""
+    thinned = [_thinned(x, [series]) for x, series in curves]
+    curves = [(x, series) for x, (series,), _ in thinned]
+    svg, up = _lines(title, x_label, curves, () if level is None else (level,), doubling=False, shares=True)
+    if level is not None:
+        _add(svg, "line", "level", x1=LEFT, x2=WIDTH - RIGHT, y1=up(level), y2=up(level))
+    rows = [[series.label, text(x[i]), _with_error(series, i)] for x, series in curves for i in _rows(x)]
+    return Chart(title, _markup(svg), note, [series.label for _, series in curves], ["curve", x_label, "value"], rows)
+
+
+def _lines(
+    title: str, x_label: str, curves: Curves, include: Sequence[float], *, doubling: bool, shares: bool
+) -> tuple[ElementTree.Element, Axis]:
+    """Return the picture of curves, and its y axis."""
+    xs = sorted({float(value) for x, _ in curves for value in x})
+    if doubling:
+        across = Axis(xs[0], xs[-1], LEFT, WIDTH - RIGHT, xs, doubling=True)
+    else:
+        across = _axis(xs, LEFT, WIDTH - RIGHT, whole=all(map(float.is_integer, xs)))
+    values = [*include, *(y for _, curve in curves for y in curve.y if math.isfinite(y))]
+    bars = [end for _, curve in curves for end in _ends(curve)]
+    up = _axis(values, HEIGHT - BOTTOM, TOP, bars=bars, shares=shares)
+    svg = _canvas(title, f"{', '.join(curve.label for _, curve in curves)} over {x_label}", across, up, x_label)
+    for index, (x, curve) in enumerate(curves):
+        _draw(svg, index, x, curve, across, up, x_label)
+    return svg, up
+
+
+def _rows(x: Sequence[float]) -> range:
+    return range(0, len(x), math.ceil(len(x) / MAX_ROWS))
+
+
+def _markup(svg: ElementTree.Element) -> Markup:
+    return Markup(plain(ElementTree.tostring(svg, encoding="unicode")))
 
 
 @dataclass(frozen=True)
@@ -121,9 +160,9 @@ def bar_chart(
     """Return a chart with a bar from `low` to `high` for each bin. The bins must be in ascending order without gaps."""
     heights = [b.height for b in bins if math.isfinite(b.height)]
     if not heights:
-        return Chart(title, Markup(), note="Nothing was measured.")
-    across = _axis(bins[0].low, bins[-1].high, LEFT, WIDTH - RIGHT)
-    up = _axis(0.0, max(heights), HEIGHT - BOTTOM, TOP)
+        return unmeasured(title)
+    across = _axis([bins[0].low, bins[-1].high], LEFT, WIDTH - RIGHT)
+    up = _axis([0.0, *heights], HEIGHT - BOTTOM, TOP)
     svg = _canvas(title, f"{label} over {x_label}", across, up, x_label)
     for b in bins:
         if math.isfinite(b.height):
@@ -131,7 +170,7 @@ def bar_chart(
             bar = _add(svg, "rect", "bar", x=left, y=up(b.height), width=width, height=up(0) - up(b.height), rx=2)
             _add(bar, "title").text = f"{text(b.low)} to {text(b.high)}: {text(b.height)} {label}"
     rows = [[f"{text(b.low)} to {text(b.high)}", *b.cells] for b in bins]
-    return Chart(title, Markup(ElementTree.tostring(svg, encoding="unicode")), note, (), [x_label, *header], rows)
+    return Chart(title, _markup(svg), note, (), [x_label, *header], rows)
 
 
 def text(value: float) -> str:
@@ -157,10 +196,23 @@ def ticks(low: float, high: float, *, about: int = 5, whole: bool = False) -> li
     return [i * step for i in range(first, last + 1)]
 
 
-def _axis(low: float, high: float, start: float, end: float, *, whole: bool = False) -> Axis:
-    if high - low <= 1e-9 * max(abs(low), abs(high)):  # all values are equal, so they are put in the middle
+def _axis(
+    values: Sequence[float],
+    start: float,
+    end: float,
+    *,
+    bars: Sequence[float] = (),
+    whole: bool = False,
+    shares: bool = False,
+) -> Axis:
+    """Return an axis for `values` and the ends of their error `bars`. Only values take it below 0, or above 1 if they
+    are `shares`."""
+    floor = 0.0 if min(values) >= 0 else -math.inf
+    ceiling = 1.0 if shares and max(values) <= 1 else math.inf
+    low, high = max(floor, min([*values, *bars])), min(ceiling, max([*values, *bars]))
+    if high - low <= 1e-9 * max(abs(low), abs(high)):  # all values are equal
         margin = abs(low) / 10 or 0.5
-        low, high = low - margin, high + margin
+        low, high = max(floor, low - margin), min(ceiling, high + margin)
     marks = ticks(low, high, whole=whole)
     return Axis(marks[0], marks[-1], start, end, marks)
 
@@ -183,7 +235,7 @@ def _thinned(x: Sequence[float], series: Sequence[Series]) -> tuple[Sequence[flo
 
 
 def _canvas(title: str, description: str, across: Axis, up: Axis, x_label: str) -> ElementTree.Element:
-    svg = ElementTree.Element("svg", {"viewBox": f"0 0 {WIDTH} {HEIGHT}", "role": "img", "aria-label": title})
+    svg = ElementTree.Element("svg", {"viewBox": f"0 0 {WIDTH} {HEIGHT}", "role": "img", "aria-label": plain(title)})
     _add(svg, "desc").text = description
     for value in up.ticks:
         _add(svg, "line", "grid", x1=LEFT, x2=WIDTH - RIGHT, y1=up(value), y2=up(value))
@@ -196,9 +248,9 @@ def _canvas(title: str, description: str, across: Axis, up: Axis, x_label: str) 
 
 
 def _ends(curve: Series) -> list[float]:
-    """Return all values that the picture must include: those of the curve, and the ends of its error bars."""
+    """Return the ends of the error bars of a curve."""
     bars = [end for y, e in zip(curve.y, curve.error, strict=True) for end in (y - e, y + e)] if curve.error else []
-    return [end for end in (*curve.y, *bars) if math.isfinite(end)]
+    return [end for end in bars if math.isfinite(end)]
 
 
 def _draw(
@@ -209,7 +261,7 @@ def _draw(
     few = len(points) <= FEW_POINTS
     for px, _, i in points:
         if few and curve.error and math.isfinite(curve.error[i]):
-            low, high = up(curve.y[i] - curve.error[i]), up(curve.y[i] + curve.error[i])
+            low, high = up(max(up.low, curve.y[i] - curve.error[i])), up(min(up.high, curve.y[i] + curve.error[i]))
             _add(svg, "line", f"error {colour}", x1=px, x2=px, y1=low, y2=high)
     path = "".join(
         f"{'L' if n and points[n - 1][2] == i - 1 else 'M'}{px:.1f} {py:.1f}" for n, (px, py, i) in enumerate(points)

@@ -9,7 +9,7 @@ from typing import Any
 
 import jinja2
 import msgspec
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.rollout_log import FOLDER, read_samples
@@ -17,11 +17,12 @@ from gvm_stream.commands.report import charts
 from gvm_stream.commands.report.census import census_charts
 from gvm_stream.commands.report.charts import Chart, ChartBin, Series
 from gvm_stream.commands.report.objective import POINTS, implied
+from gvm_stream.commands.report.template import fill
 from gvm_stream.commands.report.verdicts import Z95, verdicts
 from gvm_stream.commands.rollouts import ShownRollout, decoded, lines
 from gvm_stream.commands.terminal import count, duration, share
 from gvm_stream.config import Config
-from gvm_stream.errors import DataError, ModelError, plain
+from gvm_stream.errors import DataError, GvmStreamError
 from gvm_stream.rewards import MAX_PARTS
 
 ENDS = {
@@ -32,22 +33,31 @@ ENDS = {
     "duplicates": "outcomes reported twice",
 }
 """Labels of the ways in which an attempt can end other than with a scored rollout."""
-
-
+DAMAGED = (
+    msgspec.ValidationError,
+    jinja2.UndefinedError,
+    LookupError,
+    TypeError,
+    ValueError,
+    AttributeError,
+    ArithmeticError,
+)
+"""What a report causes whose values are missing or of other types."""
 MAX_CHARACTERS = 4000
 """Length of a text above which the page leaves out its middle."""
 
 
 def render(report: dict[str, Any], name: str, run: Path | None = None) -> str:
     """Return the page of the run `name` in the directory `run`, or in the one that it was made in. Raise DataError if
-    the report is from another version of gvm-stream."""
+    the report is damaged or from another version of gvm-stream."""
     try:
         config = msgspec.convert(report["config"], Config)
-        return _template().render(
-            name=plain(name),
+        return fill(
+            "report/page.html",
+            name=name,
             report=report,
             tiles=_tiles(report),
-            verdicts=verdicts(report),
+            conclusions=verdicts(report),
             curves=_curves(report),
             tokens=_tokens(report),
             census=census_charts(report),
@@ -58,19 +68,9 @@ def render(report: dict[str, Any], name: str, run: Path | None = None) -> str:
             settings=_settings(report["config"]),
             environment=_flat(report["environment"]),
         )
-    except (msgspec.ValidationError, KeyError) as error:
+    except DAMAGED as error:
         what = f"there is no {error}" if isinstance(error, KeyError) else str(error)
-        raise DataError(f"report.json of {name} is of another version of gvm-stream: {what}") from error
-
-
-def _template() -> jinja2.Template:
-    return jinja2.Environment(
-        loader=jinja2.PackageLoader("gvm_stream.commands.report", "."),
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-    ).get_template("page.html")
+        raise DataError(f"report.json of {name} is of another version of gvm-stream, or damaged: {what}") from error
 
 
 def _tiles(report: dict[str, Any]) -> list[tuple[str, str, str]]:
@@ -83,7 +83,7 @@ def _tiles(report: dict[str, Any]) -> list[tuple[str, str, str]]:
             share(accuracies[-1]) if accuracies else "-",
             f"from {share(accuracies[0])}" if len(accuracies) > 1 else "",
         ),
-        ("batches", f"{report['steps']:,}", f"of {report['steps_planned']:,}"),
+        ("batches", f"{report['steps']:,}", f"of {report['steps_planned']:,}" * (report["outcome"] != "finished")),
         ("tokens", count(report["tokens"]["generated"]), f"{count(report['rollouts'])} rollouts"),
         ("time", duration(report["seconds"]), f"{count(per_second)} tokens/s" if per_second else ""),
     ]
@@ -97,6 +97,7 @@ def _curves(report: dict[str, Any]) -> list[Chart]:
         _column(steps, "stats", "noise", key) for key in ("variance", "signal", "standard_error")
     )
     measured = [i for i, value in enumerate(variance) if math.isfinite(value)]
+    variance = [max(value, 0.0) for value in variance]  # noise can take an unbiased estimate below 0
     measured_batch = [batch[i] for i in measured]
 
     def curve(title: str, *series: tuple[str, str], **options: Any) -> Chart:  # noqa: ANN401
@@ -107,9 +108,11 @@ def _curves(report: dict[str, Any]) -> list[Chart]:
         charts.line_chart(
             "Held-out accuracy by tokens", "tokens generated for training",
             [row["generated"] - row["evaluation"] for row in evaluations], accuracy,
-            note="Bars: 95 % intervals. Tokens of evaluations are left out.",
+            note="Bars: 95 % intervals. Tokens of evaluations are left out.", shares=True,
         ),
-        charts.line_chart("Held-out accuracy by updates", "batches", _column(evaluations, "step"), accuracy),
+        charts.line_chart(
+            "Held-out accuracy by updates", "batches", _column(evaluations, "step"), accuracy, shares=True
+        ),
         _pass_at_k(evaluations),
         *(_pass_at_k(evaluations, name) for name in _sets(evaluations)),
         curve("Training reward", ("mean reward", "reward_mean")),
@@ -122,7 +125,7 @@ def _curves(report: dict[str, Any]) -> list[Chart]:
         ),
         curve("Loss", ("loss", "loss")),
         curve("Gradient norm", ("norm", "grad_norm"), note="Before clipping."),
-        curve("Effective sample size", ("share", "effective_sample_size"), note="1 is on-policy."),
+        curve("Effective sample size", ("share", "effective_sample_size"), note="1 is on-policy.", shares=True),
         curve("Mismatch", ("nats", "mismatch"), note="Mean |log-prob of the learner - log-prob at sampling|."),
         curve("Lag", ("mean", "mean_lag"), ("most", "max_lag"), note="Batches, by the oldest token."),
         charts.line_chart(
@@ -143,7 +146,7 @@ def _reward_parts(batch: list[float], steps: list[dict[str, Any]]) -> list[Chart
     parts = [row.get("parts", {}) for row in steps]
     return [
         charts.line_chart(
-            f"Reward: {plain(name)}",
+            f"Reward: {name}",
             "batches",
             batch,
             [Series("mean", [float(of.get(name, math.nan)) for of in parts])],
@@ -176,7 +179,7 @@ def _pass_at_k(evaluations: list[dict[str, Any]], name: str = "") -> Chart:
     shown = [measured[0], measured[-1]] if len(measured) > 1 else measured
     samples = sorted({int(k) for row in shown for k in row["pass_at_k"]})
     if len(samples) < 2:
-        return Chart(title, Markup(), "Not measured: it takes two samples of a prompt or more (eval.samples).")
+        return charts.unmeasured(title, "Not measured: it takes two samples of a prompt or more (eval.samples).")
     curves = [
         Series(
             f"after {row['step']:,} batches" if row["step"] else "before training",
@@ -186,7 +189,7 @@ def _pass_at_k(evaluations: list[dict[str, Any]], name: str = "") -> Chart:
         for row in shown
     ]
     note = "Chance that one of k samples of a prompt succeeds. Bars: 95 % intervals."
-    return charts.line_chart(title, "k, samples of a prompt", samples, curves, note=note, doubling=True)
+    return charts.line_chart(title, "k, samples of a prompt", samples, curves, note=note, doubling=True, shares=True)
 
 
 def _entropy(batch: list[int], steps: list[dict[str, Any]]) -> Chart:
@@ -199,17 +202,18 @@ def _entropy(batch: list[int], steps: list[dict[str, Any]]) -> Chart:
 def _responses(batch: list[int], steps: list[dict[str, Any]], title: str, label: str, key: str, note: str) -> Chart:
     """Return the chart of a figure about responses. It was not measured in batches without their mean length."""
     values = [row["stats"][key] if row["stats"].get("response_tokens") else math.nan for row in steps]
-    return charts.line_chart(title, "batches", batch, [Series(label, values)], include=(0.0,), note=note)
+    series = [Series(label, values)]
+    return charts.line_chart(title, "batches", batch, series, include=(0.0,), note=note, shares=label == "share")
 
 
 def _samples(run: Path, config: Config) -> dict[str, Any]:
     """Return the kept rollouts of each evaluation, as (title, rows), and why there are none if that is so."""
-    if not (run / FOLDER).is_dir():
-        return {"samples": [], "no_samples": "Not kept: by an earlier version, or because of run.rollouts_mib = 0."}
     try:
+        if not (run / FOLDER).is_dir():
+            return {"samples": [], "no_samples": "Not kept: by an earlier version, or because of run.rollouts_mib = 0."}
         rounds = [found for found in read_samples(run) if found.evaluation]
         rollouts = iter(decoded(run, config, [(found, sample) for found in rounds for sample in found.samples]))
-    except (DataError, ModelError) as error:
+    except (GvmStreamError, OSError) as error:
         return {"samples": [], "no_samples": str(error)}
     samples = [
         (
@@ -221,9 +225,10 @@ def _samples(run: Path, config: Config) -> dict[str, Any]:
     return {"samples": samples, "no_samples": "There was no evaluation."}
 
 
-def _cells(rollout: ShownRollout) -> tuple[str, ...]:
+def _cells(rollout: ShownRollout) -> tuple[Markup, ...]:
+    """Return the texts of a rollout, which keep their line breaks."""
     texts = rollout.question, rollout.answer, rollout.response or "", f"{rollout.verdict}, {rollout.length}"
-    return tuple("\n".join(lines(_shortened(text))) for text in texts)
+    return tuple(escape("\n".join(lines(_shortened(text)))) for text in texts)
 
 
 def _shortened(text: str) -> str:
@@ -279,7 +284,7 @@ def _difficulty(report: dict[str, Any]) -> Chart:
 def _objective(report: dict[str, Any], config: Config) -> Chart:
     values, text = implied(config, report["allocation"]["design"])
     if not values:
-        return Chart("Implied objective", Markup(), text)
+        return charts.unmeasured("Implied objective", text)
     return charts.line_chart(
         "Implied objective",
         "acceptance rate of a prompt",

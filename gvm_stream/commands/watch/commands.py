@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gvm_stream.errors import ConfigError, plain
+from gvm_stream.commands.report.file import REPORT, SETTINGS
+from gvm_stream.errors import ConfigError, StreamError, plain
 
 if TYPE_CHECKING:
     from gvm_stream.config import StreamSection
@@ -27,6 +29,7 @@ def add_top_command(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("run", nargs="?", type=Path, metavar="RUN", help="directory of a run, or a configuration file")
     parser.add_argument(
         "--config", type=Path, metavar="FILE", help="configuration file: TOML, or config.json of the run"
     )
@@ -38,25 +41,81 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _status(options: argparse.Namespace, overrides: list[str]) -> int:
-    stream = stream_of(options.config, options.address, overrides)
-    import msgspec
-
+    from gvm_stream.commands.watch.directory import has_ended
     from gvm_stream.commands.watch.status import fetch_status, show_status
 
-    status = fetch_status(stream)
+    folder = _folder(options)
+    if folder and has_ended(folder):
+        return _show_result(folder, as_json=options.json)
+    stream, run = _allocator_of(options, folder, overrides)
+    try:
+        status = fetch_status(stream, run)
+    except StreamError as error:
+        if folder is None:
+            raise
+        if not os.path.exists(folder / REPORT):
+            raise StreamError(
+                f"{error}; if the run in {folder} was killed, continue it with gvm-stream run --resume {folder}"
+            ) from error
+        sys.stderr.write(f"{error}; this is how the run ended last\n")
+        return _show_result(folder, as_json=options.json)
     if options.json:
-        sys.stdout.write(plain(msgspec.json.encode(status).decode()) + "\n")
+        _write_json(status)
     else:
         show_status(status)
     return 0
 
 
 def _top(options: argparse.Namespace, overrides: list[str]) -> int:
-    stream = stream_of(options.config, options.address, overrides)
+    from gvm_stream.commands.watch.directory import has_ended
     from gvm_stream.commands.watch.top import watch
 
-    watch(stream)
+    folder = _folder(options)
+    if folder and has_ended(folder):
+        return _show_result(folder, as_json=False)
+    watch(*_allocator_of(options, folder, overrides))
     return 0
+
+
+def _folder(options: argparse.Namespace) -> Path | None:
+    """Return the directory of the run, if the options name it or if RUN is one of its files."""
+    given = {"RUN": options.run, "--config": options.config, "--address": options.address}
+    names = [f"{name} {value}" for name, value in given.items() if value is not None]
+    if len(names) > 1:
+        raise ConfigError(f"give either {names[0]} or {names[1]}, not both")
+    path: Path | None = options.run or options.config
+    if path is None or os.path.isdir(path):
+        return path
+    return path.parent if options.run and path.name in (REPORT, *SETTINGS) else None
+
+
+def _allocator_of(options: argparse.Namespace, folder: Path | None, overrides: list[str]) -> tuple[StreamSection, str]:
+    """Return how to reach the allocator, and the name that its run must have, if that is known."""
+    from gvm_stream.commands.watch.directory import settings_file
+    from gvm_stream.config.file import load_config
+
+    if folder is None:
+        return stream_of(options.run or options.config, options.address, overrides), ""
+    settings = settings_file(folder)
+    config = load_config(settings if os.path.exists(settings) else folder, overrides)
+    return config.stream, Path(config.run.dir).name
+
+
+def _show_result(folder: Path, *, as_json: bool) -> int:
+    from gvm_stream.commands.terminal import PlainConsole
+    from gvm_stream.commands.watch.directory import picture, result_of
+
+    if as_json:
+        _write_json(result_of(folder))
+    else:
+        PlainConsole().print(picture(result_of(folder), folder))
+    return 0
+
+
+def _write_json(content: object) -> None:
+    import msgspec
+
+    sys.stdout.write(plain(msgspec.json.encode(content).decode()) + "\n")
 
 
 def stream_of(config: Path | None, address: str | None, overrides: list[str]) -> StreamSection:

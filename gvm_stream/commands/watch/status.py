@@ -23,25 +23,28 @@ PATIENCE_S = 5.0
 """Seconds after which an allocator that has not answered is considered absent or stuck."""
 
 
-def fetch_status(stream: StreamSection) -> Status:
-    """Ask the allocator once and return its status. Raise StreamError if it does not answer within `TIMEOUT_S`."""
+def fetch_status(stream: StreamSection, run: str = "") -> Status:
+    """Ask the allocator once and return its status. Raise StreamError as `ask` does."""
     answers: list[Status] = []
-    run_process(partial(_fetch, stream, answers))
+    run_process(partial(_fetch, stream, run, answers))
     return answers[0]
 
 
-async def _fetch(stream: StreamSection, answers: list[Status]) -> None:
+async def _fetch(stream: StreamSection, run: str, answers: list[Status]) -> None:
     async with open_link(
         stream, role="observer", name=observer("status"), shared_config={}, timeout_s=PATIENCE_S
     ) as link:
-        answers.append(await ask(link, stream.address))
+        answers.append(await ask(link, stream.address, run))
 
 
-async def ask(link: Link, address: str) -> Status:
+async def ask(link: Link, address: str, run: str = "") -> Status:
     """Return the status that the allocator sends over an observer's link. Raise StreamError if it does not answer
-    within `TIMEOUT_S`."""
+    within `PATIENCE_S`, or if `run` is given and its run has another name."""
     with trio.move_on_after(PATIENCE_S):
-        return await link.status()
+        status = await link.status()
+        if run and status.run != run:
+            raise StreamError(f'the allocator at {address} is that of the run "{status.run}", not of "{run}"')
+        return status
     raise StreamError(f"the allocator at {address} has not said how the run is within {PATIENCE_S:g} s")
 
 

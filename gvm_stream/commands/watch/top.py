@@ -24,7 +24,7 @@ from rich.live import Live
 
 from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.status import PATIENCE_S, ask, observer
-from gvm_stream.commands.watch.top_view import TopView, picture
+from gvm_stream.commands.watch.top_view import WIDE, TopView, picture
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError, WireError
 from gvm_stream.process import leaf_error, run_process, set_on_signal
@@ -35,10 +35,10 @@ LINE_INTERVAL_S = 5.0
 """Seconds between two lines if there is no terminal."""
 
 
-def watch(stream: StreamSection) -> None:
-    """Show the run until the user quits."""
+def watch(stream: StreamSection, run: str = "") -> None:
+    """Show the run until the user quits. If its name `run` is given, no other run at the same address is shown."""
     console = terminal.PlainConsole()
-    run_process(partial(_watch, stream, TopView(stream.address), console))
+    run_process(partial(_watch, stream, TopView(stream.address, run), console))
 
 
 async def _watch(stream: StreamSection, view: TopView, console: Console) -> None:
@@ -74,7 +74,7 @@ async def _lines(stream: StreamSection, view: TopView, console: Console) -> None
         await trio.sleep(INTERVAL_S)
         while True:
             complaint = view.complaint(time.time())
-            text = terminal.line(view.status, view.rates) if view.status and not complaint else complaint
+            text = terminal.line(view.status, view.rates, WIDE) if view.status and not complaint else complaint
             console.print(text, soft_wrap=True)
             await trio.sleep(LINE_INTERVAL_S)
 
@@ -86,7 +86,7 @@ async def _ask_for_ever(stream: StreamSection, view: TopView) -> None:
                 stream, role="observer", name=observer("top"), shared_config={}, timeout_s=PATIENCE_S
             ) as link:
                 while True:
-                    view.saw(await ask(link, stream.address), time.time())
+                    view.saw(await ask(link, stream.address, view.run), time.time())
                     await trio.sleep(INTERVAL_S)
         except* (StreamError, WireError) as group:
             view.problem = str(leaf_error(group))

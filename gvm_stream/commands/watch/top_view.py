@@ -6,6 +6,7 @@ from __future__ import annotations
 import math
 import time
 
+from rich.cells import cell_len
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Table
@@ -20,7 +21,8 @@ LATE_S = 3.0
 """Age in seconds from which on the last answer is called old."""
 WIDE = 120
 """Number of columns from which on the tokens are shown beside the figures."""
-FIGURE_ROWS, FIGURE_COLUMNS = 8, 78
+BESIDE_BARS = 32
+"""Number of columns that the tokens need beside the figures, without their bars."""
 TREND = 8
 """Width of the curve of the prompts in each state."""
 
@@ -46,8 +48,8 @@ oldest       since the rollout that has been slowest made its last token; silent
 class TopView:
     """The known state of the run, and the user's choices of what to show."""
 
-    def __init__(self, address: str) -> None:
-        self.address = address
+    def __init__(self, address: str, run: str = "") -> None:
+        self.address, self.run = address, run
         self.status: Status | None = None
         self.answered_at = -math.inf
         """Time of the last answer, by the clock of `time.time`."""
@@ -99,26 +101,30 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
     """Return the whole screen, in `width` columns and `height` rows. Processes and waits get the rows that the other
     parts leave."""
     problem = view.complaint(now) or (view.status.diagnosis if view.status else "")
-    complaint = Text(plain(problem), "bold red", no_wrap=True, overflow="ellipsis")
+    complaint = terminal.one_line(problem, "bold red")
     if view.help:
         return Group(Text("gvm-stream top", "bold"), "", Text(HELP))
     if view.status is None:
         return Group(Text("gvm-stream top", "bold"), complaint, *[""] * (height - 3), _keys(view))
     status = view.status
     wide = width >= WIDE
-    dispositions = terminal.fates(status, bar=min(20, width - FIGURE_COLUMNS - 32) if wide else 20)
-    rows = max(FIGURE_ROWS, dispositions.row_count) if wide else FIGURE_ROWS + dispositions.row_count
-    census = _census(view, status)
-    rows += len(census)
+    table = _learning(view, status)
+    taken = sum(max(cell_len(str(cell)) for cell in column.cells) + 2 for column in table.columns) - 2
+    dispositions = terminal.fates(status, bar=min(20, width - taken - BESIDE_BARS) if wide else 20)
+    rows = max(table.row_count, dispositions.row_count) if wide else table.row_count + dispositions.row_count
+    lines = [*_census(view, status), _books(status)]
+    rows += len(lines)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
     waits = min(len(status.waits), max(1, left - len(status.peers), left // 2))
     room = max(1, left - waits)
     peers = sorted(status.peers, key=list(terminal.SORTS.values())[view.order])
     shown = peers if len(peers) <= room else peers[: room - 1]
     spare = max(0, left - waits - min(len(peers), room))
-    tokens: list[RenderableType] = [figures(view, status), dispositions]
+    tokens: list[RenderableType] = [table, dispositions]
     if wide:
         side_by_side = Table.grid(padding=(0, 4))
+        side_by_side.add_column()
+        side_by_side.add_column(no_wrap=True)
         side_by_side.add_row(*tokens)
         tokens = [side_by_side]
     elif spare > 1:
@@ -128,7 +134,7 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
     return Group(
         *title(status, width),
         complaint,
-        *census,
+        *lines,
         *tokens,
         *[""] * min(spare, 1),
         terminal.processes(shown),
@@ -142,55 +148,74 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
 
 def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
     """Return two rows with the name of the run and its progress."""
-    name = Text.assemble((plain(f"run {status.run}"), "bold"), f"  {status.phase}, {terminal.duration(status.seconds)}")
+    name = Table.grid(padding=(0, 2))
+    name.add_row(
+        terminal.one_line(f"run {status.run}", "bold"),
+        terminal.one_line(f"{status.phase}, {terminal.duration(status.seconds)}"),
+    )
     progress = Table.grid(padding=(0, 2))
     left = terminal.left(status)
     progress.add_row(
         ProgressBar(total=status.steps, completed=status.step, width=width // 3),
-        f"batch {status.step} of {status.steps}" + (f", {left}" if left else ""),
+        terminal.one_line(f"batch {status.step} of {status.steps}" + (f", {left}" if left else "")),
     )
     return name, progress
 
 
-def figures(view: TopView, status: Status) -> Table:
-    """Return a table of `FIGURE_ROWS` rows with up to `FIGURE_COLUMNS` columns."""
+def figures(view: TopView, status: Status) -> RenderableType:
+    """Return the figures of a run, in eight rows."""
+    return Group(_learning(view, status), _books(status))
+
+
+def _learning(view: TopView, status: Status) -> Table:
     n, last, noise = terminal.number, status.last_step, view.noise
     table = Table.grid(padding=(0, 2))
-    for column in range(4):
-        table.add_column(style="dim" if column % 2 == 0 else "", no_wrap=True)
-    table.add_row(
-        "tokens/s", "{:,.0f}, {:,.1f} rollouts/s".format(*view.rates.per_second) if view.rates.per_second else "...",
+    for _ in range(2):
+        table.add_column(style="dim", no_wrap=True)
+        table.add_column()
+
+    def add_row(*cells: str) -> None:
+        table.add_row(*map(terminal.one_line, cells))
+
+    tokens, rollouts = view.rates.per_second or (0, 0)
+    speed = f"{terminal.count(tokens)}, {rollouts:,.{int(rollouts < 100)}f} rollouts/s"
+    add_row(
+        "tokens/s", speed if view.rates.per_second else "...",
         "policy", f"version {status.version}" if status.version >= 0 else "not published yet",
     )  # fmt: skip
-    table.add_row(
+    add_row(
         "reward", terminal.share(last.reward_mean if last else None),
         "no signal", f"{last.zero_signal_groups} of {last.groups} groups" if last else terminal.UNKNOWN,
     )  # fmt: skip
-    table.add_row(
+    add_row(
         "length", terminal.responses(last.response_tokens, last.cut_share) if last else terminal.UNKNOWN,
         "unsolved", f"{last.unsolved_groups} of {last.groups} groups" if last else terminal.UNKNOWN,
     )  # fmt: skip
-    table.add_row(
+    add_row(
         "lag", f"{last.mean_lag:.2f}, most {last.max_lag} of {status.max_lag}" if last else terminal.UNKNOWN,
         "ESS", f"{n(last.effective_sample_size)}, mismatch {n(last.mismatch, 2)}" if last else terminal.UNKNOWN,
     )  # fmt: skip
     ratio = noise.variance / noise.signal if noise and noise.signal > 0 else None
-    table.add_row(
+    add_row(
         "variance", f"{n(noise.variance if noise else None)} {terminal.sparkline(view.variances, 8)}",
-        "noise/signal", f"{n(ratio)}, gradient norm {n(last.grad_norm if last else None)}",
+        "noise/signal", f"{n(ratio)}, grad norm {n(last.grad_norm if last else None)}",
     )  # fmt: skip
-    table.add_row(
+    add_row(
         "gain", terminal.gain(status),
         "price", f"{n(status.price)} per token",
     )  # fmt: skip
-    table.add_row(
+    add_row(
         "held-out", f"{terminal.share(status.accuracy[-1][1])} after batch {status.accuracy[-1][0]}"
         if status.accuracy else "not measured yet",
         "curve", terminal.sparkline([value for _, value in status.accuracy], 24),
     )  # fmt: skip
-    account = Text(terminal.account(status), "" if status.conserved else "bold red")
-    table.add_row("spool", spool(status), "account", account)
     return table
+
+
+def _books(status: Status) -> Text:
+    account = terminal.account(status), "" if status.conserved else "bold red"
+    parts = (f"{'account':10}", "dim"), account, ("  spool  ", "dim"), spool(status)
+    return Text.assemble(*parts, no_wrap=True, overflow="ellipsis")
 
 
 def _census(view: TopView, status: Status) -> list[Text]:
@@ -199,7 +224,7 @@ def _census(view: TopView, status: Status) -> list[Text]:
         return []
     seen = seen[:: -(1 + len(seen) // TREND)][::-1]
     states = (
-        f"{terminal.count(number)} {state} {terminal.sparkline([then[state] for then in seen], TREND)}"
+        f"{terminal.count(number)} {plain(state)} {terminal.sparkline([then[state] for then in seen], TREND)}"
         for state, number in census.prompts.items()
     )
     saved = f"{not_spent(census)}; estimates {calibration(census)}; variance {against_target(census)}"

@@ -1,0 +1,210 @@
+"""The comparison of runs. Those that differ only in their seed are one arm, and the first arm is the baseline."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
+from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, mean_interval
+from gvm_stream.commands.compare.keys import differing, experiment, other_measures
+from gvm_stream.commands.compare.runs import ComparedRun, Cost
+from gvm_stream.commands.report.verdicts import Z95
+
+TARGET_SHARE = 0.9
+"""Share of the gain that all runs have in common, at which the target lies unless it is given. At the very top, where
+curves are flat, the cost is mostly noise."""
+
+
+class CostToTarget(msgspec.Struct, frozen=True):
+    """The tokens or seconds until the target."""
+
+    runs: list[float | None]
+    """None for a run that never reaches it."""
+    mean: MeanInterval | None
+    """None unless all runs reach it."""
+    ratio: RatioInterval | None
+    """The cost of the first arm over that of this one."""
+    at_least: bool
+    """Whether the ratio is a lower bound, because a run of the first arm ended below the target."""
+
+
+class RunCurves(msgspec.Struct, frozen=True):
+    name: str
+    seed: Any
+    outcome: str
+    tokens: Sequence[float]
+    seconds: Sequence[float]
+    accuracy: Sequence[float]
+
+
+class ArmResult(msgspec.Struct, frozen=True):
+    name: str
+    runs: list[RunCurves]
+    not_comparable: list[str]
+    """Why its accuracy does not mean the same as that of the first arm."""
+    tokens_to_target: CostToTarget | None
+    seconds_to_target: CostToTarget | None
+    tokens: MeanInterval
+    """Generated for training until the last evaluation."""
+    accuracy_before: MeanInterval
+    accuracy_after: MeanInterval
+    accuracy_at_equal_tokens: MeanInterval
+    pass_at_k: dict[str, MeanInterval]
+    """At the last evaluation, for the k that all its runs have measured."""
+
+    def accuracy_at(self, cost: Cost, at: float) -> MeanInterval | None:
+        """Return the accuracy after so many tokens or seconds, interpolated, over the runs that got so far."""
+        curves = [(getattr(run, cost), run.accuracy) for run in self.runs]
+        values = [float(np.interp(at, x, y)) for x, y in curves if at <= max(x)]
+        return mean_interval(values) if values else None
+
+    def evaluated_at(self, cost: Cost) -> Sequence[float]:
+        """Return the tokens or seconds at the evaluations of the shortest finished run, or else of the longest run."""
+        finished = [getattr(run, cost) for run in self.runs if run.outcome == "finished"]
+        found: Sequence[float] = (
+            min(finished, key=max) if finished else max((getattr(run, cost) for run in self.runs), key=max)
+        )
+        return found
+
+
+class RunComparison(msgspec.Struct, frozen=True):
+    target_accuracy: float | None
+    equal_tokens: float
+    """The most tokens that every run has generated for training."""
+    arms: list[ArmResult]
+    differing_keys: dict[str, list[Any]]
+    """The value in each arm."""
+    notes: list[str]
+
+
+def compare(runs: Sequence[ComparedRun], accuracy: float | None = None, left_out: Sequence[str] = ()) -> RunComparison:
+    """Compare runs at a target accuracy, or at a default one. `left_out` are sentences about further runs."""
+    arms = _arms(runs)
+    target = _default_target(runs) if accuracy is None else accuracy
+    equal_tokens = min(run.evaluations[-1].tokens for run in runs)
+    results = [_result(arm, arms[0], target, equal_tokens) for arm in arms]
+    configs = [experiment(arm[0].config) for arm in arms]
+    keys = {key: [config.get(key) for config in configs] for key in differing(configs)}
+    notes = [*left_out, *_about_runs(runs)]
+    if target is None:
+        notes.append("There is no target: no accuracy rose by more than its error. Choose one with --accuracy.")
+    for number, result in enumerate(results, 1):
+        notes += [f"Arm {number} {words}." for words in _about_arm(result)]
+    return RunComparison(target, equal_tokens, results, keys, notes)
+
+
+def _arms(runs: Sequence[ComparedRun]) -> list[list[ComparedRun]]:
+    arms: list[list[ComparedRun]] = []
+    configs: list[dict[str, Any]] = []
+    for run in runs:
+        if (config := experiment(run.config)) not in configs:
+            configs.append(config)
+            arms.append([])
+        arms[configs.index(config)].append(run)
+    return arms
+
+
+def _default_target(runs: Sequence[ComparedRun]) -> float | None:
+    """Return an accuracy near the highest that all runs reach. Runs that did not learn do not count, nor do those that
+    were cut short if there are others."""
+    rising = [run.curve("tokens").monotone() for run in runs]
+    start = max(curve[0] for curve in rising)
+    ends = [
+        (run.outcome != "finished", curve[-1])
+        for run, curve in zip(runs, rising, strict=True)
+        if curve[-1] - start > Z95 * math.hypot(*(run.evaluations[i].standard_error or 0.0 for i in (0, -1)))
+    ]
+    if not ends:
+        return None
+    target = start + TARGET_SHARE * (min(ends)[1] - start)
+    rounded = math.floor(100 * target + 1e-9) / 100
+    return rounded if rounded > (start + target) / 2 else target
+
+
+def _result(
+    arm: Sequence[ComparedRun], baseline: Sequence[ComparedRun], target: float | None, equal_tokens: float
+) -> ArmResult:
+    not_comparable = other_measures(baseline[0].config, arm[0].config)
+    against = () if arm is baseline or not_comparable else baseline
+    curves = [run.curve("tokens") for run in arm]
+    last = [{k: value for k, value in run.evaluations[-1].pass_at_k.items() if value is not None} for run in arm]
+    return ArmResult(
+        name=_name([run.name for run in arm]),
+        runs=[
+            RunCurves(run.name, run.config["run.seed"], run.outcome, of.cost, run.curve("seconds").cost, of.accuracy)
+            for run, of in zip(arm, curves, strict=True)
+        ],
+        not_comparable=not_comparable,
+        tokens_to_target=None if target is None else _cost(arm, against, "tokens", target),
+        seconds_to_target=None if target is None else _cost(arm, against, "seconds", target),
+        tokens=mean_interval([curve.cost[-1] for curve in curves]),
+        accuracy_before=mean_interval([curve.accuracy[0] for curve in curves]),
+        accuracy_after=mean_interval([curve.accuracy[-1] for curve in curves]),
+        accuracy_at_equal_tokens=mean_interval([curve.accuracy_at(equal_tokens) for curve in curves]),
+        pass_at_k={
+            k: mean_interval([row[k] for row in last])
+            for k in sorted(last[0], key=int)
+            if all(k in row for row in last)
+        },
+    )
+
+
+def _name(names: Sequence[str]) -> str:
+    """Return a pattern that the names of all runs of an arm match, or else the first name and how many follow."""
+    if len(names) == 1:
+        return names[0]
+    start = os.path.commonprefix(names)  # noqa: RUF071  # by characters, not by folders
+    end = os.path.commonprefix([name.removeprefix(start)[::-1] for name in names])[::-1]  # noqa: RUF071
+    return f"{start}*{end}" if start or end else f"{names[0]} and {len(names) - 1} more"
+
+
+def _cost(arm: Sequence[ComparedRun], baseline: Sequence[ComparedRun], cost: Cost, target: float) -> CostToTarget:
+    own, base = _by_seed(arm, cost), _by_seed(baseline, cost)
+    found = [curve.cost_to(target) for curve in own.values()]
+    reached = [value for value in found if value is not None]
+    ratio = cost_ratio(base, own, target) if base else None
+    at_least = ratio is not None and any(curve.cost_to(target) is None for curve in base.values())
+    return CostToTarget(found, mean_interval(reached) if len(reached) == len(found) else None, ratio, at_least)
+
+
+def _by_seed(arm: Sequence[ComparedRun], cost: Cost) -> dict[tuple[str, int], LearningCurve]:
+    """Return the curves by their seed and the number of runs with that seed so far."""
+    seen, curves = Counter[str](), {}
+    for run in arm:
+        seen[run.seed] += 1
+        curves[run.seed, seen[run.seed]] = run.curve(cost)
+    return curves
+
+
+def _about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
+    for run in runs:
+        if run.outcome != "finished":
+            yield f"{run.name} ended after {run.steps:,} batches ({run.outcome}), and counts as far as it got."
+    older = [run.name for run in runs if run.evaluations[0].reward is None]
+    if 0 < len(older) < len(runs):
+        yield (
+            f"In {', '.join(older)}, from an earlier version, accuracy is the mean reward. That is the same as the "
+            "share of successes only if rewards are 0 or 1."
+        )
+
+
+def _about_arm(arm: ArmResult) -> Iterator[str]:
+    runs, seeds = len(arm.runs), len({str(run.seed) for run in arm.runs})
+    if arm.not_comparable:
+        yield f"is not comparable with arm 1: it was evaluated with {' and '.join(arm.not_comparable)}"
+    if runs == 1:
+        yield "has one seed, so it has no intervals and a difference may be chance: repeat it with another run.seed"
+    elif seeds < runs:
+        yield f"repeats a seed in its {runs} runs, so its intervals may be too narrow"
+    costs = arm.tokens_to_target.runs if arm.tokens_to_target else []
+    if missed := costs.count(None):
+        yield "never reaches the target" + (f" in {missed} of its {runs} runs" if missed < runs else "")
+    if 0 in costs:
+        yield "is at the target before training: choose a higher --accuracy"

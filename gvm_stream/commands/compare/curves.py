@@ -1,0 +1,61 @@
+"""Held-out accuracy over tokens or time, and what it costs to reach an accuracy.
+
+Evaluations are noisy, and the first one above a target would be too early. So a curve is made monotone by least squares
+before anything is read off.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+
+from gvm_stream.commands.compare.intervals import RatioInterval, ratio_interval
+
+Seed = TypeVar("Seed")
+
+
+class LearningCurve(NamedTuple):
+    """The evaluations of one run."""
+
+    cost: Sequence[float]
+    """Tokens or seconds until each evaluation."""
+    accuracy: Sequence[float]
+    samples: Sequence[float]
+
+    def monotone(self) -> list[float]:
+        """Return the rising curve nearest to the accuracies, weighted by their samples (isotonic regression)."""
+        blocks: list[tuple[float, float, int]] = []
+        for value, weight in zip(self.accuracy, self.samples, strict=True):
+            blocks.append((value, weight, 1))
+            while len(blocks) > 1 and blocks[-2][0] > blocks[-1][0]:
+                (a, m, i), (b, n, j) = blocks[-2:]
+                blocks[-2:] = [((a * m + b * n) / (m + n), m + n, i + j)]
+        return [value for value, _, count in blocks for _ in range(count)]
+
+    def cost_to(self, accuracy: float) -> float | None:
+        """Return the cost at which the run reaches an accuracy: 0 if it began there, None if it never does."""
+        rising = self.monotone()
+        if rising[0] >= accuracy:
+            return 0.0
+        for (x, low), (y, high) in pairwise(zip(self.cost, rising, strict=True)):
+            if high >= accuracy:
+                return x + (y - x) * (accuracy - low) / (high - low)
+        return None
+
+    def accuracy_at(self, cost: float) -> float:
+        return float(np.interp(cost, self.cost, self.monotone()))
+
+
+def cost_ratio(
+    baseline: Mapping[Seed, LearningCurve], other: Mapping[Seed, LearningCurve], accuracy: float
+) -> RatioInterval | None:
+    """Return how many times the cost of `other` the baseline needs to reach an accuracy. Runs are paired if both have
+    the same seeds. A run of the baseline that ends before counts with all that it took, so the ratio is then a lower
+    bound. Return None if a run of `other` never gets there, or if any run began there."""
+    paired = baseline.keys() == other.keys()
+    above = [curve.cost[-1] if (cost := curve.cost_to(accuracy)) is None else cost for curve in baseline.values()]
+    below = [other[seed].cost_to(accuracy) or 0.0 for seed in (baseline if paired else other)]
+    return ratio_interval(above, below, paired=paired) if min(*above, *below) > 0 else None

@@ -1,0 +1,68 @@
+"""Which keys of a configuration make another experiment, and which make another measure of accuracy. Configurations
+are given as values by dotted keys."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+Values = Mapping[str, Any]
+
+INCIDENTAL = (
+    *("run.seed", "run.dir", "run.log_format", "run.restarts", "run.rollouts_mib", "stream.", "metrics."),
+    *("producer.servers", "learner.checkpoint_every", "learner.keep_checkpoints"),
+)
+"""Keys, and beginnings of keys, in which the runs of one arm may differ."""
+DEVICES = ("learner.device", "producer.device")
+PROMPTS = (
+    *("data.source", "data.heldout", "data.name", "data.revision", "data.prompt_", "data.answer_column"),
+    *("data.format", "data.system", "data.chat_template", "data.max_prompt_tokens", "data.reasoning_gym."),
+    *("data.choice_", "data.column_names", "data.sheet"),
+    *("environment.id", "environment.args", "environment.heldout_args", "eval.prompts"),
+)
+VERIFIER = (
+    *("verifier.kind", "verifier.options", "verifier.weights", "verifier.answer_marker", "verifier.function"),
+    *("verifier.success", "verifier.numeric.", "verifier.math.", "verifier.patterns.", "verifier.code."),
+    *("verifier.http.url", "verifier.bad_golds", "data.verifier_column"),
+)
+
+
+def experiment(config: Values) -> dict[str, Any]:
+    """Return the values that all runs of an arm share. Which of the GPUs a run had does not count."""
+    values = {key: value for key, value in config.items() if not key.startswith(INCIDENTAL)}
+    return values | {key: str(config[key]).partition(":")[0] for key in DEVICES if key in config}
+
+
+def differing(configs: Sequence[Values]) -> list[str]:
+    """Return the keys that do not have the same value in all."""
+    keys = dict.fromkeys(key for config in configs for key in config)
+    return [key for key in keys if any(config.get(key) != configs[0].get(key) for config in configs)]
+
+
+def other_measures(first: Values, second: Values) -> list[str]:
+    """Return why the accuracies of two runs do not mean the same, each reason with its keys."""
+    aspects = {"other held-out prompts": _prompts, "another verifier": _verifier, "other sampling": _sampling}
+    found = {aspect: differing([values(first), values(second)]) for aspect, values in aspects.items()}
+    return [f"{aspect} ({', '.join(keys)})" for aspect, keys in found.items() if keys]
+
+
+def _prompts(config: Values) -> Values:
+    values = {key: value for key, value in config.items() if key.startswith(PROMPTS)}
+    if config.get("data.heldout") or config.get("data.heldout_sets"):
+        return values | {"data.heldout_share": None}
+    return values | {key: config.get(key) for key in ("data.train", "data.train_sets", "data.train_split")}
+
+
+def _verifier(config: Values) -> Values:
+    values = {key: value for key, value in config.items() if key.startswith(VERIFIER)}
+    # In every other mode, a response that was cut off is no success.
+    return values | {"verifier.overlong.mode": config.get("verifier.overlong.mode") == "score"}
+
+
+def _sampling(config: Values) -> Values:
+    temperature = config.get("eval.temperature")
+    return {
+        "eval.temperature": config.get("sampling.temperature") if temperature == "auto" else temperature,
+        "eval.top_p": config.get("eval.top_p"),
+        "eval.max_tokens": config.get("eval.max_tokens") or config.get("sampling.max_tokens"),
+    }

@@ -1,0 +1,64 @@
+"""A comparison as an HTML page that needs no scripts, no fonts and no network."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from gvm_stream.commands.compare import tables
+from gvm_stream.commands.compare.comparison import RunComparison
+from gvm_stream.commands.compare.intervals import MeanInterval
+from gvm_stream.commands.compare.runs import Cost
+from gvm_stream.commands.report.charts import Chart, Series, curves_chart, line_chart, unmeasured
+from gvm_stream.commands.report.template import fill
+from gvm_stream.commands.terminal import count, duration, share
+
+
+def render(comparison: RunComparison) -> str:
+    runs = [
+        [label, run.name, str(run.seed), run.outcome, count(run.tokens[-1]), duration(run.seconds[-1]),
+         share(run.accuracy[-1])]
+        for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True)
+        for run in arm.runs
+    ]  # fmt: skip
+    return fill(
+        "compare/page.html",
+        name=" against ".join(arm.name for arm in comparison.arms) if len(comparison.arms) < 4 else "Comparison",
+        conclusions=tables.conclusions(comparison),
+        notes=comparison.notes,
+        results=tables.results(comparison),
+        charts=[
+            _accuracy(comparison, "tokens", "Held-out accuracy by tokens", "tokens generated for training"),
+            _accuracy(comparison, "seconds", "Held-out accuracy by time", "seconds"),
+            _pass_at_k(comparison),
+        ],
+        keys=tables.keys(comparison),
+        runs=runs,
+        legend=tables.LEGEND,
+    )
+
+
+def _accuracy(comparison: RunComparison, cost: Cost, title: str, x_label: str) -> Chart:
+    curves = []
+    for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True):
+        x = arm.evaluated_at(cost)
+        curves.append((x, _series(label, [arm.accuracy_at(cost, at) for at in x])))
+    note = "Means over seeds. Bars: 95 % intervals." + " Dashed: the target." * (comparison.target_accuracy is not None)
+    return curves_chart(title, x_label, curves, level=comparison.target_accuracy, note=note)
+
+
+def _pass_at_k(comparison: RunComparison) -> Chart:
+    title, samples = "Held-out pass@k at the end", sorted({int(k) for arm in comparison.arms for k in arm.pass_at_k})
+    if len(samples) < 2:
+        return unmeasured(title, "Not measured: it takes two samples of a prompt or more (eval.samples).")
+    series = [
+        _series(label, [arm.pass_at_k.get(str(k)) for k in samples])
+        for label, arm in zip(tables.labels(comparison), comparison.arms, strict=True)
+    ]
+    note = "Chance that one of k samples of a prompt succeeds."
+    return line_chart(title, "k, samples of a prompt", samples, series, note=note, doubling=True, shares=True)
+
+
+def _series(label: str, means: Sequence[MeanInterval | None]) -> Series:
+    errors = [math.nan if found is None or found["half_width"] is None else found["half_width"] for found in means]
+    return Series(label, [found["mean"] if found else math.nan for found in means], errors)

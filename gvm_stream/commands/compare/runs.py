@@ -1,0 +1,102 @@
+"""What a comparison reads from the report of a run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from gvm_stream.commands.compare.curves import LearningCurve
+from gvm_stream.commands.report.file import REPORT, RunNotEnded, load_report, report_file
+from gvm_stream.config.file import defaults, dotted
+from gvm_stream.errors import DataError
+
+Cost = Literal["tokens", "seconds"]
+Amount = Annotated[float, Meta(ge=0, le=1e18)]
+Score = Annotated[float, Meta(ge=-1e18, le=1e18)]
+
+
+class CurvePoint(msgspec.Struct, frozen=True):
+    """An evaluation, as reports of all versions have it."""
+
+    accuracy: Score | None
+    standard_error: Amount | None
+    samples: Amount
+    seconds: Amount
+    generated: Amount
+    evaluation: Amount
+    pass_at_k: dict[Annotated[str, Meta(pattern=r"^[1-9]\d{0,8}$")], Score | None] = {}
+    reward: float | None = None
+    """None in versions whose accuracy is the mean reward."""
+
+    @property
+    def tokens(self) -> float:
+        """Tokens generated for training until then."""
+        return self.generated - self.evaluation
+
+
+class ComparedRun(msgspec.Struct, frozen=True):
+    name: str
+    outcome: str
+    steps: int
+    evaluations: list[CurvePoint]
+    """Those that have an accuracy."""
+    config: dict[str, Any]
+    """Values by dotted keys. A key that the run's version did not have has its default."""
+
+    @property
+    def seed(self) -> str:
+        return str(self.config.get("run.seed"))
+
+    def curve(self, cost: Cost) -> LearningCurve:
+        rows = self.evaluations
+        return LearningCurve(
+            [getattr(row, cost) for row in rows], [row.accuracy or 0.0 for row in rows], [row.samples for row in rows]
+        )
+
+
+def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
+    """Return the runs that have a curve, each once, and a sentence for each of the others. Raise DataError if there is
+    none, or if a report cannot be used."""
+    files = {Path(os.path.realpath(report_file(path))): path for path in paths}
+    places = [file.parent if file.name == REPORT else file.with_suffix("") for file in files]
+    root = os.path.commonpath([place.parent for place in places])
+    runs, left_out = [], []
+    for path, place in zip(files.values(), places, strict=True):
+        name = os.fsencode(place.relative_to(root)).decode(errors="replace")
+        try:
+            run = _read(path, name)
+        except RunNotEnded:
+            if len(files) == 1:
+                raise
+            left_out.append(f"{name} is left out: it has not ended, or was killed, and has no {REPORT} yet.")
+            continue
+        if len(run.evaluations) > 1:
+            runs.append(run)
+        else:
+            left_out.append(f"{name} is left out: it has fewer than two evaluations ({run.outcome}).")
+    if not runs:
+        raise DataError(f"there is no run to compare: {' '.join(left_out)}")
+    return runs, left_out
+
+
+def _read(path: Path, name: str) -> ComparedRun:
+    report = load_report(path)
+    given = {
+        "name": name,
+        "outcome": report["outcome"],
+        "steps": report.get("steps"),
+        "evaluations": report["history"].get("evaluations"),
+        "config": {**defaults(), **dotted(report["config"])},
+    }
+    try:
+        run = msgspec.convert(given, ComparedRun)
+    except msgspec.ValidationError as error:
+        raise DataError(f"{report_file(path)} is damaged or of another version of gvm-stream: {error}") from error
+    return msgspec.structs.replace(
+        run, evaluations=[row for row in run.evaluations if row.accuracy is not None and row.samples]
+    )

@@ -1,0 +1,132 @@
+"""A comparison as tables of text, which the terminal and the page both show."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import NamedTuple
+
+from gvm_stream.commands.compare.comparison import ArmResult, CostToTarget, RunComparison
+from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
+from gvm_stream.commands.compare.runs import Cost
+from gvm_stream.commands.report.verdicts import Conclusion
+from gvm_stream.commands.terminal import UNKNOWN, count, duration, share
+
+MAX_CHARACTERS = 200
+"""Length of a key's value above which its middle is left out."""
+CURVE_POINTS = 6
+LEGEND = (
+    "Intervals are 95 %, over seeds. Tokens are those generated for training; time includes the start and the "
+    "evaluations. A ratio above 1 is better than arm 1."
+)
+
+
+class TextTable(NamedTuple):
+    title: str
+    header: list[str]
+    rows: list[list[str]]
+
+
+def labels(comparison: RunComparison) -> list[str]:
+    return [f"{number}: {arm.name}" for number, arm in enumerate(comparison.arms, 1)]
+
+
+def results(comparison: RunComparison) -> list[TextTable]:
+    """Return the table of the costs of the target, if there is one, and that of the accuracies."""
+    arms = list(zip(labels(comparison), comparison.arms, strict=True))
+    measured = [[*map(int, arm.pass_at_k)] for _, arm in arms if len(arm.pass_at_k) > 1]
+    k = str(min(map(max, measured), default=1))
+    end = TextTable(
+        "Held-out accuracy",
+        ["arm", "seeds", "before", f"at {count(comparison.equal_tokens)} tokens", "final", f"pass@{k}", "tokens"],
+        [
+            [
+                label,
+                str(len(arm.runs)),
+                share(arm.accuracy_before["mean"]),
+                *map(_mean, (arm.accuracy_at_equal_tokens, arm.accuracy_after, arm.pass_at_k.get(k))),
+                count(arm.tokens["mean"]),
+            ]
+            for label, arm in arms
+        ],
+    )
+    if comparison.target_accuracy is None:
+        return [end]
+    costs = TextTable(
+        f"To a held-out accuracy of {comparison.target_accuracy:.3g}",
+        ["arm", "tokens", "times fewer", "time", "times faster"],
+        [
+            [label, *_cost(arm, arm.tokens_to_target, count), *_cost(arm, arm.seconds_to_target, duration)]
+            for label, arm in arms
+        ],
+    )
+    return [costs, end]
+
+
+def curve(comparison: RunComparison, cost: Cost) -> TextTable:
+    """Return the mean accuracies at equal distances, up to the end of the longest arm."""
+    title, text = ("Accuracy over tokens", count) if cost == "tokens" else ("Accuracy over time", duration)
+    end = max(max(arm.evaluated_at(cost)) for arm in comparison.arms)
+    points = [end * ((i + 1) / CURVE_POINTS) for i in range(CURVE_POINTS)]
+    rows = [
+        [label, *(share(found["mean"] if (found := arm.accuracy_at(cost, at)) else None) for at in points)]
+        for label, arm in zip(labels(comparison), comparison.arms, strict=True)
+    ]
+    return TextTable(title, ["arm", *map(text, points)], rows)
+
+
+def keys(comparison: RunComparison) -> TextTable:
+    """Return a row for each value of each key that differs, with the arms that have it."""
+    rows = []
+    for key, values in comparison.differing_keys.items():
+        texts = [json.dumps(value, ensure_ascii=False) for value in values]
+        for i, text in enumerate(dict.fromkeys(texts)):
+            arms = ", ".join(str(number) for number, own in enumerate(texts, 1) if own == text)
+            half = MAX_CHARACTERS // 2
+            rows.append(
+                ["" if i else key, arms, text if len(text) <= 2 * half else f"{text[:half]} ... {text[-half:]}"]
+            )
+    return TextTable("Keys that differ", ["key", "arms", "value"], rows)
+
+
+def conclusions(comparison: RunComparison) -> list[Conclusion]:
+    """Return for each arm but the first whether it needs fewer tokens than that one."""
+    found = []
+    for number, arm in enumerate(comparison.arms[1:], 2):
+        question, cost = f"Does arm {number} need fewer tokens than arm 1?", arm.tokens_to_target
+        if arm.not_comparable:
+            found.append(Conclusion(question, "Not comparable", "unclear", "Their accuracies do not mean the same."))
+        elif cost is None or cost.ratio is None:
+            text = "Not all runs rise to the target from below." if cost else "There is no target."
+            found.append(Conclusion(question, "Cannot be told", "unclear", text))
+        else:
+            text = f"Arm 1 needs {'at least ' * cost.at_least}{_ratio(cost.ratio)} times its tokens."
+            low, high = cost.ratio["interval"] or (1, 1)
+            if low > 1:
+                found.append(Conclusion(question, "Yes", "good", text))
+            elif high < 1 and not cost.at_least:
+                found.append(Conclusion(question, "No, it needs more", "bad", text))
+            else:
+                found.append(Conclusion(question, "Cannot be told", "unclear", f"{text} More seeds would tell."))
+    return found
+
+
+def _mean(found: MeanInterval | None, text: Callable[[float], str] = share) -> str:
+    if found is None:
+        return UNKNOWN
+    return text(found["mean"]) + ("" if found["half_width"] is None else f" ± {text(found['half_width'])}")
+
+
+def _cost(arm: ArmResult, cost: CostToTarget | None, text: Callable[[float], str]) -> tuple[str, str]:
+    assert cost is not None
+    reached = len(cost.runs) - cost.runs.count(None)
+    missed = f"{reached} of {len(cost.runs)} seeds" if reached else "not reached"
+    ratio = "≥ " * cost.at_least + _ratio(cost.ratio) if cost.ratio else UNKNOWN
+    return _mean(cost.mean, text) if cost.mean else missed, "not comparable" if arm.not_comparable else ratio
+
+
+def _ratio(ratio: RatioInterval) -> str:
+    def text(value: float) -> str:
+        return f"{value:.2f}" if value < 1000 else f"{value:.0e}"
+
+    return text(ratio["times"]) + (" ({} to {})".format(*map(text, ratio["interval"])) if ratio["interval"] else "")

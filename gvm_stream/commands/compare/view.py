@@ -1,0 +1,41 @@
+"""A comparison in the terminal."""
+
+from __future__ import annotations
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from gvm_stream.commands.compare import tables
+from gvm_stream.commands.compare.comparison import RunComparison
+from gvm_stream.commands.terminal import PlainConsole
+
+WIDTH, NAME_WIDTH = 120, 36
+
+
+def show(comparison: RunComparison) -> None:
+    console = PlainConsole()
+    console.width = min(console.width, WIDTH) if console.is_terminal else WIDTH
+    console.print(picture(comparison))
+
+
+def picture(comparison: RunComparison) -> RenderableType:
+    """Return the tables and sentences. What is too long for its column goes on in the next line."""
+    parts: list[RenderableType] = []
+    for table in *tables.results(comparison), tables.curve(comparison, "tokens"), tables.curve(comparison, "seconds"):
+        parts += _drawn(table, figures=True)
+    if comparison.differing_keys:
+        parts += _drawn(tables.keys(comparison), figures=False)
+    parts += [f"{one.question} {one.answer}. {one.text}" for one in tables.conclusions(comparison)]
+    return Group(*parts, *comparison.notes, Text(tables.LEGEND, "dim"))
+
+
+def _drawn(content: tables.TextTable, *, figures: bool) -> list[RenderableType]:
+    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
+    for i, name in enumerate(content.header):
+        table.add_column(
+            name, justify="right" if figures and i else "left", overflow="fold", max_width=None if i else NAME_WIDTH
+        )
+    for row in content.rows:
+        table.add_row(*row)
+    return [Text(content.title, "bold"), table, ""]

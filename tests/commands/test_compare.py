@@ -1,0 +1,288 @@
+"""`gvm-stream compare`: its statistics, its arms, what it says when it cannot tell, and its page in a real browser."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.cli import main
+from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
+from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval, t_quantile
+from gvm_stream.config.file import dotted, nested
+from tests.support.browser import check_looks
+from tests.support.report_samples import CONFIG, report
+
+RISING = (0.2, 0.4, 0.6, 0.8)
+GRPO = {"learner.advantage": "grpo"}
+Compare = Callable[..., Any]
+
+
+def run_in(
+    folder: Path,
+    tokens: int = 1000,
+    keys: dict[str, Any] | None = None,
+    accuracies: tuple[float, ...] = RISING,
+    **changes: Any,
+) -> Path:
+    """A run that generates `tokens` for training, and takes ten seconds, from one evaluation to the next."""
+    rows = [
+        EvalRow(
+            i, i, a, 0.01, 300, 10.0 * i, (tokens + 50) * i, 50 * i, {"1": a, "2": a + 0.05, "4": a + 0.1}, reward=a
+        )
+        for i, a in enumerate(accuracies)
+    ]
+    values = dotted(msgspec.to_builtins(CONFIG)) | {"run.dir": str(folder), "data.heldout": "heldout.jsonl"}
+    folder.mkdir(parents=True)
+    content = report(Record(evaluations=rows), config=nested(values | (keys or {})), **changes)
+    (folder / "report.json").write_text(json.dumps(content))
+    return folder
+
+
+def arm(stem: Path, *tokens: int, keys: dict[str, Any] | None = None, first_seed: int = 0, **more: Any) -> list[Path]:
+    return [
+        run_in(stem.with_name(f"{stem.name}-{seed}"), n, {"run.seed": seed, **(keys or {})}, **more)
+        for seed, n in enumerate(tokens, first_seed)
+    ]
+
+
+@pytest.fixture
+def printed(capsys: pytest.CaptureFixture[str]) -> Compare:
+    def compare(*arguments: str | Path, status: int = 0) -> str:
+        assert main(["compare", *map(str, arguments)]) == status
+        out, err = capsys.readouterr()
+        assert len(err.splitlines()) == bool(status)
+        return err or out
+
+    return compare
+
+
+@pytest.fixture
+def compared(printed: Compare) -> Compare:
+    return lambda *arguments: json.loads(printed(*arguments, "--json"))
+
+
+# --- statistics ---
+
+
+def test_quantiles_are_those_of_the_tables() -> None:
+    assert [t_quantile(n) for n in (1, 2, 4, 9, 30, 1000)] == [12.706, 4.303, 2.776, 2.262, 2.042, 1.962]
+
+
+def test_a_mean_has_an_interval_from_two_values_on() -> None:
+    assert mean_interval([3]) == {"mean": 3, "half_width": None}
+    assert mean_interval([1, 2, 3]) == {"mean": 2, "half_width": pytest.approx(4.303 / math.sqrt(3))}
+
+
+def test_pairing_takes_out_what_seeds_have_in_common() -> None:
+    above, below = [2 * math.e**i for i in range(3)], [math.e**i for i in range(3)]
+    assert ratio_interval(above, below, paired=True)["interval"] == pytest.approx([2, 2])
+    half = 2.776 * math.sqrt(2 / 3)  # four degrees of freedom
+    expected = [2 * math.exp(-half), 2 * math.exp(half)]
+    assert ratio_interval(above, below, paired=False)["interval"] == pytest.approx(expected)
+
+
+def test_a_lucky_evaluation_does_not_reach_the_target() -> None:
+    curve = LearningCurve([0, 10, 20, 30], [0.2, 0.7, 0.3, 0.8], [1, 1, 3, 1])
+    assert curve.monotone() == pytest.approx([0.2, 0.4, 0.4, 0.8])
+    assert [curve.cost_to(target) for target in (0.1, 0.6, 0.9)] == [0, pytest.approx(25), None]
+    assert cost_ratio({0: curve}, {0: curve}, 0.1) is None
+
+
+# --- arms and their costs ---
+
+
+def test_runs_that_differ_in_seed_and_place_are_one_arm(tmp_path: Path, compared: Compare) -> None:
+    place = {"run.seed": 1, "stream.address": "tcp://127.0.0.1:1", "metrics.port": 0, "learner.device": "cuda:1"}
+    runs = [
+        run_in(tmp_path / "a-0", keys={"learner.device": "cuda:0"}),
+        run_in(tmp_path / "b", keys={"learner.device": "cuda", "allocation.options": {"unbiased": True}}),
+        run_in(tmp_path / "a-1", keys=place) / "report.json",
+    ]
+    found = compared(*runs, runs[0] / "report.json")
+    assert [(one["name"], len(one["runs"])) for one in found["arms"]] == [("a-*", 2), ("b", 1)]
+    assert found["differing_keys"] == {"allocation.options": [{}, {"unbiased": True}]}
+
+
+def test_tokens_and_time_to_an_accuracy_with_their_ratios(tmp_path: Path, compared: Compare) -> None:
+    runs = *arm(tmp_path / "a", 1800, 2000, 2200), *reversed(arm(tmp_path / "b", 900, 1000, 1100, keys=GRPO))
+    first, second = compared(*runs, "--accuracy", "0.5")["arms"]
+    assert first["tokens_to_target"]["runs"] == pytest.approx([2700, 3000, 3300])
+    assert first["tokens_to_target"]["mean"] == pytest.approx({"mean": 3000, "half_width": 4.303 * 300 / 3**0.5})
+    assert first["tokens_to_target"]["ratio"] is None
+    assert second["tokens_to_target"]["ratio"]["interval"] == pytest.approx([2, 2])
+    assert second["seconds_to_target"]["mean"]["mean"] == pytest.approx(15)
+    assert second["seconds_to_target"]["ratio"]["times"] == pytest.approx(1)
+    assert second["pass_at_k"]["4"]["mean"] == pytest.approx(0.9)
+    assert second["accuracy_at_equal_tokens"]["mean"] > first["accuracy_at_equal_tokens"]["mean"]
+
+
+@pytest.mark.parametrize(
+    ("tokens", "first_seed", "answer"),
+    [
+        ((500, 510, 490), 0, "Yes. Arm 1 needs 2.00 ("),
+        ((500, 510), 7, "Yes"),
+        ((2000, 2010, 1990), 0, "No, it needs more"),
+        ((700, 1300, 900), 0, "Cannot be told"),
+        ((100,), 0, "Cannot be told. Arm 1 needs 10.00 times"),
+    ],
+)
+def test_an_arm_is_better_only_where_the_interval_says_so(
+    tokens: tuple[int, ...], first_seed: int, answer: str, tmp_path: Path, printed: Compare
+) -> None:
+    text = printed(
+        *arm(tmp_path / "a", 1000, 1010, 990), *arm(tmp_path / "b", *tokens, keys=GRPO, first_seed=first_seed)
+    )
+    assert f"Does arm 2 need fewer tokens than arm 1? {answer}" in text
+    assert ("Arm 2 has one seed" in text) == (len(tokens) == 1)
+
+
+def test_the_default_target_is_near_what_all_finished_runs_that_learned_reach(
+    tmp_path: Path, compared: Compare
+) -> None:
+    found = compared(
+        run_in(tmp_path / "best"),
+        run_in(tmp_path / "budget", keys={"run.steps": 9}, accuracies=(0.2, 0.5, 0.7), steps=1000),
+        run_in(tmp_path / "flat", keys=GRPO, accuracies=(0.2, 0.21)),
+        run_in(tmp_path / "short", keys={"run.seed": 1}, accuracies=(0.2, 0.3), outcome="interrupted"),
+    )
+    assert found["target_accuracy"] == 0.65
+    assert found["arms"][0]["tokens_to_target"]["mean"] is None
+    notes = " ".join(found["notes"])
+    assert "Arm 1 never reaches the target in 1 of its 2 runs. " in notes
+    assert notes.endswith("Arm 3 never reaches the target.")
+    assert re.findall(r"(\w+) ended after", notes) == ["short"]
+
+
+def test_a_baseline_that_never_gets_there_gives_a_lower_bound(tmp_path: Path, printed: Compare) -> None:
+    runs = *arm(tmp_path / "a", 1000, 1000, accuracies=(0.2, 0.3)), *arm(tmp_path / "b", 1000, 1000, keys=GRPO)
+    text = printed(*runs, "--accuracy=0.6")
+    assert re.search(r"1: a-\* +not reached", text)
+    assert "≥ 0.50 (0.50 to 0.50)" in text
+    assert "Cannot be told. Arm 1 needs at least 0.50" in text
+
+
+def test_no_gain_a_target_below_the_start_and_a_repeated_seed_are_said(tmp_path: Path, printed: Compare) -> None:
+    runs = [run_in(tmp_path / name, accuracies=(0.3, 0.3)) for name in "ab"]
+    text = printed(*runs, "--html", tmp_path / "page.html")
+    assert "There is no target" in text
+    assert "repeats a seed" in text
+    assert "is at the target before training" in printed(*runs, "--accuracy=0.1")
+
+
+@pytest.mark.parametrize(
+    ("keys", "reason"),
+    [
+        ({"data.heldout": "other.jsonl"}, "other held-out prompts (data.heldout)"),
+        ({"eval.prompts": 7}, "other held-out prompts (eval.prompts)"),
+        ({"verifier.math.first_box": True}, "another verifier (verifier.math.first_box)"),
+        ({"eval.temperature": 0}, "other sampling (eval.temperature)"),
+        ({"eval.top_p": 0.9, "eval.max_tokens": 9}, "other sampling (eval.top_p, eval.max_tokens)"),
+        ({"sampling.temperature": 0.7}, "other sampling (eval.temperature)"),
+        ({"sampling.temperature": 0.7, "eval.temperature": 1}, None),
+        ({"data.train": "more.jsonl", "verifier.workers": 9, "verifier.overlong.mode": "penalty"}, None),
+    ],
+)
+def test_runs_that_measure_differently_get_no_ratio(
+    keys: dict[str, Any], reason: str | None, tmp_path: Path, compared: Compare
+) -> None:
+    second = compared(run_in(tmp_path / "a"), run_in(tmp_path / "b", keys=keys))["arms"][1]
+    assert second["not_comparable"] == ([reason] if reason else [])
+    assert (second["tokens_to_target"]["ratio"] is None) == bool(reason)
+
+
+def test_prompts_that_are_held_out_of_other_training_data_are_others(tmp_path: Path, printed: Compare) -> None:
+    runs = (run_in(tmp_path / name, keys={"data.heldout": "", "data.train": name}) for name in "ab")
+    assert "Arm 2 is not comparable with arm 1: it was evaluated with other held-out prompts" in printed(*runs)
+
+
+# --- reports that are older, unfinished or unusable ---
+
+
+def test_a_report_with_fewer_keys_joins_the_arm_of_their_defaults(tmp_path: Path, compared: Compare) -> None:
+    runs = arm(tmp_path / "a", 1000, 1100)
+    old = json.loads((runs[0] / "report.json").read_text())
+    del old["config"]["environment"], old["config"]["eval"]["temperature"]
+    for row in old["history"]["evaluations"]:
+        del row["pass_at_k"], row["reward"], row["sets"]
+    (tmp_path / "old.json").write_text(json.dumps(old))
+    found = compared(tmp_path / "old.json", runs[1], "--html", tmp_path / "page.html")
+    assert [(len(one["runs"]), one["pass_at_k"]) for one in found["arms"]] == [(2, {})]
+    assert "In old, from an earlier version, accuracy is the mean reward" in found["notes"][0]
+
+
+def test_runs_without_a_curve_are_left_out_with_a_sentence(tmp_path: Path, printed: Compare) -> None:
+    (tmp_path / "running").mkdir()
+    (tmp_path / "running" / "config.json").write_text("{}")
+    runs = tmp_path / "running", run_in(tmp_path / "early", accuracies=(0.2, math.nan), outcome="failed")
+    text = printed(*runs, run_in(tmp_path / "good"))
+    assert "running is left out: it has not ended" in text
+    assert "early is left out: it has fewer than two evaluations (failed)" in text
+    assert "there is no run to compare: running is left out" in printed(*runs, status=2)
+
+
+def test_what_cannot_be_used_is_one_sentence(tmp_path: Path, printed: Compare) -> None:
+    run = run_in(tmp_path / "a")
+    (tmp_path / "bad.json").write_text((run / "report.json").read_text().replace('"accuracy": 0.4', '"accuracy": "x"'))
+    for argument, words in (
+        (tmp_path / "none", "none does not exist"),
+        (tmp_path, "is not the directory of a run"),
+        (tmp_path / "a.toml", "is a configuration; expected the directory of a run"),
+        (tmp_path / "bad.json", "got `str` - at `$.evaluations[1].accuracy`"),
+        ("--accuracy=70", "--accuracy 70 on the command line: expected a share"),
+        ("--accuracy=nan", "expected a share"),
+        ("--run.seed=1", "has no meaning here"),
+    ):
+        assert words in printed(run, argument, status=2)
+
+
+# --- terminal and page ---
+
+NAME = "<b>[red]\x1b\n"
+ESCAPED = r"<b>[red]\u001b\n"
+
+
+def test_long_names_and_large_numbers_fit_120_columns_and_stay_text(tmp_path: Path, printed: Compare) -> None:
+    runs = [
+        run
+        for i in range(8)
+        for run in arm(tmp_path / f"{NAME}{i}{'x' * 150}", 10**11, 2 * 10**11, keys={"model.path": NAME * 50 * i})
+    ]
+    text = printed(*runs)
+    assert max(map(len, text.splitlines())) <= 120
+    assert "\x1b" not in text
+    assert f"{ESCAPED}7" in text
+    assert text.count("405 G ± 1.72 T") == 8
+
+
+def test_the_terminal_has_the_curves_as_far_as_each_arm_got(tmp_path: Path, printed: Compare) -> None:
+    text = printed(run_in(tmp_path / "a", 2000), run_in(tmp_path / "b", 1000, GRPO))
+    header, *rows = text.partition("Accuracy over tokens\n")[2].splitlines()[:3]
+    assert header.split() == ["arm", "1,000", "2,000", "3,000", "4,000", "5,000", "6,000"]
+    assert [row.split()[2:] for row in rows] == [
+        ["0.300", "0.400", "0.500", "0.600", "0.700", "0.800"],
+        ["0.400", "0.600", "0.800", "-", "-", "-"],
+    ]
+    assert "30 s" in text.partition("Accuracy over time\n")[2].splitlines()[0]
+
+
+def test_the_page_opens_offline_with_curves_tables_and_names_as_text(tmp_path: Path, printed: Compare) -> None:
+    runs = *arm(tmp_path / NAME, 1900, 2000, 2100), *arm(tmp_path / "b", 950, 1000, 1050, keys={"model.path": NAME})
+    short = run_in(tmp_path / "c", keys=GRPO, accuracies=(0.2, 0.3), outcome="interrupted")
+    path = tmp_path / "page.html"
+    assert printed(*runs, short, "--html", path).endswith(f"written: {path}\n")
+    page = path.read_text()
+    assert "\x1b" not in page
+    assert "<title>tokens generated for training 950: 2: b-* 0.39" in page
+    assert "<title>seconds 30: 2: b-* 0.8 ± 0</title>" in page
+    assert "<title>k, samples of a prompt 4: 3: c 0.4</title>" in page
+    text = check_looks(path, tmp_path / "profile")
+    for words in (f"1: {ESCAPED}-*", "2.00 (2.00 to 2.00)", "not reached", "model.path", "Arm 3 has one seed"):
+        assert words in text
