@@ -37,7 +37,7 @@ def setup_of(config: Config) -> m.Setup:
         tokenizer="" if name == source else str(small_files(holder_of(source, TOKENIZER))),
         template_kwargs=config.data.chat_template_kwargs | ({"chat_template": template} if template else {}),
         end_tokens=named_end_tokens(source),
-        longest=config.data.max_prompt_tokens + config.sampling.max_tokens,
+        longest=config.max_length,
     )
 
 

@@ -26,6 +26,7 @@ from msgspec import Meta
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.estimators.base import ADVANTAGES as ADVANTAGES
 from gvm_stream.estimators.base import Advantage as Advantage
+from gvm_stream.estimators.base import ExtraAnswers as ExtraAnswers
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import in_unit_range, same

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from functools import cached_property
 
@@ -30,8 +31,8 @@ class ExtraAnswersMethod(RequestMethod):
         return bool(self.wanted.count)
 
     def shared_config(self) -> dict[str, str]:
-        learner = self.config.learner
-        return {"learner.advantage": learner.advantage, "learner.advantage_options": str(learner.advantage_options)}
+        name, options = os.path.basename(self.config.learner.advantage), self.config.learner.advantage_options
+        return {"learner.advantage": name, "learner.advantage_options": str(options)}
 
     def max_extra_tokens(self) -> Sequence[int]:
         max_tokens, wanted = self.config.sampling.max_tokens, self.wanted

@@ -45,7 +45,7 @@ class Episodes(Relay):
     ) -> None:
         super().__init__(engine, nursery)
         self._processes, self._verifier = processes, config.verifier
-        self._max_tokens, self._max_prompt_tokens = config.sampling.max_tokens, config.data.max_prompt_tokens
+        self._max_prompt_tokens = config.data.max_prompt_tokens
         self._timeout_s = config.environment.timeout_s
         self._turn_cost, self._second_cost = config.environment.turn_cost, config.environment.second_cost
         self._episodes: dict[int, Episode] = {}
@@ -166,7 +166,7 @@ class Episodes(Relay):
         known = episode.transcripts.get(turn.speaker)
         first = known.first_prompt if known else len(turn.prompt)
         # What was sampled counts even if the template has taken it out of the prompt, as many do with reasoning.
-        room = self._max_tokens - max(len(turn.prompt) - first, episode.tokens)
+        room = episode.request.max_tokens - max(len(turn.prompt) - first, episode.tokens)
         if room < 1 or first > self._max_prompt_tokens:
             episode.truncated = True
             return m.TurnCompletion(

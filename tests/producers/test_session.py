@@ -12,6 +12,7 @@ import trio
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
 from gvm_stream.config import (
+    EvalSection,
     VerifierSection,
 )
 from gvm_stream.errors import ModelError
@@ -363,3 +364,22 @@ async def test_orders_asked_for_follow_what_the_engine_can_keep_running(tmp_path
         assert await stage.allocator.receive() == m.Ask(slots=4, version=0)  # nothing put back since
         assert await stage.allocator.receive() == m.Ask(slots=5, version=0)
         stage.allocator.say(m.Stop(reason="s", final=True))
+
+
+async def test_evaluations_have_their_own_sampling(tmp_path: Path) -> None:
+    async with staged(
+        tmp_path, max_tokens=9, evaluation=EvalSection(temperature=0.6, top_p=0.9, max_tokens=20)
+    ) as stage:
+        asked, submit = {}, stage.engine.submit
+
+        def noting(request) -> None:
+            asked[request.id] = request.temperature, request.top_p, request.max_tokens, request.judged.max_tokens
+            submit(request)
+
+        stage.engine.submit = noting
+        await stage.join(stage.weights(0))
+        await stage.asked(version=0)
+        stage.allocator.say(m.Work(orders=(order(1, "42"), order(-1, "42"))))
+        await stage.rollouts(2)
+        stage.allocator.say(m.Stop(reason="s", final=True))
+    assert asked == {1: (1.0, 1.0, 9, 9), -1: (0.6, 0.9, 20, 20)}

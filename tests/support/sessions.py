@@ -14,6 +14,7 @@ import trio
 from gvm_stream.config import (
     Config,
     DataSection,
+    EvalSection,
     LearnerSection,
     ModelSection,
     ProducerSection,
@@ -128,10 +129,12 @@ async def staged(
     max_tokens: int = MAX_TOKENS,
     verifier: VerifierSection = VerifierSection(),  # noqa: B008 (frozen)
     learner: LearnerSection = LearnerSection(),  # noqa: B008 (frozen)
+    evaluation: EvalSection = EvalSection(),  # noqa: B008 (frozen)
 ) -> AsyncIterator[Stage]:
     """A session beside the block; the block ends when the session has."""
     config = Config(
         model=ModelSection(path="m"),
+        eval=evaluation,
         data=DataSection(train="t"),
         stream=local_stream(heartbeat_s=heartbeat_s, silence_s=max(silence_s, 3 * heartbeat_s), progress_s=progress_s),
         sampling=SamplingSection(max_tokens=max_tokens),

@@ -1,6 +1,6 @@
 """Reinforce-Ada (arXiv 2510.04996): a prompt is sampled in rounds until its group has something to learn from.
 
-There are two designs. `reference` is the method as released: `keep` rollouts of the pool are trained on, half of each
+There are two designs. `reference` is the method as published: `keep` rollouts of the pool are trained on, half of each
 class if it has as many, with the advantage reward - mean of the pool. Stopping on the counts and keeping a balanced
 subset both re-weight prompts, by c(p) of `stopping.implied_objective`. So the method maximises F(p) with F' = c instead
 of p. `sequential` samples the same rollouts, with coefficients that are exact under the rule, so that c = 1.

@@ -232,7 +232,7 @@ class ReinforceAdaEst(Policy, frozen=True, kw_only=True):
 def gvm_sample_sizes(
     accept_rates: Floats, grad_norms: Floats, total: int, alpha: float = 1e-3, beta: float = 2.0
 ) -> Ints:
-    """Return the sample sizes [B] of GVM's second stage, as released with arXiv 2505.02391. They are those of
+    """Return the sample sizes [B] of GVM's second stage, as published with arXiv 2505.02391. They are those of
     Proposition 1, rounded half to even, then changed by one where the residual is largest until the sum is `total`. A
     size is 0 where nothing was accepted.
 
@@ -258,7 +258,7 @@ def gvm_sample_sizes(
 
 @register("gvm_two_stage")
 class GvmTwoStage(Policy, frozen=True, kw_only=True):
-    """GVM as released (arXiv 2505.02391, Algorithm 2): a pilot of every prompt, which counts in the budget but is not
+    """GVM as published (arXiv 2505.02391, Algorithm 2): a pilot of every prompt, which counts in the budget but is not
     trained on, then Proposition 1 on its acceptance rates. Both stages together use budget.rollouts per prompt; the
     bounds on the rollouts of a visit do not apply.
 

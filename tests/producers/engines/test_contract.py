@@ -177,6 +177,16 @@ def test_at_temperature_0_every_token_is_the_likeliest(make_engine: Factory, mod
         assert (cold.min() > -1) == (request.temperature == 0)
 
 
+def test_top_p_keeps_a_request_to_the_likeliest_tokens_beside_others(make_engine: Factory, model: Path) -> None:
+    plain = requests_for(random_prompts(8))
+    requests = [replace(request, top_p=1e-3 if request.id % 2 else 1.0) for request in plain]
+    completions = run(make_engine(model), requests)
+    for request in requests:
+        cold = full_forward_logprobs(model, replace(request, temperature=1e-4), completions[request.id].tokens)
+        assert (cold.min() > -1) == (request.top_p < 1)
+        assert np.all(np.isfinite(completions[request.id].logprobs) & (completions[request.id].logprobs < 1e-4))
+
+
 def test_more_requests_than_slots_all_end_and_are_counted(make_engine: Factory, model: Path) -> None:
     engine = make_engine(model, slots=3, end_tokens=(5, 6, 7, 8, 9))
     completions = run(engine, requests_for(random_prompts(20)))

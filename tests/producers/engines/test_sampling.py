@@ -28,6 +28,13 @@ def test_tokens_are_drawn_with_their_probability(logits: list[float], temperatur
     assert (np.abs(shares - probabilities) < 5 * np.sqrt(probabilities * (1 - probabilities) / n) + 5 / n).all()
 
 
+def test_top_p_draws_from_the_fewest_tokens_that_reach_it_in_their_proportions() -> None:
+    logits, top_p = torch.tensor([0.15, 0.5, 0.05, 0.3]).log().expand(30_000, -1), torch.tensor([0.4, 0.7, 1.0])
+    tokens, _ = sample_tokens(logits, torch.ones(30_000), torch.Generator().manual_seed(0), top_p.repeat(10_000))
+    shares = [np.bincount(tokens[row::3], minlength=4) / 10_000 for row in range(3)]
+    np.testing.assert_allclose(shares, [[0, 1, 0, 0], [0, 0.625, 0, 0.375], [0.15, 0.5, 0.05, 0.3]], atol=0.02)
+
+
 def test_equal_logits_have_the_logprob_of_a_fair_die() -> None:
     _, logprobs = sample_tokens(torch.zeros(3, 6), torch.tensor([0.5, 1.0, 1.5]), torch.Generator().manual_seed(0))
     np.testing.assert_allclose(logprobs.numpy(), -math.log(6), rtol=1e-6)

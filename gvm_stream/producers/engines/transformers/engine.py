@@ -131,7 +131,9 @@ class TransformersEngine(QueuedEngine):
         """Sample one token for every row and retire the rows that end with it."""
         n = len(self._running)
         tokens, length = self._rows.tokens[:n], self._rows.length[:n]
-        token, logprob = sample_tokens(self._runner.logits(n), self._rows.temperature[:n], self._generator)
+        top_p = [running.request.top_p for running in self._running]
+        nucleus = self._rows.temperature.new_tensor(top_p) if min(top_p) < 1 else None  # it sorts the vocabulary
+        token, logprob = sample_tokens(self._runner.logits(n), self._rows.temperature[:n], self._generator, nucleus)
         tokens.scatter_(1, length[:, None], token[:, None])
         self._rows.logprobs[:n].scatter_(1, length[:, None], logprob[:, None])
         # A row whose logits are not finite does not grow; `_retire` recognises it by its length.

@@ -6,9 +6,12 @@ import torch
 from torch import Tensor
 
 
-def sample_tokens(logits: Tensor, temperature: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
+def sample_tokens(
+    logits: Tensor, temperature: Tensor, generator: torch.Generator, top_p: Tensor | None = None
+) -> tuple[Tensor, Tensor]:
     """Sample a token from every row of `logits` [n, V] at the row's own `temperature` (float32 [n]). At temperature 0,
-    it is the likeliest token.
+    it is the likeliest token. With `top_p` [n], only the likeliest tokens that together have this probability take
+    part.
 
     Return the tokens, int64 [n], and their log-probs, float32 [n], which are those at temperature 1 if it is 0. The
     log-prob is nan in a row whose distribution is undefined.
@@ -21,5 +24,9 @@ def sample_tokens(logits: Tensor, temperature: Tensor, generator: torch.Generato
     logprobs = torch.log_softmax(logits.float() / temperature[:, None].masked_fill(greedy, 1.0), dim=-1)
     uniform = torch.rand(logprobs.shape, generator=generator, device=logprobs.device)
     noise = uniform.log_().neg_().log_().masked_fill_(greedy, 0.0)
+    if top_p is not None:
+        probabilities, order = logprobs.exp().sort(descending=True)
+        beyond = (probabilities.cumsum(-1) - probabilities >= top_p[:, None]) & (top_p[:, None] < 1)
+        noise.masked_fill_(beyond.scatter(1, order, beyond), torch.inf)
     tokens = (logprobs - noise).argmax(dim=-1, keepdim=True)
     return tokens[:, 0], logprobs.gather(1, tokens)[:, 0]

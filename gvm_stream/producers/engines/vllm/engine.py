@@ -186,6 +186,7 @@ class VllmEngine(QueuedEngine):
         self._keys[request.id] = sampled.key
         params = SamplingParams(
             temperature=request.temperature,
+            top_p=request.top_p,
             max_tokens=request.max_tokens,
             stop_token_ids=[*self._end_tokens, *request.stop_token_ids],
             ignore_eos=True,  # `stop_token_ids` has all end tokens

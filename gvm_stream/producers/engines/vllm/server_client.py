@@ -67,6 +67,7 @@ class VllmServer:
         sampling = {
             **NEUTRAL,
             "temperature": request.temperature,
+            "top_p": request.top_p,
             "seed": seed if self._takes_seeds else None,
             "max_tokens": request.max_tokens,
             "stop_token_ids": [*end_tokens, *request.stop_token_ids],
