@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from pathlib import PurePath
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -13,6 +15,17 @@ from gvm_stream.config.verifier import VerifierKind
 Source = Literal["jsonl", "json", "parquet", "csv", "tsv", "xlsx", "hub", "reasoning_gym"]
 Split = Literal["train", "heldout"]
 SetName = Annotated[str, Meta(pattern="^[A-Za-z0-9_-]+$", max_length=40)]
+ColumnName = Annotated[str, Meta(min_length=1)]
+ChoiceAnswer = Literal["from_0", "from_1", "text"]
+FILES = ("jsonl", "json", "parquet", "csv", "tsv", "xlsx")
+"""Values of `data.source` that are also file name extensions."""
+TABLES = ("csv", "tsv", "xlsx")
+PLACEHOLDER = re.compile(r"\{\{ *([^{}\s](?:[^{}\n]*[^{}\s])?) *\}\}")
+"""The name of a column in `data.prompt_template`. The braces are doubled, so that those of LaTeX and JSON are text."""
+CHOICES = ("choices", "options")
+"""Usual names of a column with the options of a multiple-choice question."""
+LAYOUT_KEYS = ("prompt_template", "choice_columns", "choice_answer", "column_names", "sheet")
+"""Keys that only some sets of prompts have a use for."""
 
 
 class ReasoningGymSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -46,7 +59,12 @@ class HeldoutSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         str, Meta(description="Split of a hub dataset. If empty, `data.train_split` or `data.heldout_split`.")
     ] = ""
     prompt_column: Annotated[str, Meta(description="Column with the prompt.")] = ""
+    prompt_template: Annotated[str, Meta(description="Prompt made of columns, as in `data.prompt_template`.")] = ""
     answer_column: Annotated[str, Meta(description="Column with the gold answer.")] = ""
+    choice_columns: Annotated[tuple[ColumnName, ...], Meta(description="Columns with the options.")] = ()
+    choice_answer: Annotated[Literal["", ChoiceAnswer], Meta(description="As `data.choice_answer`.")] = ""
+    column_names: Annotated[tuple[ColumnName, ...], Meta(description="Columns of a table without a header.")] = ()
+    sheet: Annotated[str, Meta(description="Name of the sheet of an Excel workbook.")] = ""
     verifier: Annotated[
         Literal["", VerifierKind], Meta(description="Verifier of all rows of the set. If empty, `verifier.kind`.")
     ] = ""
@@ -107,6 +125,13 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     ] = ""
     train_split: Annotated[str, Meta(description="Split of a hub dataset that has the training prompts.")] = "train"
     heldout_split: Annotated[str, Meta(description="Split of a hub dataset that has the held-out prompts.")] = "test"
+    sheet: Annotated[
+        str, Meta(description="Name of the sheet of an Excel workbook. If empty, the one that it opens with.")
+    ] = ""
+    column_names: Annotated[
+        tuple[ColumnName, ...],
+        Meta(description="Names of the columns of a table (CSV, TSV, Excel) that has no header, from left to right."),
+    ] = ()
     prompt_column: Annotated[
         str,
         Meta(
@@ -115,6 +140,13 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             "and `value` as in ShareGPT). `a.b` is the member `b` of the objects in column `a`, for all columns.",
         ),
     ] = "prompt"
+    prompt_template: Annotated[
+        str,
+        Meta(
+            description="Prompt made of several columns, instead of `prompt_column`: a text in which {{name}} stands "
+            "for the value in that column, and {{choices}} for the options. All else stays as it is written."
+        ),
+    ] = ""
     answer_column: Annotated[
         str,
         Meta(
@@ -124,6 +156,21 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             "The column `answer` may be missing if the reward takes no gold answer.",
         ),
     ] = "answer"
+    choice_columns: Annotated[
+        tuple[ColumnName, ...],
+        Meta(
+            description="Multiple choice: the column with the list of options, or one column for each option. The "
+            "prompt shows them with letters, and the gold answer becomes a letter. If empty, the column `choices` or "
+            "`options` if `prompt_template` names it."
+        ),
+    ] = ()
+    choice_answer: Annotated[
+        ChoiceAnswer,
+        Meta(
+            description="Multiple choice: whether a gold answer that is a number counts the options from 0 or from 1, "
+            "or is the text of the right option."
+        ),
+    ] = "from_0"
     solution_column: Annotated[
         str,
         Meta(
@@ -156,7 +203,7 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         ),
     ] = ""
     label_columns: Annotated[
-        tuple[Annotated[str, Meta(min_length=1)], ...],
+        tuple[ColumnName, ...],
         Meta(max_length=16, description="Columns with categories, such as task and level, for the prior of a prompt."),
     ] = ()
     vector_column: Annotated[
@@ -190,10 +237,17 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     duplicates: Annotated[
         Literal["drop", "keep", "error"],
         Meta(
-            description="What to do with rows that have the same prompt and answer. The same prompt with two answers "
-            "is always an error."
+            description="What to do with rows that have the same prompt and answer. Two spellings of an answer "
+            "are the same if the verifier accepts each for the other."
         ),
     ] = "drop"
+    conflicts: Annotated[
+        Literal["error", "drop"],
+        Meta(
+            description="What to do with a prompt whose rows have different answers: stop with an error, or leave out "
+            "all of these rows and report them."
+        ),
+    ] = "error"
     reasoning_gym: ReasoningGymSection = ReasoningGymSection()
 
     @property
@@ -202,6 +256,20 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return [
             key for key in ("label_columns", "vector_column", "pass_rate_column", "estimates") if getattr(self, key)
         ]
+
+    @property
+    def placeholders(self) -> list[str]:
+        return PLACEHOLDER.findall(self.prompt_template)
+
+    @property
+    def option_columns(self) -> tuple[str, ...]:
+        """The columns with the options of multiple-choice questions, whichever key names them."""
+        return self.choice_columns or tuple(name for name in CHOICES if name in self.placeholders)[:1]
+
+    def file_format(self, path: str) -> str:
+        """Return the value of `source` by which a file is read."""
+        ending = PurePath(path).suffix[1:].lower()
+        return ending if self.source in FILES and ending in FILES else self.source
 
 
 class PromptSource(NamedTuple):
@@ -229,15 +297,15 @@ def prompt_sources(data: DataSection, split: Split) -> list[PromptSource]:
 
 
 def _source(data: DataSection, split: Split, name: str, own: HeldoutSet) -> PromptSource:
-    given = {
+    given: dict[str, Any] = {
         split: own.path,
         "source": own.source,
         "name": own.name,
         f"{split}_split": own.split,
-        "prompt_column": own.prompt_column,
-        "answer_column": own.answer_column,
-        "system": own.system,
     }
+    given |= {key: getattr(own, key) for key in ("prompt_column", "answer_column", "system", *LAYOUT_KEYS)}
+    if own.prompt_column:
+        data = msgspec.structs.replace(data, prompt_template="")
     alone = msgspec.structs.replace(data, train_sets={}, heldout_sets={}, **{k: v for k, v in given.items() if v})
     alone = msgspec.structs.replace(alone, revision=own.revision or (data.revision if own.path == data.train else ""))
     return PromptSource(name, f"data.{split}_sets.{name}", alone, own.verifier)
@@ -249,7 +317,7 @@ def data_problem(data: DataSection) -> str:
         if data.train_sets or data.heldout_sets:
             return 'data.train_sets and data.heldout_sets do not go with data.source = "reasoning_gym"'
         return (
-            ""
+            _layout_problem(data)
             if data.reasoning_gym.task
             else ('data.reasoning_gym.task must name a task when data.source = "reasoning_gym"')
         )
@@ -261,6 +329,42 @@ def data_problem(data: DataSection) -> str:
     shares = {name: own.share for name, own in data.train_sets.items()}
     if any(shares.values()) and (without := [name for name, share in shares.items() if not share]):
         return f"data.train_sets.{without[0]}.share must be above 0, as other sets have a share"
+    return _layout_problem(data)
+
+
+def _layout_problem(data: DataSection) -> str:
+    """Return a sentence about one of `LAYOUT_KEYS` that is wrong, or that none of the sets it holds for can use."""
+    sections: dict[str, DataSection | HeldoutSet] = {"data": data}
+    sections |= {f"data.train_sets.{name}": own for name, own in data.train_sets.items()}
+    sections |= {f"data.heldout_sets.{name}": own for name, own in data.heldout_sets.items()}
+    splits: tuple[Split, ...] = ("train", "heldout")
+    sources = [(source, getattr(source.data, split)) for split in splits for source in prompt_sources(data, split)]
+    for section, own in sections.items():
+        unset = DataSection() if own is data else HeldoutSet(path="")
+        reached = [(one.data, one.data.file_format(path)) for one, path in sources if section in ("data", one.key)]
+        problems = {
+            "prompt_template": [
+                (not PLACEHOLDER.search(own.prompt_template), "names no column; expected {{name}} for each of them"),
+                (own.prompt_column != unset.prompt_column, f"and {section}.prompt_column exclude each other"),
+                (
+                    all(one.prompt_template != own.prompt_template for one, _ in reached),
+                    "has no effect: every set has a prompt of its own",
+                ),
+            ],
+            "choice_columns": [(data.source == "reasoning_gym", 'has no effect with data.source = "reasoning_gym"')],
+            "choice_answer": [
+                (not any(one.option_columns for one, _ in reached), f"has no effect without {section}.choice_columns")
+            ],
+            "column_names": [
+                (len(set(own.column_names)) < len(own.column_names), "has a name twice"),
+                (all(kind not in TABLES for _, kind in reached), "has no effect: it is for CSV, TSV and Excel files"),
+            ],
+            "sheet": [(all(kind != "xlsx" for _, kind in reached), "has no effect: it is for Excel files (.xlsx)")],
+        }
+        for key in LAYOUT_KEYS:
+            for found, problem in problems[key] if getattr(own, key) != getattr(unset, key) else ():
+                if found:
+                    return f"{section}.{key} = {msgspec.json.encode(getattr(own, key)).decode()[:200]} {problem}"
     return ""
 
 

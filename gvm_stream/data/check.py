@@ -9,11 +9,15 @@ from decimal import Decimal
 import msgspec
 import numpy as np
 
-from gvm_stream.config import VerifierSection
-from gvm_stream.config.verifier import VERIFIER_KINDS, used_kinds
+from gvm_stream.config import DataSection, VerifierSection
+from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
+from gvm_stream.data.choices import read_choices
+from gvm_stream.data.columns import nearest
 from gvm_stream.data.files import WrittenNumber
 from gvm_stream.data.floats import before_widening
-from gvm_stream.data.sources import RawRow, nearest
+from gvm_stream.data.limits import MAX_TEXT_CHARACTERS, max_prompt_characters
+from gvm_stream.data.sources import RawRow
+from gvm_stream.data.template import fill_template, shows_options
 from gvm_stream.verify.golds import JSON_KINDS, any_of, gold_problem, require_settings
 from gvm_stream.verify.reward_function import needs_gold
 
@@ -27,6 +31,45 @@ class Problem(msgspec.Struct, frozen=True):
 
     problem: str
     detail: str
+
+
+def read_question(row: RawRow, data: DataSection) -> tuple[tuple[Message, ...], RawRow] | Problem:
+    """Return the whole conversation of a row, with the template filled in and the options shown, and the row with the
+    gold answer that goes with it. Return the problem if there is one."""
+    try:
+        choices = read_choices(row.columns, data.option_columns) if data.option_columns else None
+    except ValueError as error:
+        return Problem("unreadable_choices", str(error))
+    if data.prompt_template:
+        row = row._replace(prompt=fill_template(data, row.columns, choices))
+    messages = read_messages(row.prompt, chat=data.format == "chat")
+    if isinstance(messages, Problem):
+        return messages
+    if row.answer_in_chat and messages[-1]["role"] == "assistant":
+        row = row._replace(answer=messages[-1]["content"])
+    if choices and (asked := before_answer(messages)):
+        question = asked[-1]["content"]
+        if not (shows_options(data) or choices.stand_in(question)):
+            shown = {**asked[-1], "content": f"{question.rstrip()}\n\n{choices.shown()}"}
+            messages = (*asked[:-1], shown, *messages[len(asked) :])
+        if problem := _encoding_problem(choices.shown(), "an option"):
+            return problem
+        try:
+            if isinstance(row.answer, list):
+                row = row._replace(answer=[choices.letter(one, data.choice_answer) for one in row.answer])
+            elif row.answer not in (None, ""):
+                row = row._replace(answer=choices.letter(row.answer, data.choice_answer))
+        except ValueError as error:
+            return Problem("unreadable_gold", str(error))
+    return messages, row
+
+
+def length_problem(messages: Sequence[Message], max_tokens: int) -> Problem | None:
+    """Return a problem if a prompt is so long that it is not worth the tokenizer's time and memory."""
+    characters = sum(len(message["role"]) + len(message["content"]) for message in messages)
+    if characters > max_prompt_characters(max_tokens):
+        return Problem("too_long", f"{characters:,} characters, data.max_prompt_tokens = {max_tokens}")
+    return None
 
 
 def read_messages(value: object, *, chat: bool) -> tuple[Message, ...] | Problem:
@@ -144,6 +187,8 @@ def read_gold(row: RawRow, verifier: VerifierSection) -> Gold | Problem:
         require_settings(verifier, used)
     if isinstance(answer, Problem):
         return answer if needs_gold(verifier, kind, row.columns) else Gold("", kind)
+    if len(answer) > MAX_TEXT_CHARACTERS and (ANSWER_KINDS - {"code", "reasoning_gym"}).intersection(kinds):
+        return Problem("too_long", f"the answer has {len(answer):,} characters, more than {MAX_TEXT_CHARACTERS:,}")
     if problem := gold_problem(verifier, kind, answer):
         return Problem("unreadable_gold", problem)
     return Gold(answer, kind)

@@ -17,6 +17,7 @@ from msgspec.structs import astuple, replace
 
 from gvm_stream.config import DataSection
 from gvm_stream.data.files import Row
+from gvm_stream.data.limits import MAX_UNPACKED_MIB
 from gvm_stream.data.sources import RawRow
 from gvm_stream.verify.code.extract import code_blocks
 from gvm_stream.verify.code.gold import CodeGold, decoded, read_tests, source_text
@@ -25,7 +26,8 @@ from gvm_stream.verify.code.syntax import Definition, Import, is_stub, starter_s
 LIVE_COLUMNS = ("public_test_cases", "private_test_cases")
 TEST_COLUMNS = ("test_list", "input_output", *LIVE_COLUMNS, "test", "tests", "test_cases", "test_code", "unit_tests")
 """Usual names of the column with the tests, the likeliest first."""
-MAX_UNPACKED_MIB = 512
+HELPER_COLUMNS = ("starter_code", "entry_point", "fn_name", "test_imports", "test_setup_code")
+"""Further columns that a task is made of."""
 
 
 class CodeRow(NamedTuple):

@@ -137,6 +137,9 @@ class PromptEncoder:
             return True
         return any(plain.startswith(opening) for opening in self._openings if self._holds_special(opening))
 
+    def special_tokens_in(self, text: str) -> int:
+        return sum(map(text.count, self._special))
+
     def _holds_special(self, text: str) -> bool:
         return any(token in text for token in self._special)
 

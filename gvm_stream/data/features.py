@@ -12,9 +12,9 @@ import numpy as np
 
 from gvm_stream.allocator.learned.features import MAX_MAGNITUDE, MAX_VECTOR_SIZE, Features
 from gvm_stream.config import DataSection
+from gvm_stream.data.columns import cell
 from gvm_stream.data.files import Row, read_json_rows
 from gvm_stream.data.prompts import Prompt, set_of
-from gvm_stream.data.sources import cell
 from gvm_stream.errors import DataError
 
 MAX_LABEL_CHARACTERS = 100

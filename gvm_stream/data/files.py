@@ -1,5 +1,4 @@
-"""Reads the rows of JSON files and of tables (CSV, TSV, Excel), with the row numbers that an editor or a spreadsheet
-shows.
+"""Reads the rows of JSON files, with the line numbers that an editor shows.
 
 Texts stay as they are written. The JSON and CSV readers of `datasets` are not used because they infer column types:
 they turn texts that look like dates into timestamps and integers into floats, and they refuse a whole file because of
@@ -8,27 +7,40 @@ one lone surrogate.
 
 from __future__ import annotations
 
-import csv
 import gzip
 import io
 import json
-import sys
+import re
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from importlib import import_module
-from itertools import chain, zip_longest
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
 from pathlib import Path
-from zipfile import BadZipFile
 
-from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.data.limits import (
+    MAX_ROW_CHARACTERS,
+    NO_MEMORY,
+    PIECE_CHARACTERS,
+    TOO_DEEP,
+    TOO_LONG,
+    TOO_MANY,
+    has_too_many_values,
+    lines_of,
+    pieces_of,
+    row_size,
+)
+from gvm_stream.errors import DataError
 
 Row = Mapping[str, object]
 Rows = Iterator[tuple[int, Row]]
 """Iterator over pairs of a row number and the row."""
+EXPECTED = "one object per line or one array of objects was expected"
+_NOT_BLANK = re.compile(r"\S")
 
 
 class WrittenNumber(float):
     """A float from a JSON file that keeps the `text` with which the file writes it."""
+
+    __slots__ = ("text",)
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -47,27 +59,98 @@ def encoding_of(path: Path) -> str:
     return "utf-8-sig"  # with or without a byte order mark
 
 
-def json_rows(lines: Iterator[str], where: str, parse_float: Callable[[str], float] = WrittenNumber) -> Rows:
-    """Yield the rows of a JSON file that holds either one object per line or one array of objects.
+def json_rows(pieces: Iterator[str], where: str, parse_float: Callable[[str], float] = WrittenNumber) -> Rows:
+    """Yield the rows of a JSON file that holds either one object per line or one array of objects. `pieces` are those
+    of `pieces_of`.
 
-    Raise DataError if the file holds anything else.
+    Raise DataError if the file holds anything else, or a row beyond the limits.
     """
-    begun = False
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
+    decoder, start = json.JSONDecoder(parse_float=parse_float), 1
+    for piece in pieces:
+        if piece.strip():
+            break
+        start += piece.endswith(("\n", "\r"))
+    else:
+        return
+    if piece.lstrip().startswith("["):
+        yield from _JsonArray(piece.lstrip()[1:], pieces, decoder).rows(where)
+        return
+    for number, line in enumerate(lines_of(chain([piece], pieces), where, start), start):
+        if line.isspace():
             continue
-        array = not begun and line.lstrip().startswith("[")
-        text = "".join([line, *lines]) if array else line
+        place = f"{where}, line {number}"
+        if has_too_many_values(line):
+            raise DataError(f"{place} {TOO_MANY}")
         try:
-            value = json.loads(text, parse_float=parse_float)
+            value = decoder.decode(line)
         except (ValueError, RecursionError) as error:
-            expected = "one object per line or one array of objects was expected"
-            raise DataError(f"{where}, line {number}: not a JSON object ({error}); {expected}") from error
-        if array:
-            yield from ((n, _object(row, f"{where}, row {n}")) for n, row in enumerate(value, 1))
-            return
-        begun = True
-        yield number, _object(value, f"{where}, line {number}")
+            raise _not_json(error, place) from error
+        yield number, _object(value, place)
+
+
+class _JsonArray:
+    """Reads the members of an array one after the other, so that the file may be larger than a row."""
+
+    def __init__(self, text: str, pieces: Iterator[str], decoder: json.JSONDecoder) -> None:
+        """`text` is what follows the opening bracket in its piece."""
+        self._text, self._position, self._pieces, self._decoder = text, 0, pieces, decoder
+
+    def rows(self, where: str) -> Rows:
+        number = 0
+        while (mark := self._next_mark()) != "]":
+            number += 1
+            place = f"{where}, row {number}"
+            if number > 1:
+                if mark != ",":
+                    raise DataError(f"{place}: no comma before it and no end of the array; {EXPECTED}")
+                self._position += 1
+                self._next_mark()
+            yield number, _object(self._member(place), place)
+        self._position += 1
+        if self._next_mark():
+            raise DataError(f"{where} goes on after the end of its array; {EXPECTED}")
+
+    def _next_mark(self) -> str:
+        """Move on to the next character that is not blank and return it; at the end, return an empty string."""
+        while not (found := _NOT_BLANK.search(self._text, self._position)):
+            self._position = len(self._text)
+            if not self._read_on():
+                return ""
+        self._position = found.start()
+        return found[0]
+
+    def _member(self, place: str) -> object:
+        while True:
+            try:
+                value, self._position = self._decoder.raw_decode(self._text, self._position)
+            except json.JSONDecodeError as error:
+                cut_off = error.msg.startswith("Unterminated") or error.pos > len(self._text) - len("-Infinity")
+                if cut_off and len(self._text) - self._position > MAX_ROW_CHARACTERS:
+                    raise DataError(f"{place} {TOO_LONG}") from None
+                if cut_off and has_too_many_values(self._text[self._position :]):
+                    raise DataError(f"{place} {TOO_MANY}") from None
+                if not (cut_off and self._read_on()):
+                    raise DataError(f"{place}: not a JSON object ({error.msg}); {EXPECTED}") from None
+            except (ValueError, RecursionError) as error:
+                raise _not_json(error, place) from error
+            else:
+                return value
+
+    def _read_on(self) -> bool:
+        """Double the text that is not yet decoded, up to the size of a row. Return whether the file had more."""
+        held = [self._text[self._position :]]
+        wanted = max(PIECE_CHARACTERS, min(len(held[0]), MAX_ROW_CHARACTERS - len(held[0]) + 1))
+        while wanted > 0 and (piece := next(self._pieces, "")):
+            held.append(piece)
+            wanted -= len(piece)
+        self._text, self._position = "".join(held), 0
+        return len(held) > 1
+
+
+def _not_json(error: Exception, place: str) -> DataError:
+    if isinstance(error, RecursionError):
+        return DataError(f"{place} {TOO_DEEP}")
+    return DataError(f"{place}: not a JSON object ({error}); {EXPECTED}")
 
 
 def read_json_rows(path: str | Path, where: str) -> Rows:
@@ -75,8 +158,10 @@ def read_json_rows(path: str | Path, where: str) -> Rows:
     try:
         with Path(path).open("rb") as file:
             content = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-            with io.TextIOWrapper(content, json.detect_encoding(content.peek(4)[:4])) as lines:
-                yield from json_rows(lines, where, float)
+            with io.TextIOWrapper(content, json.detect_encoding(content.peek(4)[:4])) as text:
+                yield from json_rows(pieces_of(text), where, float)
+    except MemoryError:
+        raise DataError(f"{where} {NO_MEMORY}") from None
     except UnicodeError as error:
         raise DataError(f"{where} is not text in UTF-8; expected JSON Lines") from error
     except (OSError, EOFError, zlib.error) as error:
@@ -84,68 +169,7 @@ def read_json_rows(path: str | Path, where: str) -> Rows:
 
 
 def _object(row: object, where: str) -> Row:
+    row_size(row if isinstance(row, dict) else {"": row}, where)
     if not isinstance(row, dict):
         raise DataError(f"{where}: not a JSON object but {json.dumps(row)[:40]!r}")
     return row
-
-
-SEPARATORS = "\t,;|"
-
-
-def csv_rows(lines: Iterator[str], where: str, alone: Collection[str] = ()) -> Rows:
-    """Return the rows of a table whose cells are separated by tabs, commas, semicolons or bars.
-
-    The separator is the one that occurs most often in the first line that contains any of them.
-    """
-    above: list[str] = []
-    for line in lines:
-        above.append(line)
-        if any(separator in line for separator in SEPARATORS) or line.strip('" \r\n').lower() in alone:
-            break
-    csv.field_size_limit(sys.maxsize)
-    separator = max(SEPARATORS, key="".join(above[-1:]).count)
-    return _table(csv.reader(chain(above, lines), delimiter=separator, strict=True), where, alone)
-
-
-def sheet_rows(path: str, where: str, alone: Collection[str] = ()) -> Rows:
-    """Return the rows of the sheet that is shown when an Excel workbook is opened.
-
-    Raise ConfigError if openpyxl is not installed, and DataError if the file is not an Excel workbook.
-    """
-    try:
-        load_workbook = import_module("openpyxl").load_workbook
-    except ModuleNotFoundError as error:
-        raise ConfigError(f"{where} needs an optional package; install openpyxl") from error
-    try:
-        rows = load_workbook(path, read_only=True, data_only=True).active.iter_rows(values_only=True)
-        # Excel shows 15 digits, which hides the rounding errors of its formulas.
-        shown = ([float(f"{cell:.15g}") if isinstance(cell, float) else cell for cell in row] for row in rows)
-        return _table(shown, where, alone)
-    except (BadZipFile, KeyError) as error:
-        raise DataError(f"{where} is not an Excel workbook: {error}") from error
-
-
-def _table(rows: Iterator[Sequence[object]], where: str, alone: Collection[str]) -> Rows:
-    """Yield the rows of a table as mappings from column names to cells, without the empty rows.
-
-    The header is the first row with several filled cells, or with one of the lower-case names `alone`. Rows above
-    it are taken to be a title and are skipped. Raise DataError if there is no header, if two columns have the same
-    name, or if a row has filled cells beyond the columns of the header.
-    """
-    names: list[str] = []
-    for number, cells in enumerate(rows, 1):
-        filled = sum(cell not in (None, "") for cell in cells)
-        if not names:
-            names = [str(name or "").strip() for name in cells]
-            names = names if filled > 1 or (filled and "".join(names).lower() in alone) else []
-            if twice := next((name for name in names if name and names.count(name) > 1), ""):
-                raise DataError(f"{where}, row {number}: two columns are called {twice!r}; give one another name")
-        elif any(cell not in (None, "") for cell in cells[len(names) :]):
-            raise DataError(
-                f"{where}, row {number}: {len(cells)} cells, but the header names {len(names)} columns; a text that "
-                "holds the separator needs quotation marks"
-            )
-        elif filled:
-            yield number, {name: cell for name, cell in zip_longest(names, cells[: len(names)]) if name}
-    if not names:
-        raise DataError(f"{where} has no row with the names of several columns")

@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 import sys
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,13 +21,25 @@ import numpy as np
 from gvm_stream.config import Config, DataSection, VerifierSection
 from gvm_stream.config.data import PromptSource, prompt_sources
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.check import Problem, before_answer, read_gold, read_messages, row_kinds, shown_text
+from gvm_stream.data.check import (
+    Message,
+    Problem,
+    before_answer,
+    length_problem,
+    read_gold,
+    read_question,
+    row_kinds,
+    shown_text,
+)
 from gvm_stream.data.checkpoint import end_token_ids, require_embeddings, require_room
 from gvm_stream.data.code_rows import LIVE_COLUMNS, read_code_row
+from gvm_stream.data.columns import cell
+from gvm_stream.data.duplicates import Repeats
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import require_features, with_estimates, with_features
+from gvm_stream.data.limits import MAX_TEXT_CHARACTERS, NO_MEMORY
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
-from gvm_stream.data.sources import RawRow, Split, cell, source_rows
+from gvm_stream.data.sources import RawRow, Split, source_rows
 from gvm_stream.data.store import ROWS_SHOWN, describe_bad_rows, save_prompt_set
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
@@ -68,14 +81,14 @@ def _prepare(
     heldout: list[Prompt] = []
     own_heldout = prompt_sources(data, "heldout")
     for source in own_heldout:
-        heldout += [prompt for _, prompt in _usable(source, verifier, "heldout", encoder, bad_rows)]
+        heldout += _usable(source, verifier, "heldout", encoder, bad_rows).values()
     held = {prompt.text: prompt.id for prompt in heldout}
     taken: dict[tuple[str, str], str] = {}
     train: list[Prompt] = []
     train_sources = prompt_sources(data, "train")
     for source in train_sources:
-        before = len(train)
-        for row, prompt in _usable(source, verifier, "train", encoder, bad_rows):
+        before, reported = len(train), len(bad_rows)
+        for row, prompt in _usable(source, verifier, "train", encoder, bad_rows).items():
             if other := held.get(prompt.text) or taken.get((prompt.text, prompt.columns)):
                 problem = "heldout_in_train" if prompt.text in held else "duplicate"
                 detail = f"the same prompt as {other}"
@@ -84,6 +97,7 @@ def _prepare(
                 heldout.append(msgspec.structs.replace(prompt, id=f"{label('heldout', source.name)}-{row}"))
             else:
                 train.append(prompt)
+        bad_rows[reported:] = sorted(bad_rows[reported:], key=lambda bad: bad.row)
         taken |= {(prompt.text, prompt.columns): prompt.id for prompt in train[before:]}
     for what, sources, prompts in (("training", train_sources, train), ("held-out", own_heldout, heldout)):
         filled = {set_of(prompt.id) for prompt in prompts}
@@ -108,57 +122,71 @@ def is_held_out(text: str, share: float) -> bool:
     return zlib.crc32(text.encode()) < share * 2**32
 
 
+class SourceRows:
+    """The rows of a set of prompts, read in the same way for a run and for every check."""
+
+    def __init__(
+        self,
+        source: PromptSource,
+        verifier: VerifierSection,
+        split: Split,
+        encoder: PromptEncoder | None,
+        max_rows: int | None = None,
+    ) -> None:
+        """Raise DataError if the source cannot be read."""
+        self._source, self._verifier, self._split = source, verifier, split
+        encoder = encoder and encoder.with_system(source.data.system)
+        rows = source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier)
+        self.rows: dict[int, Prompt | Problem] = {}
+        """What has become of each row, by its number."""
+        try:
+            for row in islice(rows, max_rows):
+                self.rows[row.number] = read_prompt(source.data, verifier, encoder, split, row, source.name)
+        except MemoryError:
+            raise DataError(f"{source.key} = {getattr(source.data, split)!r} {NO_MEMORY}") from None
+        self._repeats = Repeats(self.prompts(), verifier)
+        self.rows |= self._repeats.problems(source.data)
+
+    def prompts(self) -> dict[int, Prompt]:
+        return {row: prompt for row, prompt in self.rows.items() if isinstance(prompt, Prompt)}
+
+    def bad_rows(self) -> list[BadRow]:
+        return [
+            BadRow(split=label(self._split, self._source.name), row=row, problem=found.problem, detail=found.detail)
+            for row, found in self.rows.items()
+            if isinstance(found, Problem)
+        ]
+
+    def require_no_errors(self) -> None:
+        """Raise DataError for the unreadable gold answers, conflicts or duplicates that are configured to be errors."""
+        data, key = self._source.data, self._source.key
+        unreadable = [bad for bad in self.bad_rows() if bad.problem == "unreadable_gold"]
+        if unreadable and self._verifier.bad_golds == "error":
+            raise DataError(f'{key}: verifier.bad_golds = "error", and {"; ".join(describe_bad_rows(unreadable))}')
+        if self._repeats.conflicts and data.conflicts == "error":
+            raise DataError(
+                f'{key}: unless data.conflicts = "drop" leaves them out, it is an error that the same prompt has '
+                f"different answers in {_pairs(self._repeats.conflicts)}"
+            )
+        if self._repeats.duplicates and data.duplicates == "error":
+            raise DataError(
+                f'{key}: data.duplicates = "error", and the same row is in {_pairs(self._repeats.duplicates)}'
+            )
+
+
 def _usable(
     source: PromptSource, verifier: VerifierSection, split: Split, encoder: PromptEncoder, bad_rows: list[BadRow]
-) -> Iterator[tuple[int, Prompt]]:
-    """Yield the row number and the prompt of each usable row, and append the other rows to `bad_rows`.
-
-    Raise DataError at the end if the same prompt has different answers, or if the configuration makes unreadable gold
-    answers or duplicates an error and there are any.
-    """
-    data, key = source.data, source.key
-    encoder = encoder.with_system(data.system)
-    first: dict[tuple[str, str], tuple[int, str]] = {}
-    contradictions: list[str] = []
-    duplicates: list[str] = []
-    unreadable: list[BadRow] = []
-    by_task = "reasoning_gym" in used_kinds(verifier)
-    for raw in source_rows(source, split, entries=by_task, verifier=verifier):
-        row = raw.number
-        prompt = read_prompt(data, verifier, encoder, split, raw, source.name)
-        if isinstance(prompt, Prompt):
-            first_row, first_answer = first.setdefault((prompt.text, prompt.columns), (row, prompt.answer))
-            if contradicts(prompt, first_answer, verifier):
-                contradictions.append(f"{first_row} and {row}")
-                continue
-            if first_row == row or data.duplicates == "keep":
-                yield row, prompt
-                continue
-            duplicates.append(f"{first_row} and {row}")
-            prompt = Problem(
-                "duplicate", f"the same prompt{' and answer' * (first_answer == prompt.answer)} as row {first_row}"
-            )
-        bad_rows.append(BadRow(split=label(split, source.name), row=row, problem=prompt.problem, detail=prompt.detail))
-        if prompt.problem == "unreadable_gold":
-            unreadable.append(bad_rows[-1])
-    if unreadable and verifier.bad_golds == "error":
-        raise DataError(f'{key}: verifier.bad_golds = "error", and {"; ".join(describe_bad_rows(unreadable))}')
-    if contradictions:
-        raise DataError(f"{key}: the same prompt has different answers in {_pairs(contradictions)}")
-    if duplicates and data.duplicates == "error":
-        raise DataError(f'{key}: data.duplicates = "error", and the same row is in {_pairs(duplicates)}')
+) -> dict[int, Prompt]:
+    """Return the prompts by their row numbers, and append the other rows to `bad_rows`."""
+    rows = SourceRows(source, verifier, split, encoder)
+    rows.require_no_errors()
+    bad_rows += rows.bad_rows()
+    return rows.prompts()
 
 
-def contradicts(prompt: Prompt, answer: str, verifier: VerifierSection) -> bool:
-    """Return whether a prompt cannot have this gold answer beside its own. A reasoning-gym task may have two right
-    answers, and a program may pass two sets of tests."""
-    kinds = (prompt.verifier,) if prompt.verifier else used_kinds(verifier)
-    return answer != prompt.answer and {"reasoning_gym", "code"}.isdisjoint(kinds)
-
-
-def _pairs(pairs: Sequence[str]) -> str:
-    more = f" and {len(pairs) - ROWS_SHOWN} more pairs" if len(pairs) > ROWS_SHOWN else ""
-    return "rows " + ", ".join(pairs[:ROWS_SHOWN]) + more
+def _pairs(repeats: Mapping[int, int]) -> str:
+    more = f" and {len(repeats) - ROWS_SHOWN} more pairs" if len(repeats) > ROWS_SHOWN else ""
+    return "rows " + ", ".join(f"{first} and {row}" for row, first in islice(repeats.items(), ROWS_SHOWN)) + more
 
 
 def read_prompt(
@@ -171,14 +199,15 @@ def read_prompt(
 ) -> Prompt | Problem:
     """Return the prompt of a row, or the problem that makes the row unusable. Without an encoder, it has no tokens.
     `name` is that of the set of prompts if there are several. Raise DataError for a bad feature."""
-    found = read_messages(row.prompt, chat=data.format == "chat")
-    if isinstance(found, Problem):
-        return found
+    read = read_question(row, data)
+    if isinstance(read, Problem):
+        return read
+    found, row = read
     messages = before_answer(found)
     if not messages:
         return Problem("empty_prompt", "the conversation begins with the assistant's answer")
-    if row.answer_in_chat and found[-1]["role"] == "assistant":
-        row = row._replace(answer=found[-1]["content"])
+    if problem := length_problem(messages, data.max_prompt_tokens):
+        return problem
     kinds, tests_left_out = row_kinds(row, verifier), 0
     if "code" in kinds and (row.answer or data.answer_column in LIVE_COLUMNS):
         try:
@@ -192,12 +221,12 @@ def read_prompt(
             detail = "there is no answer column, and the conversation does not end with an answer of the assistant"
             return Problem("missing_answer", detail)
         return gold
-    ids = encoder.encode(messages) if encoder else []
+    ids = _encode(messages, data, encoder) if encoder else []
     if isinstance(ids, Problem):
         return ids
-    if len(ids) > data.max_prompt_tokens:
-        return Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {data.max_prompt_tokens}")
     solution = cell(row.columns, data.solution_column) if split == "train" else None
+    if isinstance(solution, str) and len(solution) > MAX_TEXT_CHARACTERS:
+        return Problem("too_long", f"the solution has {len(solution):,} characters, more than {MAX_TEXT_CHARACTERS:,}")
     asked = messages[0]["content"] if isinstance(row.prompt, str) else list(messages)
     prompt = Prompt(
         id=f"{label(split, name)}-{row.number}",
@@ -211,6 +240,18 @@ def read_prompt(
         solution=_int32(encoder.encode_response(solution)) if encoder and isinstance(solution, str) else b"",
     )
     return with_features(prompt, row.columns, data) if split == "train" and data.feature_keys else prompt
+
+
+def _encode(messages: Sequence[Message], data: DataSection, encoder: PromptEncoder) -> list[int] | Problem:
+    if problem := length_problem(messages, data.max_prompt_tokens):  # a programming task has got its starter code
+        return problem
+    written = encoder.special_tokens_in(data.prompt_template) if data.format == "raw" and data.prompt_template else 0
+    if written and encoder.special_tokens_in(messages[0]["content"]) > written:
+        return Problem("special_token_text", "a column holds a control token, as data.prompt_template does")
+    ids = encoder.encode(messages)
+    if not isinstance(ids, Problem) and len(ids) > data.max_prompt_tokens:
+        return Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {data.max_prompt_tokens}")
+    return ids
 
 
 def _int32(ids: Sequence[int]) -> bytes:

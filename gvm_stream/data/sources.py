@@ -3,20 +3,40 @@
 from __future__ import annotations
 
 import csv
+import io
 import json
+import os
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping
-from difflib import get_close_matches
-from itertools import chain, islice
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
 from gvm_stream.config import DataSection, ReasoningGymSection, VerifierSection
-from gvm_stream.config.data import PromptSource
+from gvm_stream.config.data import FILES as FILES
+from gvm_stream.config.data import TABLES, PromptSource
 from gvm_stream.config.data import Split as Split
-from gvm_stream.data.files import Row, Rows, csv_rows, encoding_of, json_rows, sheet_rows
+from gvm_stream.data.choices import MEANINGS, answers_read
+from gvm_stream.data.columns import cell, column_names, listed, nearest
+from gvm_stream.data.files import Row, Rows, encoding_of, json_rows
 from gvm_stream.data.floats import dataset_rows
+from gvm_stream.data.limits import (
+    MAX_ROW_CHARACTERS,
+    MAX_VALUES,
+    NO_MEMORY,
+    TOO_DEEP,
+    TOO_LONG,
+    TOO_MANY,
+    first_rows,
+    pieces_of,
+    row_size,
+)
+from gvm_stream.data.tables import Header, csv_rows, sheet_names, sheet_rows
+from gvm_stream.data.template import template_columns
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.verify.reward_function import needs_gold
 
@@ -35,14 +55,15 @@ class RawRow(NamedTuple):
     column."""
 
 
-FILES = ("jsonl", "json", "parquet", "csv", "tsv", "xlsx")
-"""Values of `data.source` that are also file name extensions."""
 TEXTS = ("jsonl", "json", "csv", "tsv")
+COLUMN_KEYS = ("prompt_column", "answer_column", "verifier_column")
 ANSWER_COLUMN = DataSection().answer_column
 """Default of `data.answer_column`. A column of this name may be missing if the conversations end with an answer."""
 ROWS_TO_FIND_COLUMNS = 100
 """Number of first rows in which a configured column is looked for. Single JSON rows may lack a column, but a column
 that none of these rows has is taken to be a wrong name."""
+MAX_UNREAD_CHOICES = 0.05
+"""Share of the first gold answers that may name no option although another `data.choice_answer` would read them."""
 
 
 def source_rows(
@@ -55,7 +76,8 @@ def source_rows(
         kind = source.verifier or str(cell(row, source.data.verifier_column) or "").strip()
         return verifier is not None and not needs_gold(verifier, kind, row)
 
-    alone = (source.data.prompt_column.lower(),) if verifier and not needs_gold(verifier, source.verifier) else ()
+    names = template_columns(source.data) or [source.data.prompt_column]
+    alone = [name.lower() for name in names] if verifier and not needs_gold(verifier, source.verifier) else []
     rows = read_rows(source.data, split, entries=entries, key=source.key, without_gold=without_gold, alone=alone)
     return (row._replace(verifier=source.verifier) for row in rows) if source.verifier else rows
 
@@ -76,45 +98,35 @@ def read_rows(
     `without_gold` says whether a row needs no gold answer, and `alone` what the only column of a table may be called.
     """
     if data.source == "reasoning_gym":
-        yield from _reasoning_gym_rows(data.reasoning_gym, split, entries=entries)
+        for item in _reasoning_gym_rows(data.reasoning_gym, split, entries=entries):
+            if item.number == 1 and (problem := _template_problem(data, list(column_names(item.columns)), "data")):
+                raise DataError(f"data.reasoning_gym.task = {data.reasoning_gym.task!r} {problem}")
+            yield item
         return
     path = data.train if split == "train" else data.heldout
     name = data.train_split if split == "train" else data.heldout_split
     where = f"{key or f'data.{split}'} = {path!r}"
-    rows = _dataset_rows(data, path, name, where, alone)
-    first = list(islice(rows, ROWS_TO_FIND_COLUMNS))
+    section = key if key not in ("", f"data.{split}") else "data"
+    rows = _dataset_rows(data, path, name, where, Header(data.column_names, alone, section))
+    first = first_rows(rows, ROWS_TO_FIND_COLUMNS, itemgetter(1))
     if not first:
         return
-    found = dict.fromkeys(column for _, row in first for column in _columns(row))
-    in_chat = data.answer_column == ANSWER_COLUMN and ANSWER_COLUMN not in found
+    found = dict.fromkeys(column for _, row in first for column in column_names(row))
+    unanswered = data.answer_column == ANSWER_COLUMN and ANSWER_COLUMN not in found
+    in_chat = unanswered and not data.prompt_template
     in_chat = in_chat and all(_ends_with_answer(cell(row, data.prompt_column)) for _, row in first)
-    section = key if key not in ("", f"data.{split}") else "data"
     lacking = dict.fromkeys(column for _, row in first for column in row)
-    optional = data.answer_column == ANSWER_COLUMN and ANSWER_COLUMN not in found and data.prompt_column in found
+    optional = unanswered and (bool(data.prompt_template) or data.prompt_column in found)
     optional = in_chat or (optional and any(without_gold({**lacking, **row}) for _, row in first))
-    _require_columns(data, {**found, ANSWER_COLUMN: None} if optional else found, where, section)
+    if problem := _column_problem(data, {**found, ANSWER_COLUMN: None} if optional else found, section):
+        raise DataError(f"{where} {problem}{_table_advice(data, path, where, section)}")
+    if data.option_columns:
+        _require_choice_answers(data, [row for _, row in first], where, section)
     for number, row in chain(first, rows):
         verifier = cell(row, data.verifier_column) if data.verifier_column else None
         columns = {**lacking, **row}
         prompt, answer = cell(row, data.prompt_column), cell(row, data.answer_column)
         yield RawRow(prompt, answer, verifier, number, columns, in_chat)
-
-
-def _columns(row: Row) -> Iterator[str]:
-    """Yield the names of the columns, and `column.member` for each member of an object in a column."""
-    for name, value in row.items():
-        yield name
-        if isinstance(value, Mapping):
-            yield from (f"{name}.{member}" for member in _columns(value))
-
-
-def cell(row: Row, column: str) -> object:
-    """Return the value in a column, or in a member `a.b` of the objects in column `a`; None if there is none."""
-    if column in row:
-        return row[column]
-    name, _, member = column.partition(".")
-    value = row.get(name)
-    return cell(value, member) if member and isinstance(value, Mapping) else None
 
 
 def _ends_with_answer(prompt: object) -> bool:
@@ -123,53 +135,129 @@ def _ends_with_answer(prompt: object) -> bool:
     return isinstance(last, Mapping) and (last.get("role") == "assistant" or last.get("from") in ("gpt", "assistant"))
 
 
-def nearest(name: str, names: Collection[str]) -> str:
-    """Return `; did you mean ...?` with the names most similar to this one, or an empty string if none is similar."""
-    spelled = {known.lower(): known for known in names}
-    close = [spelled[known] for known in get_close_matches(name.lower(), spelled, n=3)]
-    return f"; did you mean {' or '.join(close)}?" if close else ""
-
-
-def _require_columns(data: DataSection, columns: Mapping[str, object], where: str, section: str) -> None:
-    named = {key: getattr(data, key) for key in ("prompt_column", "answer_column", "verifier_column")}
-    for key, column in named.items():
-        if column and column not in columns:
-            raise DataError(
-                f"{where} has no column {column!r}; set {section}.{key} to the name of the right one: its columns are "
-                f"{', '.join(columns)}{nearest(column, columns)}"
+def _template_problem(data: DataSection, columns: Collection[str], section: str) -> str:
+    named = [("prompt_template", column) for column in template_columns(data)]
+    named += [("choice_columns" if data.choice_columns else "prompt_template", name) for name in data.option_columns]
+    for key, column in named:
+        if column not in columns:
+            return (
+                f"has no column {column!r}, which {section}.{key} names: its columns are "
+                f"{listed(columns)}{nearest(column, columns)}"
             )
+    return ""
 
 
-def _dataset_rows(data: DataSection, path: str, split: str, where: str, alone: Collection[str]) -> Rows:
-    """Yield the rows of a file or data set with their numbers. Raise DataError if it cannot be read."""
-    file = Path(path)
-    ending = file.suffix[1:].lower()
-    source = ending if data.source in FILES and ending in FILES else data.source
+def _column_problem(data: DataSection, columns: Collection[str], section: str) -> str:
+    """Return the end of a sentence about the first column that a key names and the rows do not have."""
+    if problem := _template_problem(data, columns, section):
+        return problem
+    for key in ("answer_column", "verifier_column") if data.prompt_template else COLUMN_KEYS:
+        if (column := getattr(data, key)) and column not in columns:
+            return (
+                f"has no column {column!r}; set {section}.{key} to the name of the right one: its columns are "
+                f"{listed(columns)}{nearest(column, columns)}"
+            )
+    return ""
+
+
+def _table_advice(data: DataSection, path: str, where: str, section: str) -> str:
+    """Return what else may be the reason why a table lacks a column."""
+    kind = data.file_format(path)
+    advice = (
+        [f"a table without a header needs {section}.column_names"] if kind in TABLES and not data.column_names else []
+    )
+    if kind == "xlsx" and len(sheets := sheet_names(path, where)) > 1:
+        advice.insert(
+            0, f"this is the sheet {data.sheet or sheets[0]}, and {section}.sheet chooses of {listed(sheets)}"
+        )
+    return f" ({'; '.join(advice)})" if advice else ""
+
+
+def _require_choice_answers(data: DataSection, rows: Sequence[Row], where: str, section: str) -> None:
+    """Raise DataError if the gold answers are counted in another way. Most would still name an option: a wrong one."""
+    shares = answers_read(rows, data.option_columns, data.answer_column)
+    best = max(shares, key=shares.__getitem__)
+    if shares[best] - shares[data.choice_answer] > MAX_UNREAD_CHOICES:
+        raise DataError(
+            f"{where}: {1 - shares[data.choice_answer]:.0%} of the first answers name no option with "
+            f'{section}.choice_answer = "{data.choice_answer}"; set it to "{best}" if they {MEANINGS[best]}'
+        )
+
+
+@contextmanager
+def reading(where: str, source: str) -> Iterator[None]:
+    """Raise DataError for whatever goes wrong with a file or data set inside the `with` block."""
     try:
-        if source == "xlsx":
-            yield from sheet_rows(path, where, alone)
-        elif source in TEXTS and ending in TEXTS:
-            # Not by `datasets`, whose import takes longer than reading most files.
-            with file.open(encoding=encoding_of(file), newline="") as lines:
-                yield from _text_rows(source, lines, where, alone)
-        else:
-            yield from _loaded_rows(data, source, path, split, where, alone)
+        yield
     except FileNotFoundError as error:
         raise DataError(f'{where} does not exist, or holds no data for data.source = "{source}"') from error
+    except PermissionError as error:
+        raise DataError(f"{where} cannot be read: no permission for {error.filename or 'it'}") from error
     except UnicodeDecodeError as error:
         byte = f"0x{error.object[error.start]:02x}"
         raise DataError(f"{where} is not encoded as UTF-8 (it has the byte {byte}); save it as UTF-8") from error
-    except (OSError, ValueError, csv.Error) as error:
-        raise DataError(f'{where} cannot be read with data.source = "{source}": {error}') from error
+    except MemoryError:
+        raise DataError(f"{where} {NO_MEMORY}") from None
+    except RecursionError:
+        raise DataError(f"{where} {TOO_DEEP}") from None
+    except (OSError, EOFError, ValueError, csv.Error, zlib.error) as error:
+        raise DataError(f'{where} cannot be read with data.source = "{source}": {str(error)[:500]}') from error
 
 
-def _text_rows(source: str, lines: Iterator[str], where: str, alone: Collection[str]) -> Rows:
-    return json_rows(lines, where) if "json" in source else csv_rows(lines, where, alone)
+def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: Header) -> Rows:
+    """Yield the rows of a file or data set with their numbers. Raise DataError if it cannot be read."""
+    source = data.file_format(path)
+    with reading(where, source):
+        if source == "xlsx":
+            yield from sheet_rows(path, data.sheet, where, header)
+        elif source in TEXTS:
+            pieces = _text_pieces(path)
+            yield from json_rows(pieces, where) if "json" in source else csv_rows(pieces, where, header)
+        else:
+            _check_local_files(Path(path), source, where)
+            for number, row in enumerate(_loaded_rows(data, source, path, split, where), 1):
+                row_size(row, f"{where}, row {number}")
+                yield number, row
 
 
-def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str, alone: Collection[str]) -> Rows:
-    """Yield what `datasets` reads: Parquet, data sets in folders and on the hub, and text files that are compressed or
-    named by a pattern. The rows are streamed, so that nothing is left in its cache."""
+def _text_pieces(path: str) -> Iterator[str]:
+    """Yield the text of a file, which may be compressed, or of all files that a pattern names."""
+    file = Path(path)
+    if file.suffix[1:].lower() in TEXTS and not (set(path) & set("*?[") and not file.exists()):
+        # Not by `datasets`, whose import takes longer than reading most files.
+        with file.open(encoding=encoding_of(file), newline="") as text:
+            yield from pieces_of(text)
+        return
+    from datasets import StreamingDownloadManager
+    from datasets.data_files import DataFilesList
+    from datasets.utils.file_utils import xopen
+
+    manager, encoding = StreamingDownloadManager(), encoding_of(file)
+    for name in manager.iter_files(manager.extract(list(DataFilesList.from_patterns([path])))):
+        with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
+            yield from pieces_of(text)
+
+
+def _check_local_files(path: Path, source: str, where: str) -> None:
+    """Raise PermissionError, which `datasets` would take for a lack of data, and DataError for Parquet files that say
+    of themselves that their rows are too large, before these are unpacked."""
+    from pyarrow.parquet import read_metadata
+
+    if path.is_dir():
+        os.scandir(path).close()
+    for file in [path] if source == "parquet" and path.is_file() else path.rglob("*.parquet") if path.is_dir() else []:
+        with file.open("rb") as content:
+            metadata = read_metadata(content)
+        for group in map(metadata.row_group, range(metadata.num_row_groups)):
+            if group.total_byte_size > MAX_ROW_CHARACTERS * max(group.num_rows, 1):
+                raise DataError(f"{where} has a row that {TOO_LONG}")
+            if sum(group.column(n).num_values for n in range(group.num_columns)) > MAX_VALUES * max(group.num_rows, 1):
+                raise DataError(f"{where} has a row that {TOO_MANY}")
+
+
+def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str) -> Iterator[Row]:
+    """Yield what `datasets` reads: Parquet, and data sets in folders and on the hub. The rows are streamed, so that
+    nothing is left in its cache."""
     from datasets import load_dataset, load_from_disk
     from datasets.exceptions import DatasetsError
 
@@ -181,20 +269,18 @@ def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: s
 
         try:
             if source == "parquet":
-                yield from enumerate(load("parquet", data_files=path, split="train"), 1)
-            elif source != "hub":
-                encoding = encoding_of(folder)
-                found = load("text", data_files=path, split="train", encoding=encoding, keep_linebreaks=True)
-                yield from _text_rows(source, (str(line["text"]) for line in found), where, alone)
+                yield from load("parquet", data_files=path, split="train")
             elif (folder / "dataset_dict.json").is_file():
                 saved = load_from_disk(path)
                 if split not in saved:
                     raise DataError(f"{where} has no split {split!r}; its splits are {', '.join(saved)}")
-                yield from enumerate(dataset_rows(saved[split]), 1)
+                yield from dataset_rows(saved[split])
             elif (folder / "state.json").is_file():
-                yield from enumerate(dataset_rows(load_from_disk(path)), 1)
+                yield from dataset_rows(load_from_disk(path))
             else:
-                yield from enumerate(load(path, name=data.name or None, revision=data.revision or None, split=split), 1)
+                yield from load(path, name=data.name or None, revision=data.revision or None, split=split)
+        except RecursionError:
+            raise
         except (DatasetsError, RuntimeError) as error:  # the latter for data sets with a loading script
             raise ValueError(str(error)) from error
 

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
-from gvm_stream.config import Config
-from gvm_stream.data.check import Problem, shown_text
+from gvm_stream.config import Config, DataSection
+from gvm_stream.config.data import LAYOUT_KEYS
+from gvm_stream.data.check import Problem, length_problem, shown_text
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import with_estimates
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet
@@ -18,7 +19,7 @@ from gvm_stream.data.sources import Split
 from gvm_stream.data.store import describe_bad_rows
 from gvm_stream.environments.messages import Task, Tasks
 from gvm_stream.environments.start import read_tasks
-from gvm_stream.errors import DataError
+from gvm_stream.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -30,6 +31,12 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     Their tokens are those of the text with which a task begins. What the model sees is made by the environment when a
     rollout begins, for example with the descriptions of its tools.
     """
+    for key in (*LAYOUT_KEYS, "conflicts"):
+        if (value := getattr(config.data, key)) != getattr(DataSection(), key):
+            raise ConfigError(
+                f"data.{key} = {msgspec.json.encode(value).decode()} has no effect: environment.id = "
+                f'"{config.environment.id}" brings its own tasks'
+            )
     tasks = read_tasks(config)
     encoder = PromptEncoder(tokenizer, config.data)
     bad_rows: list[BadRow] = []
@@ -93,7 +100,7 @@ def _prompts(
     max_tokens = config.data.max_prompt_tokens
     for index, task in enumerate(tasks):
         messages = task.messages or [{"role": "user", "content": ""}]
-        ids = encoder.encode(messages)
+        ids = length_problem(messages, max_tokens) or encoder.encode(messages)
         if not isinstance(ids, Problem) and len(ids) > max_tokens:
             ids = Problem("too_long", f"{len(ids)} tokens, data.max_prompt_tokens = {max_tokens}")
         if isinstance(ids, Problem):

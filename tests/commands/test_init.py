@@ -6,15 +6,18 @@ import tomllib
 
 import pytest
 from datasets import Dataset, DatasetDict
+from openpyxl import Workbook
 
-from gvm_stream.commands.init.dataset import form_of
-from gvm_stream.commands.init.decisions import decide_machine
+from gvm_stream.commands.init.answers import form_of
+from gvm_stream.commands.init.decisions import decide, decide_machine
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.commands.placement import Gpu, place
 from gvm_stream.config.file import load_config
+from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
+from tests.support.code_data import prepared
 from tests.support.init_command import MODEL, init, table
 
 SUMS = [(f"{a}+{b}=", a + b) for a in range(10) for b in range(10)]
@@ -141,10 +144,12 @@ def test_long_texts_need_a_verifier_that_the_user_names():
 
 
 @pytest.mark.parametrize(("gpus", "devices"), [(0, ("cpu", "cpu")), (1, ("cuda", "cuda")), (2, ("cuda", "cuda"))])
-def test_producer_and_learner_use_gpus_if_there_are_any_and_run_divides_them(gpus, devices):
+def test_producer_and_learner_use_gpus_if_there_are_any_and_run_divides_them(monkeypatch, gpus, devices):
+    monkeypatch.setattr("gvm_stream.config.available_device", lambda: devices[0])
     draft = Draft("run.toml", ["model.path=m", "data.train=d"])
     decide_machine(draft, 500_000_000, gpus)
     config = draft.config()
+    assert draft.text().count('device = "auto"') == 2
     assert (config.producer.device, config.learner.device) == devices
     assert config.model.dtype == ("bfloat16" if gpus else "float32")
     assert config.producer.engine_options == {}
@@ -162,3 +167,110 @@ def test_a_model_without_a_chat_template_answers_at_the_beginning(tmp_path):
     assert (config.data.format, config.verifier.kind, config.verifier.overlong.mode) == ("raw", "regex", "score")
     for response, reward in (("12\n1+1=2", 1.0), (" 12 apples", 1.0), ("It is 12", 0.0)):
         assert judge(config.verifier, VerifyItem(answer="12", response=response)).reward == reward
+
+
+def drafted(folder, rows, *given):
+    (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return decide(str(MODEL), str(folder / "rows.jsonl"), given)
+
+
+def first(config):
+    prompts = prepared(config)
+    assert prompts.bad_rows == ()
+    prompt = min(prompts.train + prompts.heldout, key=lambda prompt: int(prompt.id.rpartition("-")[2]))
+    return prompt.text, prompt.answer
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        lambda right: {"choices": ["7", "8", "9"], "answer": right},
+        lambda right: {"options": ["7", "8", "9"], "answer": right + 1},
+        lambda right: {"options": ["7", "8", "9"], "answer": right + 7},
+        lambda right: {"choices": {"text": ["7", "8", "9"], "label": ["A", "B", "C"]}, "answerKey": "ABC"[right]},
+        lambda right: {"A": 7, "B": 8, "C": 9, "answer": "ABC"[right]},
+        lambda right: {"option1": 7, "option2": 8, "option3": 9, "label": str(right + 1)},
+    ],
+)
+def test_multiple_choice_shows_its_options(tmp_path, layout):
+    draft = drafted(tmp_path, [{"id": n, "question": f"{n}?", **layout((n + 1) % 3)} for n in range(30)])
+    assert (draft.config().verifier.kind, first(draft.config())) == ("choice", ("0?\n\nA. 7\nB. 8\nC. 9", "B"))
+    assert "# Columns that are not used: id. " in draft.text()
+
+
+def test_options_that_the_answers_do_not_name_are_asked_about_and_operands_are_none(tmp_path):
+    with pytest.raises(ConfigError, match="name none of the options in choices"):
+        drafted(tmp_path, [{"question": q, "choices": ["x", "y"], "answer": "other"} for q, _ in SUMS])
+    draft = drafted(tmp_path, [{"question": q, "a": q[0], "b": q[2], "answer": a} for q, a in SUMS])
+    assert first(draft.config()) == ("0+0=", "0")
+
+
+def test_a_given_way_to_count_options_is_kept(tmp_path):
+    rows = [{"question": f"{n}?", "choices": ["7", "8", "9"], "answer": 1} for n in range(30)]
+    assert first(drafted(tmp_path, rows, "data.choice_answer=from_1").config())[1] == "A"
+
+
+@pytest.mark.parametrize("columns", [("context", "question"), ("instruction", "input"), ("Body", "Question")])
+def test_a_problem_in_two_columns_is_one_prompt(tmp_path, columns):
+    draft = drafted(tmp_path, [{columns[0]: "Add.", columns[1]: q, "output": a} for q, a in SUMS])
+    assert (first(draft.config()), draft.notes) == (("Add.\n\n0+0=", "0"), [])
+
+
+def test_a_table_without_a_header_keeps_its_first_row(tmp_path, capsys):
+    assert init(tmp_path, table(tmp_path / "three.csv", [1, "1+1=", 2], [(1, q, a) for q, a in SUMS]))[0] == 2
+    assert "--data.column_names=" in capsys.readouterr().err
+    _, out = init(tmp_path, table(tmp_path / "sums.csv", SUMS[0], SUMS[1:]))
+    assert first(load_config(out)) == ("0+0=", "0")
+    rows = [(q, 7, 8, "B") for q, _ in SUMS]
+    draft = decide(str(MODEL), str(table(tmp_path / "exam.csv", rows[0], rows[1:])))
+    assert first(draft.config()) == ("0+0=\n\nA. 7\nB. 8", "B")
+
+
+def test_the_sheet_with_the_questions_is_found(tmp_path):
+    workbook = Workbook()
+    workbook.active.append(["Author", "Ann"])
+    sheet = workbook.create_sheet("Sums")
+    for cells in [("question", "answer"), *SUMS]:
+        sheet.append(cells)
+    workbook.save(tmp_path / "sums.xlsx")
+    _, out = init(tmp_path, tmp_path / "sums.xlsx")
+    assert (load_config(out).data.sheet, first(load_config(out))) == ("Sums", ("0+0=", "0"))
+    assert "Sheets that are not used: Sheet." in out.read_text()
+
+
+PLAIN = [{"question": q, "answer": a} for q, a in SUMS]
+
+
+def test_conflicts_that_init_sees_are_dropped(tmp_path):
+    assert drafted(tmp_path, PLAIN).config().data.conflicts == "error"
+    assert drafted(tmp_path, [*PLAIN, {"question": "0+0=", "answer": 1}]).config().data.conflicts == "drop"
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_a_recipe_is_written_by_name_and_none_of_its_keys_is_replaced(tmp_path, recipe):
+    teacher = [f"learner.teacher={MODEL}"] * (recipe == "distill")
+    draft = drafted(tmp_path, PLAIN, f"run.recipe={recipe}", *teacher)
+    assert [key for key in RECIPES[recipe].keys if key in draft] == []
+    allocation = draft.config().allocation
+    assert allocation.prompts_per_step * allocation.rollouts_per_prompt == 64
+
+
+def test_what_is_given_changes_what_depends_on_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("gvm_stream.commands.init.decisions.TINY", 0)
+    plain = drafted(tmp_path, PLAIN).config()
+    assert (plain.run.recipe, plain.run.steps) == ("recommended", 100)
+    assert drafted(tmp_path, PLAIN, "learner.lora_rank=8").config().learner.lr == pytest.approx(10 * plain.learner.lr)
+    assert drafted(tmp_path, PLAIN, "run.max_seconds=60").config().run.steps > 100
+    for given, words in (("kind=math", "\\boxed{}"), ("kind=exact", "nothing but"), ("answer_marker=A:", "with A: ")):
+        assert words in drafted(tmp_path, PLAIN, f"verifier.{given}").config().data.system
+
+
+@pytest.mark.parametrize(
+    ("question", "expected"),
+    [("Ann has $5 and gets $N. How much?", ("gsm8k", 512)), ("Find $x$ if $\\sqrt{x} = N$.", ("math", 4096))],
+)
+def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question, expected):
+    monkeypatch.setattr("gvm_stream.commands.init.decisions.context_window", lambda _: 32768)
+    monkeypatch.setattr("gvm_stream.commands.init.decisions.preflight", lambda _: None)
+    config = drafted(tmp_path, [{"problem": question.replace("N", str(n)), "answer": n} for n in range(40)]).config()
+    assert (config.verifier.kind, config.sampling.max_tokens) == expected

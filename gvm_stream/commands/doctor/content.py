@@ -14,10 +14,9 @@ from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config import Config
 from gvm_stream.config.data import PromptSource, Split, prompt_sources
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.check import Problem
 from gvm_stream.data.checkpoint import context_window, end_token_ids, require_embeddings, require_room
 from gvm_stream.data.encode import PromptEncoder
-from gvm_stream.data.prepare import load_tokenizer, read_prompt
+from gvm_stream.data.prepare import SourceRows, load_tokenizer, read_prompt
 from gvm_stream.data.prompts import Prompt, label
 from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe
@@ -193,11 +192,6 @@ def _first_rows(
     config: Config, split: Split, source: PromptSource, encoder: PromptEncoder | None
 ) -> tuple[int, Counter[str]]:
     """Return the number of rows that were checked, and the number of unusable rows by problem."""
-    by_task = "reasoning_gym" in used_kinds(config.verifier)
-    rows, problems = 0, Counter[str]()
-    for row in islice(source_rows(source, split, entries=by_task, verifier=config.verifier), ROWS):
-        rows += 1
-        found = read_prompt(source.data, config.verifier, encoder, split, row)
-        if isinstance(found, Problem):
-            problems[found.problem] += 1
-    return rows, problems
+    rows = SourceRows(source, config.verifier, split, encoder, ROWS)
+    rows.require_no_errors()
+    return len(rows.rows), Counter(bad.problem for bad in rows.bad_rows() if bad.problem != "duplicate")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 
@@ -23,7 +24,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def _init(options: argparse.Namespace, overrides: list[str]) -> int:
     out: Path = options.out
-    if out.exists():
+    if os.path.exists(out):
         raise ConfigError(f"{out} exists and is not overwritten; give another name with --out")
     from gvm_stream.commands.init.decisions import decide
 

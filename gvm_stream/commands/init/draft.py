@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
 
 from gvm_stream.config import Config
-from gvm_stream.config.file import apply_override, parse_config
+from gvm_stream.config.file import apply_override, nested, parse_config
 from gvm_stream.errors import plain
 
 LONGEST_LINE = 110
@@ -21,6 +22,8 @@ class Draft:
         """`name` is the file that is to be written. The values of `overrides` are final."""
         self._name, self._overrides = name, overrides
         self._lines: dict[str, tuple[object, str]] = {}
+        self.notes: list[str] = []
+        """What the user should know about the data, such as the columns that are not used."""
         raw: dict[str, Any] = {}
         for override in overrides:
             apply_override(raw, override)
@@ -34,19 +37,26 @@ class Draft:
         """Return the value that a key has so far; an empty text if it has none."""
         return self._lines.get(key, ("", ""))[0]
 
+    def count(self, key: str) -> int:
+        """Return the number of entries that a table has so far."""
+        value = self.given(key)
+        return len(value) if isinstance(value, dict) else sum(known.startswith(f"{key}.") for known in self._lines)
+
     def decide(self, key: str, value: object, reason: str) -> None:
         """Set a key, unless it was given on the command line."""
         self._lines[key] = self._lines.pop(key, (value, reason))  # last, because that is the order of the file
 
+    @contextmanager
+    def without(self, key: str) -> Iterator[None]:
+        """Inside the `with` block, decide as if a key had not been given."""
+        given = self._lines.pop(key, None)
+        yield
+        if given:
+            self._lines[key] = given
+
     def config(self) -> Config:
         """Return the configuration as decided so far. Raise ConfigError if something is wrong."""
-        raw: dict[str, Any] = {}
-        for key, (value, _) in self._lines.items():
-            *sections, name = key.split(".")
-            table = raw
-            for section in sections:
-                table = table.setdefault(section, {})
-            table[name] = value
+        raw = nested({key: value for key, (value, _) in self._lines.items()})
         return parse_config(raw, self._name, self._overrides)
 
     def text(self) -> str:
@@ -55,6 +65,8 @@ class Draft:
             f"# Written by `gvm-stream init`. `gvm-stream doctor --config {self._name}` checks it, and\n"
             f"# `gvm-stream run {self._name}` starts it; `gvm-stream config {self._name}` prints every key there is.\n"
         ]
+        if self.notes:
+            parts.append("".join(f"# {plain(note)}\n" for note in self.notes))
         for section in msgspec.structs.fields(Config):
             start = f"{section.name}."
             lines = [

@@ -1,0 +1,55 @@
+"""Decides on the recipe, and on what a recipe leaves open: the size of a batch, the learning rate, the evaluation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from gvm_stream.commands.init.draft import Draft
+from gvm_stream.config.recipes import RECIPES
+from gvm_stream.data.prepare import is_held_out
+from gvm_stream.errors import DataError
+
+HELD_OUT = 16
+"""Number of held-out prompts that is enough for a small data set."""
+
+
+def decide_recipe(draft: Draft, *, tiny: bool) -> None:
+    """Decide between groups and single rollouts, whichever goes with the keys that are given."""
+    coefficient = draft.given("allocation.coefficient")
+    if coefficient:
+        single = coefficient != "rloo"
+    else:
+        shaped = draft.count("verifier.weights") + draft.count("verifier.functions") > 1
+        single = (tiny and not shaped) or 1 in map(
+            draft.given, ("allocation.rollouts_per_prompt", "allocation.min_rollouts")
+        )
+    recipe = "single" if single else "recommended"
+    draft.decide("run.recipe", recipe, RECIPES[recipe].description)
+
+
+def decide_training(draft: Draft, texts: Collection[str], *, tiny: bool, gpu: bool) -> None:
+    """Decide how to learn from the prompts `texts`."""
+    config, heldout = draft.config(), 0
+    if not (config.data.heldout or config.data.heldout_sets):
+        enough = max(1, min(HELD_OUT, len(texts) // 8))
+        counts = {share: sum(is_held_out(text, share) for text in texts) for share in (1 / 16, 1 / 8, 1 / 4, 1 / 2)}
+        share = next((share for share, count in counts.items() if count >= enough), 1 / 2)
+        draft.decide("data.heldout_share", share, "of the prompts measure the accuracy and are never trained on")
+        heldout = counts[share]
+        if not 0 < heldout < len(texts):
+            raise DataError(f"--data {config.data.train}: {len(texts)} different prompts are too few to hold some out")
+    group = config.allocation.rollouts_per_prompt
+    prompts = max(1, min(int((256 if gpu else 64) // group), len(texts) - heldout))
+    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch, at {group:g} rollouts a prompt")
+    draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
+    if not gpu:
+        draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
+    prompts = int(str(draft.given("allocation.prompts_per_step")))
+    if prompts < config.learner.mini_batches:
+        draft.decide("learner.mini_batches", prompts, "no more than there are prompts in a batch")
+    whole, adapter = (7e-5, 7e-4) if tiny else (5e-6, 5e-5)
+    rate, what = (adapter, "the adapter of a") if config.learner.lora_rank else (whole, "a")
+    draft.decide("learner.lr", rate, f"for {what} {'tiny' if tiny else 'pretrained'} model")
+    draft.decide("learner.micro_batch_tokens", 16384 if gpu else 2048, "less if the learner runs out of memory")
+    draft.decide("eval.prompts", 300 if gpu else 64, "held-out prompts; the more, the more precise the accuracy")
+    draft.decide("eval.samples", 1, "of each of them")
