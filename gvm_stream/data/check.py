@@ -12,7 +12,7 @@ import numpy as np
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
 from gvm_stream.data.choices import read_choices
-from gvm_stream.data.columns import nearest
+from gvm_stream.data.columns import as_text, nearest
 from gvm_stream.data.files import WrittenNumber
 from gvm_stream.data.floats import before_widening
 from gvm_stream.data.limits import MAX_TEXT_CHARACTERS, max_prompt_characters
@@ -57,7 +57,7 @@ def read_question(row: RawRow, data: DataSection) -> tuple[tuple[Message, ...], 
         try:
             if isinstance(row.answer, list):
                 row = row._replace(answer=[choices.letter(one, data.choice_answer) for one in row.answer])
-            elif row.answer not in (None, ""):
+            elif as_text(row.answer).strip():
                 row = row._replace(answer=choices.letter(row.answer, data.choice_answer))
         except ValueError as error:
             return Problem("unreadable_gold", str(error))
@@ -66,8 +66,8 @@ def read_question(row: RawRow, data: DataSection) -> tuple[tuple[Message, ...], 
 
 def length_problem(messages: Sequence[Message], max_tokens: int) -> Problem | None:
     """Return a problem if a prompt is so long that it is not worth the tokenizer's time and memory."""
-    characters = sum(len(message["role"]) + len(message["content"]) for message in messages)
-    if characters > max_prompt_characters(max_tokens):
+    characters = sum(len(message["content"]) for message in messages)
+    if max(characters, 4 * len(messages)) > max_prompt_characters(max_tokens):
         return Problem("too_long", f"{characters:,} characters, data.max_prompt_tokens = {max_tokens}")
     return None
 

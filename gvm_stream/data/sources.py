@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from gvm_stream.installed import install_advice
+
 import csv
 import io
 import json
-import os
 import tempfile
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -20,17 +21,14 @@ from gvm_stream.config import DataSection, ReasoningGymSection, VerifierSection
 from gvm_stream.config.data import FILES as FILES
 from gvm_stream.config.data import TABLES, PromptSource
 from gvm_stream.config.data import Split as Split
+from gvm_stream.data.arrow import check_files, spare_address_space
 from gvm_stream.data.choices import MEANINGS, answers_read
 from gvm_stream.data.columns import cell, column_names, listed, nearest
 from gvm_stream.data.files import Row, Rows, encoding_of, json_rows
 from gvm_stream.data.floats import dataset_rows
 from gvm_stream.data.limits import (
-    MAX_ROW_CHARACTERS,
-    MAX_VALUES,
     NO_MEMORY,
     TOO_DEEP,
-    TOO_LONG,
-    TOO_MANY,
     first_rows,
     pieces_of,
     row_size,
@@ -187,6 +185,7 @@ def _require_choice_answers(data: DataSection, rows: Sequence[Row], where: str, 
 @contextmanager
 def reading(where: str, source: str) -> Iterator[None]:
     """Raise DataError for whatever goes wrong with a file or data set inside the `with` block."""
+    spare_address_space()
     try:
         yield
     except FileNotFoundError as error:
@@ -214,7 +213,7 @@ def _dataset_rows(data: DataSection, path: str, split: str, where: str, header: 
             pieces = _text_pieces(path)
             yield from json_rows(pieces, where) if "json" in source else csv_rows(pieces, where, header)
         else:
-            _check_local_files(Path(path), source, where)
+            check_files(Path(path), source, where)
             for number, row in enumerate(_loaded_rows(data, source, path, split, where), 1):
                 row_size(row, f"{where}, row {number}")
                 yield number, row
@@ -236,23 +235,6 @@ def _text_pieces(path: str) -> Iterator[str]:
     for name in manager.iter_files(manager.extract(list(DataFilesList.from_patterns([path])))):
         with xopen(name, "rb") as content, io.TextIOWrapper(content, encoding) as text:
             yield from pieces_of(text)
-
-
-def _check_local_files(path: Path, source: str, where: str) -> None:
-    """Raise PermissionError, which `datasets` would take for a lack of data, and DataError for Parquet files that say
-    of themselves that their rows are too large, before these are unpacked."""
-    from pyarrow.parquet import read_metadata
-
-    if path.is_dir():
-        os.scandir(path).close()
-    for file in [path] if source == "parquet" and path.is_file() else path.rglob("*.parquet") if path.is_dir() else []:
-        with file.open("rb") as content:
-            metadata = read_metadata(content)
-        for group in map(metadata.row_group, range(metadata.num_row_groups)):
-            if group.total_byte_size > MAX_ROW_CHARACTERS * max(group.num_rows, 1):
-                raise DataError(f"{where} has a row that {TOO_LONG}")
-            if sum(group.column(n).num_values for n in range(group.num_columns)) > MAX_VALUES * max(group.num_rows, 1):
-                raise DataError(f"{where} has a row that {TOO_MANY}")
 
 
 def _loaded_rows(data: DataSection, source: str, path: str, split: str, where: str) -> Iterator[Row]:
@@ -296,7 +278,7 @@ def _reasoning_gym_rows(section: ReasoningGymSection, split: Split, *, entries: 
         from reasoning_gym.factory import DATASETS
     except ModuleNotFoundError as error:
         raise ConfigError(
-            'data.source = "reasoning_gym" needs an optional package; install gvm-stream[reasoning-gym]'
+            f'data.source = "reasoning_gym" needs an optional package: {install_advice("reasoning-gym")}'
         ) from error
     where = f"data.reasoning_gym.task = {section.task!r}"
     if section.task not in DATASETS:

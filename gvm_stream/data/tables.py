@@ -54,7 +54,7 @@ def csv_rows(pieces: Iterator[str], where: str, header: Header) -> Rows:
     above: list[str] = []
     if header.names:
         for line in islice(lines, LINES_TO_FIND_SEPARATOR):
-            above.append(line)
+            above.append("\n" if not above and line[:6].rstrip()[:-1] == "sep=" else line)  # a hint for Excel
             if len(line) > PIECE_CHARACTERS:
                 break
         separator = max("\t;,|", key=lambda mark: _evenness(above, mark, len(header.names)))
@@ -140,6 +140,10 @@ def _sheets(path: str, where: str) -> Iterator[dict[str, Any]]:
         raise DataError(f"{where} is not an Excel workbook: {error}") from error
 
 
+def _is_filled(cell: object) -> bool:
+    return bool(cell.strip()) if isinstance(cell, str) else cell is not None
+
+
 def _table(rows: Iterator[Sequence[object]], where: str, header: Header) -> Rows:
     """Yield the rows of a table as mappings from column names to cells, without the empty rows.
 
@@ -149,7 +153,7 @@ def _table(rows: Iterator[Sequence[object]], where: str, header: Header) -> Rows
     """
     names, key = list(header.names), f"{header.section}.column_names"
     for number, cells in enumerate(rows, 1):
-        filled = sum(cell not in (None, "") for cell in cells)
+        filled = sum(map(_is_filled, cells))
         if not names:
             if number > MAX_TITLE_ROWS:
                 break
@@ -160,7 +164,7 @@ def _table(rows: Iterator[Sequence[object]], where: str, header: Header) -> Rows
                     f"{where}, row {number}: two columns are called {twice[:60]!r}; give one another name, or set "
                     f"{key} if the table has no header"
                 )
-        elif any(cell not in (None, "") for cell in cells[len(names) :]):
+        elif any(map(_is_filled, cells[len(names) :])):
             raise DataError(
                 f"{where}, row {number}: {len(cells)} cells, but {key if header.names else 'the header'} names "
                 f"{len(names)} columns; a text that holds the separator needs quotation marks"

@@ -108,3 +108,9 @@ def test_a_very_long_text_never_reaches_the_tokenizer(column):
     found = read_prompt(data, ANY_TEXT, PromptEncoder(character_tokenizer(), data), "train", raw)
     assert found.problem == "too_long"
     assert "characters" in found.detail
+
+
+def test_the_files_of_a_folder_are_looked_at_before_arrow_reads_them(tmp_path):
+    (tmp_path / "train.jsonl").write_text(row_with("[" * 200 + "]" * 200))
+    with pytest.raises(DataError, match=r"file train\.jsonl, line 1 is nested too deeply"):
+        rows_of(tmp_path, source="hub")

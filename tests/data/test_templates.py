@@ -146,7 +146,10 @@ def test_a_key_that_cannot_work_is_refused(keys, message):
         config_of(train="rows.jsonl", **keys)
 
 
-@pytest.mark.parametrize("text", ['"1, 2, 3?",4\nb,5\n', "1, 2, 3?\t4\nb\t5\n", "prompt;answer\n1, 2, 3?;4\nb;5"])
+@pytest.mark.parametrize(
+    "text",
+    ['"1, 2, 3?",4\nb,5\n', "1, 2, 3?\t4\nb\t5\n", "prompt;answer\n1, 2, 3?;4\nb;5", "sep=;\n1, 2, 3?;4\n  \nb;5"],
+)
 def test_a_table_without_a_header_loses_no_row(tmp_path, text):
     (tmp_path / "rows.csv").write_text(text)
     data = config_of(train=str(tmp_path / "rows.csv"), column_names=["prompt", "answer"]).data

@@ -14,7 +14,7 @@ from gvm_stream.commands.init.answers import verifier_given
 from gvm_stream.commands.init.code import are_tests
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.config import DataSection
-from gvm_stream.config.data import CHOICES
+from gvm_stream.config.data import CHOICES, ChoiceAnswer
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.choices import MEANINGS, answers_read, read_choices
 from gvm_stream.data.code_rows import HELPER_COLUMNS, LIVE_COLUMNS, TEST_COLUMNS
@@ -157,7 +157,7 @@ def _decide_choices(draft: Draft, rows: Sequence[Row], options: Sequence[str], a
     if not options:
         return
     shares = answers_read(rows, options, answer) if answer else {}
-    best = max(shares, key=shares.__getitem__, default="from_0")
+    best: ChoiceAnswer = max(shares, key=shares.__getitem__) if shares else "from_0"
     given = bool(draft.config().data.option_columns)
     if not given and re.fullmatch("[a-z]", options[0], re.IGNORECASE) and shares.get(best, 0) < 0.9:
         return  # columns `a` and `b` may be the operands of a sum

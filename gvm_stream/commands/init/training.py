@@ -40,7 +40,7 @@ def decide_training(draft: Draft, texts: Collection[str], *, tiny: bool, gpu: bo
             raise DataError(f"--data {config.data.train}: {len(texts)} different prompts are too few to hold some out")
     group = config.allocation.rollouts_per_prompt
     prompts = max(1, min(int((256 if gpu else 64) // group), len(texts) - heldout))
-    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch, at {group:g} rollouts a prompt")
+    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {prompts * group:g} rollouts")
     draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     if not gpu:
         draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
