@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from gvm_stream.installed import install_advice
-
 import csv
 import io
 import json
@@ -36,6 +34,7 @@ from gvm_stream.data.limits import (
 from gvm_stream.data.tables import Header, csv_rows, sheet_names, sheet_rows
 from gvm_stream.data.template import template_columns
 from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.installed import install_advice
 from gvm_stream.verify.reward_function import needs_gold
 
 
