@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import msgspec
 import pytest
@@ -26,7 +27,8 @@ async def played(config: Config, prompts: Sequence[Prompt]) -> list[str]:
     """Return the answer of the task that each rollout had, or why it had none."""
     items = [VerifyItem(answer="", response="", columns=prompt.columns) for prompt in prompts]
     async with environments(config) as episodes:
-        episodes.submit([msgspec.structs.replace(request(i, "one turn"), judged=item) for i, item in enumerate(items)])
+        own = partial(msgspec.structs.replace, max_tokens=config.sampling.max_tokens)
+        episodes.submit([own(request(i, "one turn"), judged=item) for i, item in enumerate(items)])
         verdicts = [done.verdict for _, done in sorted((await ended(episodes, len(items))).items())]
     return [f"{verdict.reward:.0f}" if isinstance(verdict, VerdictScored) else str(verdict) for verdict in verdicts]
 
