@@ -63,7 +63,7 @@ COCHRAN = {
     "learner.advantage": "allocated",
 }
 METHODS: dict[str, dict[str, Any]] = {
-    "neyman": {
+    "groups_of_8": {
         **GROUPS,
         "run.steps": 130,
         "allocation.policy": "neyman",
@@ -92,8 +92,8 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 """What a method changes of `ONE_EACH`. `cochran` is told to give eight
 rollouts to each of eight prompts, and decides for itself how many prompts share them."""
-COMPARED = ("neyman", "grpo", "one_each", "cochran", "four_each", "one_step")
-BASES = ("neyman", "grpo")
+COMPARED = ("groups_of_8", "grpo", "one_each", "cochran", "four_each", "one_step")
+BASES = ("groups_of_8", "grpo")
 FEW_PROMPTS = Path(__file__).parents[1] / "examples" / "arithmetic" / "train.jsonl"
 """1,024 of them, so that every method meets them more than once."""
 

@@ -47,8 +47,8 @@ class Curve(NamedTuple):
 
 
 CURVES = (
-    Curve("Reinforce-Ada, balanced, as released", BALANCED, pool_baseline(4), "#d55e00"),
-    Curve("Reinforce-Ada, positive, as released", POSITIVE, pool_baseline(4), "#cc79a7"),
+    Curve("Reinforce-Ada, balanced, as published", BALANCED, pool_baseline(4), "#d55e00"),
+    Curve("Reinforce-Ada, positive, as published", POSITIVE, pool_baseline(4), "#cc79a7"),
     Curve("GRPO: 8 rollouts, divided by their standard deviation", Rule(8), standardised, "#e69f00"),
     Curve("balanced rule, leave-one-out over the pool", BALANCED, leave_one_out, "#56b4e9"),
     Curve("planned: 8 rollouts, leave-one-out", Rule(8), leave_one_out, "black"),

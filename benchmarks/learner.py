@@ -13,7 +13,7 @@ new policy version takes from the training, `announce_seconds` the time until it
 
     python -m benchmarks.learner --json [--models small,large] [--rounds 3] [--steps 5]
 
-TRL comes with `pip install 'gvm-stream[bench-trl]'`; without it the rest is measured.
+TRL comes with `pip install -e '.[bench-trl]'`; without it the rest is measured.
 """
 
 from __future__ import annotations
@@ -282,7 +282,7 @@ def main() -> None:
     parts = ["ours", "bare"]
     missing = [name for name in ("trl", "accelerate") if not is_installed(name)]
     if missing:
-        say(f"no comparison with TRL: {' and '.join(missing)} not installed (pip install 'gvm-stream[bench-trl]')")
+        say(f"no comparison with TRL: {' and '.join(missing)} not installed (pip install -e '.[bench-trl]')")
     else:
         parts += [f"trl-{size}" for size in TRL_MICRO_BATCHES if size <= options.prompts * PER_PROMPT]
     result: dict[str, Any] = {"benchmark": "learner", "machine": machine(), "trl_missing": missing}

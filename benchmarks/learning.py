@@ -44,7 +44,7 @@ METHODS: dict[str, tuple[str, ...]] = {
     ),
 }
 """What a method changes in the file: the default of the file; as precise as uniform with 8 rollouts, by the library's
-estimates, with the fewest tokens; uniform GRPO and RAFT++; Reinforce-Ada as released, 8 to 32 rollouts a prompt; GVM's
+estimates, with the fewest tokens; uniform GRPO and RAFT++; Reinforce-Ada as published, 8 to 32 rollouts a prompt; GVM's
 two stages with half of the 8 rollouts in the pilot."""
 SETTINGS = ("eval.every_steps=20", "eval.curve_samples=4")
 

@@ -1,6 +1,6 @@
 """TRL's GRPOTrainer with and without gvm-stream's allocator, on the arithmetic example:
 
-    pip install "gvm-stream[trl]"
+    pip install -e '.[trl]'
     python examples/trl_grpo.py                 # three seeds of each in minutes, without a GPU
 
 All train the same model from the same number of generated tokens, with the same learning rate, in batches of 256.

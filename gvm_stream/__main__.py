@@ -2,7 +2,7 @@
 
 import sys
 
-from gvm_stream.installed import missing
+from gvm_stream.installed import install_advice, missing
 from gvm_stream.program import run_program
 
 
@@ -10,7 +10,7 @@ def main() -> int:
     if names := missing():
         print(
             f"gvm-stream: {', '.join(names)} not installed. The allocator library works without, the commands need "
-            "more packages: pip install 'gvm-stream[run]'",
+            f"more packages: {install_advice('run')}",
             file=sys.stderr,
         )
         return 2

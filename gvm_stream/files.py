@@ -8,6 +8,9 @@ from pathlib import Path
 
 from gvm_stream.errors import ConfigError, StreamError
 
+INPUTS = "inputs"
+"""Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
+
 
 def read_limited(path: Path, max_bytes: int, what: str) -> bytes:
     """Return the content of `path`, which may be a pipe or a device. Raise ConfigError if it cannot be read or has more

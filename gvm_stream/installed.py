@@ -10,3 +10,8 @@ NEEDED = ("safetensors", "torch", "transformers", "trio", "xxhash", "zmq")
 
 def missing() -> list[str]:
     return [name for name in NEEDED if find_spec(name) is None]
+
+
+def install_advice(extra: str) -> str:
+    """Return how to install an extra. The package is on no index, so its name would find nothing, or another's."""
+    return f"pip install -e '.[{extra}]' in the checkout of gvm-stream"

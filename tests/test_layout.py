@@ -116,3 +116,8 @@ def test_tests_mirror_the_package_and_share_code_through_support_only():
             assert path.stem.startswith("test_") or path.stem in ("__init__", "conftest"), path
         shared = [name for name in imported(ast.parse(path.read_text())) if name.startswith("tests.")]
         assert all(name.startswith("tests.support") for name in shared), path
+
+
+def test_nothing_advises_to_install_the_package_by_its_name():
+    files = [*SOURCES, *(ROOT / "examples").glob("*.*"), *(ROOT / "benchmarks").glob("*.*")]
+    assert [path for path in files if re.search(r"""install ["']?gvm-stream|gvm-stream\[""", path.read_text())] == []

@@ -13,6 +13,7 @@ from typing import Any
 
 import cloudpickle
 import msgspec
+import xxhash
 
 from gvm_stream.config.verifier import VERIFIER_KINDS
 from gvm_stream.errors import ConfigError, DataError
@@ -33,9 +34,9 @@ globals().update(pickle.loads(base64.b64decode({content!r})))
 '''
 
 
-def data_source(data: Data, name: str, path: Path, *, resume: bool) -> str:
-    """Return the file or hub name of the argument `name`. Rows are written to `path` as JSON Lines. Raise DataError if
-    they cannot be, or if a run that is resumed has others."""
+def data_source(data: Data, name: str, stem: Path, *, resume: bool) -> str:
+    """Return the file or hub name of the argument `name`. Rows are written as JSON Lines, with their hash after `stem`.
+    Raise DataError if they cannot be, or if a run that is resumed has others."""
     if isinstance(data, str | PathLike):
         return str(Path(data).absolute()) if Path(data).exists() else fspath(data)
     rows: Any = data
@@ -49,10 +50,13 @@ def data_source(data: Data, name: str, path: Path, *, resume: bool) -> str:
             content += encoder.encode(dict(row)) + b"\n"
         except (AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
             raise DataError(f"{name}[{number}] must hold only texts, numbers, lists and dicts: {error}") from error
+    path = stem.with_name(f"{stem.name}-{xxhash.xxh3_64_hexdigest(content)}.jsonl")
     if not resume:
         write_atomically(path, bytes(content))
-    elif not path.is_file() or path.read_bytes() != content:
-        raise DataError(f"{name} has other rows than the run began with ({path}); expected the same, to resume it")
+    elif not path.is_file():
+        raise DataError(
+            f"{name} has other rows than the run began with (in {stem.parent}); expected the same, to resume it"
+        )
     return str(path)
 
 

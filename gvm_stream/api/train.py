@@ -15,11 +15,11 @@ import msgspec
 
 from gvm_stream.api.inputs import Data, Reward, data_source, reward_keys
 from gvm_stream.commands.init.decisions import decide
-from gvm_stream.commands.run import INPUTS, check_address, free_folder, run
+from gvm_stream.commands.run import check_address, free_folder, run
 from gvm_stream.config import Config
 from gvm_stream.config.file import SYNONYMS, load_config, toml_value
-from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.files import checkpoint_folders, write_atomically
+from gvm_stream.errors import ConfigError, StreamError, plain
+from gvm_stream.files import INPUTS, checkpoint_folders, write_atomically
 from gvm_stream.unmatched import hide_unmatched
 
 HELD_OUT = ("validation", "test", "eval")
@@ -81,9 +81,9 @@ def train(
         splits: Any = data
         held_out = next((splits[name] for name in HELD_OUT if name in splits), None)
         data, eval_data = splits["train"], held_out if eval_data is None else eval_data
-    rows = data_source(data, "data", inputs / "train.jsonl", resume=resume)
+    rows = data_source(data, "data", inputs / "train", resume=resume)
     if eval_data is not None:
-        given["data.heldout"] = data_source(eval_data, "eval_data", inputs / "heldout.jsonl", resume=resume)
+        given["data.heldout"] = data_source(eval_data, "eval_data", inputs / "heldout", resume=resume)
     if reward is not None:
         given |= {f"verifier.{key}": value for key, value in reward_keys(reward, inputs / "rewards.py").items()}
     given |= {"run.dir": str(folder)} | ({"run.recipe": recipe} if recipe else {})
@@ -92,7 +92,9 @@ def train(
     if resume:
         settings = load_config(folder, overrides)
     else:
-        write_atomically(inputs / "run.toml", decide(source, rows, overrides, out=inputs / "run.toml").text().encode())
+        draft = decide(source, rows, overrides, out=inputs / "run.toml")
+        sys.stdout.writelines(f"{plain(note)}\n" for note in draft.notes)
+        write_atomically(inputs / "run.toml", draft.text().encode())
         settings = load_config(inputs / "run.toml")
     settings = settings if "stream.address" in given else _on_free_port(settings)
     if run(settings, resume=folder if resume else None, plain=not sys.stdout.isatty(), embedded=True):

@@ -33,7 +33,7 @@ from gvm_stream.commands.progress import Progress
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.file import written
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
-from gvm_stream.files import write_atomically
+from gvm_stream.files import INPUTS, write_atomically
 from gvm_stream.process import leaf_error, set_on_signal
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.sockets import bind_router
@@ -42,8 +42,6 @@ log = logging.getLogger(__name__)
 
 EXAMPLES = Path(__file__).with_name("examples")
 """In a checkout, a link to its folder of that name; an installed package has copies."""
-INPUTS = "inputs"
-"""Folder in a run directory with what `gvm_stream.train` was given. It is there before the run."""
 STATUS_INTERVAL_S = 0.5
 MIN_ROOM = 4096
 """Number of free bytes on a disk below which a log may have been cut off."""

@@ -130,7 +130,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "broker.spool": {"Commit": "SpoolWrite"},
     "broker.writer": {"Turn": "WriteTurn"},
-    "commands.init.dataset": {"Form": "AnswerForm"},
+    "commands.init.dataset": {"Form": "commands.init.answers.AnswerForm"},
     "commands.placement": {"Place": "Placement"},
     "commands.report.charts": {"Bin": "ChartBin"},
     "commands.report.verdicts": {"Verdict": "Conclusion"},

@@ -302,7 +302,8 @@ class MetricsSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=T
         tuple[TrackerName, ...],
         Meta(
             description="Experiment trackers that also get the metrics of allocator and learner after every batch: "
-            "tensorboard, wandb (offline), trackio. Each needs the extra of its name."
+            "tensorboard, wandb, trackio. Each needs the extra of its name. W&B follows your own mode "
+            "(WANDB_MODE); without a login or a server it writes offline."
         ),
     ] = ()
 

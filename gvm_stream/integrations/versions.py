@@ -6,11 +6,13 @@ import re
 import warnings
 from importlib.metadata import PackageNotFoundError, version
 
+from gvm_stream.installed import install_advice
+
 
 def check(package: str, oldest: str, newest: str) -> None:
     """Raise ImportError if the package is missing or older than release `oldest`, such as "1.20". Warn if it is newer
     than `newest`."""
-    install = f'pip install "gvm-stream[{package}]"'
+    install = install_advice(package)
     try:
         found = version(package)
     except PackageNotFoundError:

@@ -20,6 +20,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
+from gvm_stream.installed import install_advice
 from gvm_stream.models.adapters import (
     NAME,
     PREFIX,
@@ -41,7 +42,7 @@ def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Pat
     Raise ConfigError if peft is not installed or a target would not be trained, and ModelError if the checkpoint does
     not fit."""
     if find_spec("peft") is None:
-        raise ConfigError('learner.lora_rank needs peft, which is not installed: pip install "gvm-stream[lora]"')
+        raise ConfigError(f"learner.lora_rank needs peft, which is not installed: {install_advice('lora')}")
     from peft import LoraConfig
 
     before = set(model.modules())

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.estimators.losses import Loss, TeacherLogprobs, reverse_kl
+from gvm_stream.installed import install_advice
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import small_files
@@ -160,8 +161,7 @@ class ServerTeacher:
 
         if find_spec("httpx2") is None:
             raise ConfigError(
-                "a server as learner.teacher needs httpx2, which is not installed: "
-                'pip install "gvm-stream[vllm-server]"'
+                f"a server as learner.teacher needs httpx2, which is not installed: {install_advice('vllm-server')}"
             )
         import httpx2
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from gvm_stream.config import TrackerName
 from gvm_stream.errors import ConfigError
+from gvm_stream.installed import install_advice
 
 logger = logging.getLogger(__name__)
 
@@ -57,8 +58,7 @@ def open_trackers(names: Sequence[TrackerName], tracked: Tracked) -> Iterator[Lo
                 logs.append(stack.enter_context(_OPEN[name](tracked)))
             except ModuleNotFoundError as error:
                 raise ConfigError(
-                    f'metrics.trackers names "{name}", but {error.name} is not installed: '
-                    f"pip install 'gvm-stream[{name}]'"
+                    f'metrics.trackers names "{name}", but {error.name} is not installed: {install_advice(name)}'
                 ) from error
 
         def log(step: int, scalars: Mapping[str, float]) -> None:

@@ -18,6 +18,7 @@ from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.installed import install_advice
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.loading import has_text_class, text_model
 
@@ -48,7 +49,7 @@ def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
     """Put the adapter at `source` into the layers of `model`, in float32 and trainable, and return peft's wrapper of
     the model. Raise ModelError unless every tensor of the adapter has its place, and every place its tensor."""
     if find_spec("peft") is None:
-        raise ConfigError(f'the adapter {source!r} needs peft, which is not installed: pip install "gvm-stream[lora]"')
+        raise ConfigError(f"the adapter {source!r} needs peft, which is not installed: {install_advice('lora')}")
     import peft
 
     name, revision = split_revision(source)

@@ -14,6 +14,7 @@ import msgspec
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import used_kinds, verifier_problem
 from gvm_stream.errors import ConfigError
+from gvm_stream.installed import install_advice
 from gvm_stream.verify import code
 from gvm_stream.verify.answers import UnreadableGold, gold_text
 from gvm_stream.verify.choice import read_choice_gold
@@ -140,4 +141,4 @@ def require_settings(settings: VerifierSection, kind: str) -> None:
     elif ":" in kind:
         own_verifier(settings)
     elif kind == "reasoning_gym" and find_spec("reasoning_gym") is None:
-        raise ConfigError('the verifier "reasoning_gym" needs an optional package; install gvm-stream[reasoning-gym]')
+        raise ConfigError(f'the verifier "reasoning_gym" needs an optional package: {install_advice("reasoning-gym")}')

@@ -71,7 +71,7 @@ def test_without_the_packages_that_the_commands_need_they_say_how_to_install_the
     assert main() == 2
     assert capsys.readouterr().err == (
         "gvm-stream: torch, zmq not installed. The allocator library works without, the commands need more packages: "
-        "pip install 'gvm-stream[run]'\n"
+        "pip install -e '.[run]' in the checkout of gvm-stream\n"
     )
 
 

@@ -131,7 +131,7 @@ def test_functions_and_verifiers_are_summed_under_names_of_their_own(tmp_path):
 
 
 def test_a_run_is_not_resumed_with_other_rows(tmp_path):
-    path = tmp_path / "train.jsonl"
+    path = tmp_path / "train"
     assert data_source(ROWS, "data", path, resume=False) == data_source(ROWS, "data", path, resume=True)
     with pytest.raises(DataError, match="other rows than the run began with"):
         data_source(ROWS[1:], "data", path, resume=True)

@@ -286,3 +286,15 @@ def test_the_page_opens_offline_with_curves_tables_and_names_as_text(tmp_path: P
     text = check_looks(path, tmp_path / "profile")
     for words in (f"1: {ESCAPED}-*", "2.00 (2.00 to 2.00)", "not reached", "model.path", "Arm 3 has one seed"):
         assert words in text
+
+
+def test_runs_from_python_with_their_own_copies_of_the_same_rows_are_comparable(tmp_path: Path, capsys) -> None:
+    def run(name: str, rows: str, keys: dict[str, Any]) -> str:
+        inputs = tmp_path / name / "inputs"
+        own = {"data.heldout": f"{inputs}/heldout-{rows}.jsonl", "verifier.functions": {f"{inputs}/rewards.py:f": 1}}
+        return str(run_in(tmp_path / name, keys=own | keys))
+
+    first = run("a", "12", {})
+    for other, comparable in ((run("b", "12", GRPO), True), (run("c", "34", GRPO), False)):
+        assert main(["compare", first, other]) == 0
+        assert ("other held-out prompts" not in " ".join(capsys.readouterr().out.split())) == comparable

@@ -367,7 +367,7 @@ def test_an_engine_that_is_not_installed_fails_with_the_command(monkeypatch: pyt
     monkeypatch.setattr(engines, "version", missing)
     finding = engines.engine(ProducerSection(engine="vllm"))
     assert (finding.result, finding.found) == ("fail", 'producer.engine = "vllm", and vLLM is not installed')
-    assert "gvm-stream[vllm]" in finding.advice
+    assert ".[vllm]" in finding.advice
     assert engines.engine(ProducerSection()).result == "ok"
 
 

@@ -170,7 +170,7 @@ def test_no_page_has_a_fault(check) -> None:
         (commands, "`gvm-stream train`"),
         (commands, "`gvm-stream status --jsn`"),
         (commands, "`gvm-stream run --example nothing`"),
-        (commands, "```\ngvm-stream eval\n```"),
+        (commands, "```\ngvm-stream export\n```"),
         (commands, "    gvm-stream run RUN.toml --run.stepz=5"),
         (commands, "```\n$ gvm-stream run examples/arithmetic.toml \\\n  --learner.advantage=grpo\n```"),
         (commands, "`gvm-stream simulate --allocation.nothing=1`"),

@@ -53,7 +53,7 @@ def test_a_learner_benchmark_without_trl_says_so_and_compares_the_rest(
     )
     learner.main()
     printed = capsys.readouterr()
-    assert "no comparison with TRL: trl not installed (pip install 'gvm-stream[bench-trl]')" in printed.err
+    assert "no comparison with TRL: trl not installed (pip install -e '.[bench-trl]')" in printed.err
     small = json.loads(printed.out)["small"]
     assert small["ratio_to_bare"] == small["tokens_per_second"]["ours"] / small["tokens_per_second"]["bare"]
     assert small["energy_overhead"] > 0

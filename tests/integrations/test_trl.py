@@ -110,7 +110,7 @@ def test_the_options_of_trl_do_what_they_do_without_the_allocator(tmp_path: Path
 @pytest.mark.parametrize(
     ("found", "message"),
     [
-        ("1.19.3", 'trl 1.19.3 is too old for gvm-stream, which needs 1.20 or newer: pip install "gvm-stream'),
+        ("1.19.3", "trl 1.19.3 is too old for gvm-stream, which needs 1.20 or newer: pip install -e"),
         (None, "needs trl"),
     ],
 )

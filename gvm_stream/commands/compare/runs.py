@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.commands.report.file import REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.config.file import defaults, dotted
 from gvm_stream.errors import DataError
+from gvm_stream.files import INPUTS
 
 Cost = Literal["tokens", "seconds"]
 Amount = Annotated[float, Meta(ge=0, le=1e18)]
@@ -91,7 +93,7 @@ def _read(path: Path, name: str) -> ComparedRun:
         "outcome": report["outcome"],
         "steps": report.get("steps"),
         "evaluations": report["history"].get("evaluations"),
-        "config": {**defaults(), **dotted(report["config"])},
+        "config": {**defaults(), **_without_own_folder(dotted(report["config"]))},
     }
     try:
         run = msgspec.convert(given, ComparedRun)
@@ -100,3 +102,9 @@ def _read(path: Path, name: str) -> ComparedRun:
     return msgspec.structs.replace(
         run, evaluations=[row for row in run.evaluations if row.accuracy is not None and row.samples]
     )
+
+
+def _without_own_folder(config: dict[str, Any]) -> dict[str, Any]:
+    """Every run of `gvm_stream.train` has its own copies of data and rewards. Their names alone tell them apart."""
+    own = json.dumps(f"{config.get('run.dir')}/{INPUTS}/").removesuffix('"')
+    return dict(json.loads(json.dumps(config).replace(own, f'"{INPUTS}/')))

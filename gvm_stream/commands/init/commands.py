@@ -35,5 +35,5 @@ def _init(options: argparse.Namespace, overrides: list[str]) -> int:
             file.write(text)
     except OSError as error:
         raise ConfigError(f"--out {out} cannot be written: {error.strerror}") from error
-    sys.stdout.write(f"{text}\n{out} is written. Next: gvm-stream doctor --config {out}, then gvm-stream run {out}\n")
+    sys.stdout.write(f"{text}\n{out} is written. Next: gvm-stream doctor {out}, then gvm-stream run {out}\n")
     return 0

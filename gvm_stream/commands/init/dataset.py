@@ -10,7 +10,6 @@ from string import ascii_uppercase
 
 import msgspec
 
-from gvm_stream.commands.init.answers import AnswerForm as AnswerForm
 from gvm_stream.commands.init.columns import ANSWERS, PROMPTS, ROWS, find_column, first_columns
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.config import DataSection

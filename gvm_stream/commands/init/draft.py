@@ -62,7 +62,7 @@ class Draft:
     def text(self) -> str:
         """Return the content of the file."""
         parts = [
-            f"# Written by `gvm-stream init`. `gvm-stream doctor --config {self._name}` checks it, and\n"
+            f"# Written by `gvm-stream init`. `gvm-stream doctor {self._name}` checks it, and\n"
             f"# `gvm-stream run {self._name}` starts it; `gvm-stream config {self._name}` prints every key there is.\n"
         ]
         if self.notes:
