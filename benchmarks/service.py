@@ -17,6 +17,7 @@ shared machine may be twice as fast a moment later. Ratios are those of a round,
 from __future__ import annotations
 
 import json
+import shutil
 import statistics
 import subprocess
 import sys
@@ -207,7 +208,7 @@ class ServiceLoad(Load):
 
     def _expect(self, socket: zmq.Socket[bytes]) -> m.ToPeer:
         while True:
-            if not socket.poll(600_000):  # it prepares the prompts first
+            if not socket.poll(120_000):  # it prepares the prompts first
                 raise RuntimeError("the service does not answer")
             message = decode_to_peer(socket.recv_multipart()[:1])
             if not isinstance(message, m.Alive):
@@ -218,7 +219,11 @@ def make_config(folder: Path, *, spool: bool, prompts: int, payload_bytes: int) 
     for name, numbers in (("train", range(prompts)), ("heldout", range(prompts, prompts + 10))):
         rows = [{"prompt": f"{n:06d}=", "answer": str(n)} for n in numbers]
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    model = shutil.copytree(load_config(CONFIG).model.path, folder / "model")  # with room for such long responses
+    settings = json.loads((model / "config.json").read_text()) | {"max_position_embeddings": payload_bytes}
+    (model / "config.json").write_text(json.dumps(settings))
     values = {
+        "model.path": str(model),
         "run.dir": str(folder / "run"),
         "run.steps": "1000000",
         "data.train": str(folder / "train.jsonl"),

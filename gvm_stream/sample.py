@@ -23,9 +23,9 @@ class SampleKind(Enum):
     """A response that a method has added and that no policy has sampled."""
 
 
-def kind_of(rollout_id: int) -> SampleKind:
-    """Return what a rollout is for. Messages and journals tell it by the sign of its id, which is read here only."""
-    return SampleKind.EVALUATION if rollout_id < 0 else SampleKind.TRAINING
+def is_evaluation(rollout_id: int) -> bool:
+    """Messages and journals tell what a rollout is for by the sign of its id, which is read here only."""
+    return rollout_id < 0
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True, eq=False):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from msgspec.structs import replace
 
-from gvm_stream.sample import SampleKind, kind_of
+from gvm_stream.sample import SampleKind, is_evaluation
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
 from gvm_stream.wire.samples import decode_group
 from tests.support.train_groups import group, rollout
@@ -30,4 +30,4 @@ def test_each_context_with_sampled_tokens_is_a_row_with_their_advantages():
 
 
 def test_the_sign_of_an_id_tells_training_from_evaluation():
-    assert [kind_of(1), kind_of(-1)] == [SampleKind.TRAINING, SampleKind.EVALUATION]
+    assert [is_evaluation(1), is_evaluation(-1)] == [False, True]

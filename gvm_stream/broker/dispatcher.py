@@ -48,7 +48,7 @@ from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.features import features_of
 from gvm_stream.data.prompts import Prompt, PromptSet, measured, set_of
 from gvm_stream.metrics import Metrics
-from gvm_stream.sample import Int32, SampleKind, kind_of
+from gvm_stream.sample import Int32, is_evaluation
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.payload import Payload
@@ -291,7 +291,7 @@ class Dispatcher:
     # --- internal ---
 
     def _limit(self, rollout_id: int) -> int:
-        return self._eval_max_tokens if kind_of(rollout_id) is SampleKind.EVALUATION else self._max_tokens
+        return self._eval_max_tokens if is_evaluation(rollout_id) else self._max_tokens
 
     def _note(self, entry: Entry) -> None:
         if not self._durable:
@@ -328,13 +328,12 @@ class Dispatcher:
 
     def _order(self, item: WorkItem) -> m.WorkOrder:
         prompt = self._prompts[item.prompt]
+        prepared = self.state.methods.prompts and not is_evaluation(item.rollout_id)
         return m.WorkOrder(
             work=item.rollout_id,
             attempt=item.attempt,
             prompt=item.prompt,
-            prompt_tokens=self._prepared(prompt, item.step, item.group)
-            if kind_of(item.rollout_id) is SampleKind.TRAINING
-            else prompt.tokens,
+            prompt_tokens=self._prepared(prompt, item.step, item.group) if prepared else prompt.tokens,
             answer=prompt.answer,
             verifier=prompt.verifier,
             question=prompt.text if prompt.columns else "",
@@ -377,7 +376,7 @@ class Dispatcher:
         return tuple(
             (item.step, item.group, method.choose(item, *_ids(self._prompts[item.prompt]), self.state.allocator))
             for item in items
-            if kind_of(item.rollout_id) is SampleKind.TRAINING and not item.index and not item.attempt
+            if not is_evaluation(item.rollout_id) and not item.index and not item.attempt
         )
 
     def _prepared(self, prompt: Prompt, step: int, group: int) -> bytes:

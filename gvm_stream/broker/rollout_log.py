@@ -19,7 +19,7 @@ from gvm_stream.allocator.types import PromptId, Scored, Unscorable
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.errors import DataError
 from gvm_stream.files import write_atomically
-from gvm_stream.sample import SampleKind, kind_of
+from gvm_stream.sample import is_evaluation
 from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.messages import Rollout
 from gvm_stream.wire.payload import unpack
@@ -83,7 +83,8 @@ class RolloutReservoir:
                 kind = "unscorable"
             else:
                 continue
-            evaluation, item = kind_of(rollout_id) is SampleKind.EVALUATION, state.item(rollout_id)
+            evaluation = is_evaluation(rollout_id)
+            item = (state.evaluation if evaluation else state.allocator).ledger.item(rollout_id)
             if item is None or item.attempt != rollout.attempt or (item.step < committed and not evaluation):
                 continue
             kept, rank = self._kept[item.step, evaluation, kind], hash((self._seed, rollout_id))

@@ -50,7 +50,7 @@ from gvm_stream.config.data import visit_frequencies
 from gvm_stream.data.prompts import set_of
 from gvm_stream.errors import StreamError
 from gvm_stream.methods import load_methods
-from gvm_stream.sample import SampleKind, kind_of
+from gvm_stream.sample import is_evaluation
 from gvm_stream.verify.flaky import FlakyPrompts
 from gvm_stream.verify.rejected import RejectedAnswers
 from gvm_stream.verify.reward.history import PartMeans
@@ -254,15 +254,9 @@ class RunState:
         """Newest known policy version; -1 if there is none."""
         return max(self._steps, default=-1)
 
-    def item(self, rollout_id: int) -> WorkItem | None:
-        """Return the running attempt at a rollout, or None if there is none."""
-        return (self.evaluation if kind_of(rollout_id) is SampleKind.EVALUATION else self.allocator).ledger.item(
-            rollout_id
-        )
-
     def attempt_of(self, rollout_id: int) -> int:
         """Return the running attempt of a work item in flight."""
-        item = self.item(rollout_id)
+        item = (self.evaluation if is_evaluation(rollout_id) else self.allocator).ledger.item(rollout_id)
         assert item is not None, "work in somebody's hands is running"
         return item.attempt
 
@@ -338,18 +332,14 @@ class RunState:
         if self.allocator.planner.two_stage != before.allocator.planner.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_unsettled()
-            self.owners = {
-                rollout_id: owner
-                for rollout_id, owner in self.owners.items()
-                if kind_of(rollout_id) is SampleKind.EVALUATION
-            }
+            self.owners = {rollout_id: owner for rollout_id, owner in self.owners.items() if is_evaluation(rollout_id)}
 
     # --- internal ---
 
     def _tell(self, result: AttemptResult, effects: Effects) -> int | None:
         """Record an outcome. Return the batch that needs the payload of this rollout, or None if none does."""
         rollout_id, attempt, outcome = result.rollout_id, result.attempt, result.outcome
-        held_out, method = kind_of(rollout_id) is SampleKind.EVALUATION, self.methods.prompts
+        held_out, method = is_evaluation(rollout_id), self.methods.prompts
         item, kept = (self.evaluation if held_out else self.allocator).ledger.item(rollout_id), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
             self._watch_reward(item, outcome, result)
@@ -394,7 +384,7 @@ class RunState:
             rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
         if not result.parts:
             return
-        if kind_of(item.rollout_id) is SampleKind.EVALUATION and self.evaluation.current:
+        if is_evaluation(item.rollout_id) and self.evaluation.current:
             self.evaluation.current.parts.add(result.parts)
         elif item.step >= self.allocator.committed_steps:
             rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
@@ -405,7 +395,7 @@ class RunState:
         self.flaky.observe(item.prompt, result.digest, reward)
         if (
             self._config.verifier.quarantine_flaky
-            and kind_of(item.rollout_id) is SampleKind.TRAINING
+            and not is_evaluation(item.rollout_id)
             and self.flaky.is_flaky(item.prompt)
         ):
             log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)

@@ -27,7 +27,7 @@ from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.weight_updates import WeightUpdates
-from gvm_stream.sample import SampleKind, kind_of
+from gvm_stream.sample import SampleKind, is_evaluation
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource
@@ -180,7 +180,7 @@ class Session:
         config, requests = self._config, []
         training, evaluation = Sampling(config.sampling.temperature, config.sampling.max_tokens), config.eval_sampling
         for order in orders:
-            kind = kind_of(order.rollout_id)
+            kind = SampleKind.EVALUATION if is_evaluation(order.rollout_id) else SampleKind.TRAINING
             sampling = evaluation if kind is SampleKind.EVALUATION else training
             judged = VerifyItem(
                 answer=order.answer,

@@ -152,3 +152,11 @@ def test_published_accuracies_of_methods_follow_from_the_published_curves() -> N
     result = published("learning")
     runs = runs_of(result)
     assert_same(learning.compare(runs, list(runs[learning.BASE]))["methods"], result["methods"])
+
+
+@pytest.mark.stream
+def test_the_service_takes_the_longest_rollouts_of_its_benchmark() -> None:
+    from benchmarks.service import service
+
+    with service(2, 64 << 10, spool=False, prompts=700) as running:
+        assert running.measure(1024)["rollouts_per_second"] > 0
