@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import runpy
-from contextlib import suppress
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -29,6 +31,21 @@ def hide_unmatched() -> None:
         path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         if str(CHILDREN) not in path:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(CHILDREN), *path]))
+
+
+@contextmanager
+def hidden_meanwhile() -> Iterator[None]:
+    """Hide them while the block runs, in a program of the user, whose other libraries must find things as they were."""
+    present, path = sys.modules.keys() & UNUSED, os.environ.get("PYTHONPATH", "")
+    hide_unmatched()
+    try:
+        yield
+    finally:
+        for name in set(UNUSED) - present:
+            if sys.modules.get(name) is None:
+                sys.modules.pop(name, None)
+        if os.environ.get("PYTHONPATH", "") != path:
+            os.environ["PYTHONPATH"] = path
 
 
 def allow_torchvision() -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from os import PathLike, fspath
 from pathlib import Path
@@ -17,10 +19,10 @@ from gvm_stream.api.inputs import Data, Reward, data_source, reward_keys
 from gvm_stream.commands.init.decisions import decide
 from gvm_stream.commands.run import check_address, free_folder, run
 from gvm_stream.config import Config
-from gvm_stream.config.file import SYNONYMS, load_config, toml_value
-from gvm_stream.errors import ConfigError, StreamError, plain
+from gvm_stream.config.file import REFUSED, SYNONYMS, load_config, toml_value
+from gvm_stream.errors import ConfigError, GvmStreamError, StreamError, plain
 from gvm_stream.files import INPUTS, checkpoint_folders, write_atomically
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.unmatched import hidden_meanwhile
 
 HELD_OUT = ("validation", "test", "eval")
 """Splits of a `DatasetDict` of which the first that it has is held out."""
@@ -63,7 +65,6 @@ def train(
     Raise a `GvmStreamError` if the run is refused or fails. On an interrupt, the run saves a checkpoint and ends in
     order, and then KeyboardInterrupt is raised.
     """
-    hide_unmatched()
     name: object = model
     if not isinstance(name, str | PathLike):
         raise ConfigError(f"model is of type {type(name).__name__}, expected its folder or its name on the hub")
@@ -89,15 +90,11 @@ def train(
     given |= {"run.dir": str(folder)} | ({"run.recipe": recipe} if recipe else {})
     given |= {"model.path": source, "data.train": rows} if resume else {}
     overrides = [f"{key}={_toml(key, value)}" for key, value in given.items() if value is not None]
-    if resume:
-        settings = load_config(folder, overrides)
-    else:
-        draft = decide(source, rows, overrides, out=inputs / "run.toml")
-        sys.stdout.writelines(f"{plain(note)}\n" for note in draft.notes)
-        write_atomically(inputs / "run.toml", draft.text().encode())
-        settings = load_config(inputs / "run.toml")
-    settings = settings if "stream.address" in given else _on_free_port(settings)
-    if run(settings, resume=folder if resume else None, plain=not sys.stdout.isatty(), embedded=True):
+    with hidden_meanwhile(), _in_the_words_of_python(folder):
+        settings = load_config(folder, overrides) if resume else _decided(source, rows, overrides, inputs / "run.toml")
+        settings = settings if "stream.address" in given else _on_free_port(settings)
+        interrupted = run(settings, resume=folder if resume else None, plain=not sys.stdout.isatty(), embedded=True)
+    if interrupted:
         raise KeyboardInterrupt(f"the run is stopped; it goes on with output_dir={str(folder)!r}, resume=True")
     report = json.loads((folder / "report.json").read_bytes())
     last, best = checkpoint_folders(folder / "checkpoints")[-1][1], folder / "checkpoints" / "best"
@@ -105,9 +102,29 @@ def train(
     return TrainResult(folder, last, best if best.is_dir() else last, *accuracies, report)
 
 
+def _decided(model: str, data: str, overrides: list[str], file: Path) -> Config:
+    draft = decide(model, data, overrides, out=file)
+    sys.stdout.writelines(f"{plain(note)}\n" for note in draft.notes)
+    write_atomically(file, draft.text().replace("on the command line", "to gvm_stream.train").encode())
+    return load_config(file)
+
+
+@contextmanager
+def _in_the_words_of_python(folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except GvmStreamError as error:
+        own = re.escape(str(folder))
+        text = re.sub(rf"on the command line for {own}/(inputs/run\.toml|config\.json)", "in the call", error.args[0])
+        error.args = (text.replace(f"gvm-stream run --resume {folder}", f"output_dir={str(folder)!r}, resume=True"),)
+        raise
+
+
 def _whole_name(key: str) -> str:
     """Return the key with its section. Those that both [sampling] and [eval] have are meant for training."""
     name = SYNONYMS.get(key, key)
+    if f"sampling.{name}" in REFUSED:
+        return f"sampling.{name}"
     sections = [one.name for one in msgspec.structs.fields(Config) if name in one.type.__struct_fields__]
     if len(sections) > 1 and "sampling" not in sections:
         choices = " or ".join(f'config={{"{section}.{name}": ...}}' for section in sections)

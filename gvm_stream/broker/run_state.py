@@ -49,7 +49,7 @@ from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import visit_frequencies
 from gvm_stream.data.prompts import set_of
 from gvm_stream.errors import StreamError
-from gvm_stream.methods import load_methods
+from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
 from gvm_stream.verify.flaky import FlakyPrompts
 from gvm_stream.verify.rejected import RejectedAnswers
@@ -298,7 +298,7 @@ class RunState:
             "lost_batches": self.lost_batches,
             "last": msgspec.to_builtins(self.last),
             "rejected": msgspec.to_builtins(self.rejected),
-            **(self.methods.prompts.state_dict() if self.methods.prompts else {}),
+            **self.methods.state_dict(PromptMethod),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -319,8 +319,7 @@ class RunState:
         self._steps = dict(state["steps"])
         self.lost_batches = state.get("lost_batches", 0)
         self.last = msgspec.convert(state.get("last"), LastBatchChosen | None)
-        if self.methods.prompts:
-            self.methods.prompts.load_state_dict(state)
+        self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
 
     def continue_from(self, before: RunState) -> None:

@@ -17,7 +17,7 @@ def add_config_argument(parser: argparse.ArgumentParser) -> None:
 def config_path(options: argparse.Namespace) -> Path:
     """Return the path that was given in one of the two ways."""
     if (options.file is None) == (options.config is None):
-        raise ConfigError("give one configuration file or run directory")
+        raise ConfigError("give one configuration file or run directory; see --help")
     path: Path = options.file or options.config
     return path
 

@@ -55,7 +55,7 @@ def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: 
     from gvm_stream.data.tasks import prepare_tasks
 
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
-    require_room(config)
+    require_room(config if str(checkpoint) == config.model.path else run)  # not by a temporary name
     end_tokens = end_token_ids(tokenizer, config.model.source)
     name = str(checkpoint or run.model.path)
     if config.environment.id:

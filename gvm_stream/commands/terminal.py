@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from gvm_stream.config import UNLIMITED_STEPS
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import PeerStatus, Status
 
@@ -155,10 +156,15 @@ class Rates:
         return tokens, rollouts
 
 
+def of_steps(step: int, steps: int, between: str = " of ") -> str:
+    """Return the number of batches, and their total unless a budget has yet to decide it."""
+    return f"{step}" if steps == UNLIMITED_STEPS else f"{step}{between}{steps}"
+
+
 def left(status: Status) -> str:
     """Return the estimated time until the end of the run at the average speed so far, or an empty string if there is no
     estimate."""
-    if not 0 < status.step < status.steps:
+    if not 0 < status.step < status.steps or status.steps == UNLIMITED_STEPS:
         return ""
     return f"about {duration(status.seconds / status.step * (status.steps - status.step))} left"
 
@@ -167,8 +173,9 @@ def line(status: Status, rates: Rates, width: float = math.inf) -> str:
     """Return the state of the run in one line, for logs. What matters least is left out until it fits `width`."""
     last, speed = status.last_step, rates.per_second
     measured = last if last and last.response_tokens else None
+    batch = of_steps(status.step, status.steps, "/")
     ranked = [
-        (0, f"{duration(status.seconds):>11}  {plain(status.phase):>10}  batch {status.step}/{status.steps}"),
+        (0, f"{duration(status.seconds):>11}  {plain(status.phase):>10}  batch {batch}"),
         (2, left(status)),
         (7, f"version {status.version}"),
         (6, f"{status.rollouts:,} rollouts"),

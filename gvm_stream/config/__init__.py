@@ -89,8 +89,8 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
         ),
     ] = 64
     max_generated_tokens: Annotated[
-        int, Meta(ge=0, description="Budget of generated tokens, without those of evaluations. 0 means none.")
-    ] = 0
+        float, Meta(ge=0, description="Budget of generated tokens, without those of evaluations. 0 means none.")
+    ] = 0.0
     max_seconds: Annotated[
         float, Meta(ge=0, description="Budget of time, which stands still while the run is stopped. 0 means none.")
     ] = 0.0

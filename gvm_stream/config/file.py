@@ -455,7 +455,9 @@ def _sentence(error: msgspec.ValidationError, raw: dict[str, Any], source: str, 
         hint = _entry_type(hint) or get_type_hints(hint).get(part, hint)
     allowed = get_args(hint) if get_origin(hint) is Literal else ()
     names = [toml_value(one) for one in allowed]
-    if own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
+    if "regex" in text and key.endswith(".device"):
+        names = ['"auto"', '"cpu"', '"cuda"', '"cuda:N"']
+    elif own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
         names = [*map(toml_value, own[1].split("|")), "a class as module:Class"]
     expected = f"expected {' or '.join(names)}" if names else text[0].lower() + text[1:]
     return f"{key} = {toml_value(value, short=True)} {place(key)}: {expected}"

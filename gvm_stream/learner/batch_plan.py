@@ -50,13 +50,13 @@ def plan_batch(
     """
     sampled = [s for group in groups for s in group.rollouts if s.num_loss_tokens]
     stale = tuple(s.rollout_id for s in sampled if s.lag > max_lag)
-    idle = [s.rollout_id for group in groups for s in group.rollouts if not s.num_loss_tokens]
     kept = [replace(g, samples=tuple(s for s in g.samples if s.num_loss_tokens and s.lag <= max_lag)) for g in groups]
     for method in methods.learner:
         kept = method.augment_batch(kept, step)
     kept = [group for group in kept if group.samples]
     compared = [group_of(group, objective.max_tokens, methods.num_extra_requests) for group in kept]
-    advantages = _advantages(objective.advantage, compared)
+    computed = iter(_advantages(objective.advantage, [group for group in compared if group.rewards.size]))
+    advantages = [next(computed) if group.rewards.size else [] for group in compared]
     signals = [any(map(np.any, of_group)) for of_group in advantages]
     weights = objective.loss_weights(
         [group.weight for group in kept], [np.array([float(s.num_loss_tokens) for s in g.samples]) for g in kept]
@@ -71,12 +71,16 @@ def plan_batch(
         for sample in samples:
             (trained if whole or _has_advantage(sample) else untrained).append(sample)
     logprobs = [s.logprobs[s.loss_mask] for s in untrained if s.kind is SampleKind.TRAINING]
+    used = _rollout_ids(trained)
+    placed = {*used, *stale}
     total = sum(group.weight for group in kept)
     return BatchPlan(
         rows=tuple(row for sample in trained for row in sample.contexts()),
         fates={
-            str(Disposition.TRAINED): _rollout_ids(trained),
-            str(Disposition.ZERO_SIGNAL): (*idle, *_rollout_ids(untrained)),
+            str(Disposition.TRAINED): used,
+            str(Disposition.ZERO_SIGNAL): tuple(
+                s.rollout_id for g in groups for s in g.rollouts if s.rollout_id not in placed
+            ),
             str(Disposition.STALE): stale,
         },
         lags=tuple(s.lag for s in sampled),

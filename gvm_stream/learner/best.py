@@ -29,9 +29,12 @@ class BestModel:
         self._held, self._folder = run / "weights", run / "checkpoints" / "best"
         self._every, self.steps, self._describe = evaluation.every_steps, steps, describe
 
+    def is_evaluated(self, step: int) -> bool:
+        return step > 0 and (step == self.steps or (self._every > 0 and step % self._every == 0))
+
     def published(self, step: int, path: Path) -> None:
         """Hold the weights at `path` if they will be evaluated. They were trained on `step` batches."""
-        if step and (step == self.steps or (self._every and step % self._every == 0)):
+        if self.is_evaluated(step):
             held = self._held / f"evaluated-{step:06d}.safetensors"
             try:
                 held.unlink(missing_ok=True)

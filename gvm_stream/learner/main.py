@@ -245,7 +245,8 @@ class Learner:
         self._recent.append(result.stats)
         if batch.step >= self._committed:
             self._changed |= result.trained
-            if self._changed and (self._step % self._config.learner.publish_every == 0 or self._at_the_end):
+            due = self._changed and self._step % self._config.learner.publish_every == 0
+            if due or self._best.is_evaluated(self._step):  # also after a skipped batch, since they may be the best
                 self._publish()
             self._report(batch, result, waited_s)
         elif self._step == self._committed:

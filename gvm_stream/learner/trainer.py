@@ -23,7 +23,7 @@ from gvm_stream.learner.mini_batches import deal, parts_of
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.variance import GradientNoise
-from gvm_stream.methods import load_methods
+from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import SampleGroup
@@ -162,8 +162,7 @@ class Trainer:
             "skipped_in_a_row": self.skipped_in_a_row,
             f"random_{self._ranks.rank}": random_states.capture(self._device),
         }
-        for method in self._methods.learner:
-            state |= method.state_dict()
+        state |= self._methods.state_dict(LearnerMethod)
         return state | self._rates.state_dict() | (self._average.state_dict() if self._average else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -174,8 +173,7 @@ class Trainer:
         if content := state.get(f"random_{self._ranks.rank}"):
             random_states.restore(content, self._device)
         self._rates.load_state_dict(state)
-        for method in self._methods.learner:
-            method.load_state_dict(state)
+        self._methods.load_state_dict(LearnerMethod, state)
         if self._average is not None:
             self._average.load_state_dict(state)
         self._optimizers.load_state_dict(state["optimizer"], dict(self._model.named_parameters()))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Literal, TypeVar
+from difflib import get_close_matches
+from inspect import isfunction, signature
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Advantage
@@ -82,6 +84,21 @@ class Methods:
         """Return the sources of the models that the learner loads beside the policy, by their keys."""
         return {key: source for method in self.learner for key, source in method.models().items()}
 
+    def state_dict(self, kind: type[Method]) -> dict[str, Any]:
+        """Return the states of the methods of a kind. That of a user's stands under its name, apart from all else."""
+        state: dict[str, Any] = {}
+        for method in self.all:
+            if isinstance(method, kind) and (own := method.state_dict()):
+                state |= own if type(method) in BUILT_IN else {f"method_{type(method).__name__}": own}
+        return state
+
+    def load_state_dict(self, kind: type[Method], state: Mapping[str, Any]) -> None:
+        for method in self.all:
+            if isinstance(method, kind):
+                method.load_state_dict(
+                    state if type(method) in BUILT_IN else state.get(f"method_{type(method).__name__}", {})
+                )
+
     def _only(self, kind: type[M]) -> M | None:
         found = [method for method in self.all if isinstance(method, kind)]
         if len(found) > 1:
@@ -103,10 +120,39 @@ def load_methods(config: Config, user_code: Literal["none", "shared", "all"]) ->
                 advantage = ADVANTAGES.make(learner.advantage, learner.advantage_options)
         if ":" not in learner.loss or user_code == "all":
             loss = LOSSES.make(learner.loss, learner.loss_options)
-        own = [import_class("run.methods", path, Method) for path in config.run.methods if user_code != "none"]
+        own = [_own_method(path) for path in config.run.methods if user_code != "none"]
         methods = Methods(config, advantage, loss, own)
         for method in methods.all:
             method.validate()
     except ValueError as error:
         raise ConfigError(str(error)) from error
+    except (TypeError, AttributeError, NotImplementedError) as error:
+        if user_code == "none":
+            raise
+        given = f'learner.advantage = "{learner.advantage}" or run.methods = {list(config.run.methods)}'
+        raise ConfigError(f"a class of {given} does not fit its base class: {error!r}") from error
     return methods
+
+
+def _own_method(path: str) -> type[Method]:
+    """Import a method of the user. Raise ValueError for a hook that would never be called, or could not be."""
+    kind, bases = import_class("run.methods", path, Method), (Method, PromptMethod, RequestMethod, LearnerMethod)
+    hooks = {
+        name: base
+        for base in reversed(bases)
+        for name, part in vars(base).items()
+        if isfunction(part) and name[0] != "_"
+    }
+    for name, part in vars(kind).items():
+        for hook in get_close_matches(name, hooks, 1, 0.9) if isfunction(part) and name[0] != "_" else ():
+            base, expected = hooks[hook], signature(getattr(hooks[hook], hook))
+            if hook != name or not issubclass(kind, base) or not _takes(part, len(expected.parameters)):
+                wanted = f"{hook}({', '.join(expected.parameters)}) of a {base.__name__}"
+                raise ValueError(f'run.methods: "{path}" has {name}{signature(part)}, expected {wanted}')
+    return kind
+
+
+def _takes(function: Callable[..., object], arguments: int) -> bool:
+    with suppress(TypeError):
+        return signature(function).bind(*range(arguments)) is not None
+    return False

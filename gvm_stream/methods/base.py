@@ -48,11 +48,12 @@ class Method:
         return {}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what the allocator's snapshot, or the learner's checkpoint, must keep, under keys of your own."""
+        """Return what the allocator's snapshot, or the learner's checkpoint, must keep: numbers, texts, and lists and
+        dicts of them, and in the learner also tensors of fixed shapes."""
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Take your keys from a saved state, which lacks them if the method was off."""
+        """Take a saved state, which lacks your keys if the method was off."""
 
 
 class PromptMethod(Method):
@@ -187,7 +188,7 @@ class LearnerMethod(Method):
 
     def augment_batch(self, groups: list[SampleGroup], step: int) -> list[SampleGroup]:
         """Return the groups with other `samples`, before advantages are computed. A sample that has an advantage keeps
-        it. Each needs a `key` of its own."""
+        it, and one that is left out is not trained on. A new one needs its `group_id` and an `index` of its own."""
         return groups
 
     def before_batch(self, steps: Sequence[Sequence[MicroBatch]], run: Callable[[MicroBatch], None]) -> None:

@@ -128,6 +128,8 @@ def own_verifier(settings: VerifierSection) -> Verifier:
     """Return the user's verifier `verifier.kind`. Raise ConfigError if it cannot be made."""
     try:
         found = import_class("verifier.kind", settings.kind, Verifier)
+        if found.verify is Verifier.verify:
+            raise ValueError(f'verifier.kind = "{settings.kind}" has no method verify(self, item)')
         return with_options(found, settings.kind, "verifier.options", settings.options)
     except ValueError as error:
         raise ConfigError(str(error)) from error

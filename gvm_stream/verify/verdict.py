@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from os.path import basename
+from traceback import extract_tb
 from typing import Literal
 
 import msgspec
 
 from gvm_stream.rewards import is_success
+
+_LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")
 
 
 class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,4 +88,7 @@ class Verifier(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def failed(kind: str, error: Exception) -> VerdictUnscorable:
-    return VerdictUnscorable(f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}")
+    """The reason names the innermost line outside the installed packages, which is one of the user's code."""
+    frames = [frame for frame in extract_tb(error.__traceback__) if not _LIBRARY.search(frame.filename)]
+    where = f" (in {frames[-1].name}, {basename(frames[-1].filename)}, line {frames[-1].lineno})" if frames else ""
+    return VerdictUnscorable(f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}{where}")

@@ -67,6 +67,7 @@ def test_a_notebook_trains_is_interrupted_and_goes_on_to_its_budget(tmp_path, ca
         assert f"run.max_generated_tokens = {tokens} is reached" in "".join(printed)
         assert execute(f"assert go(max_generated_tokens={tokens}) == result")["status"] == "ok"
         assert "already done" in "".join(printed)
+        assert execute("datasets.Dataset.from_list([{'later': 1}])")["status"] == "ok"
         execute("print(result.model_path, result.accuracy_after)")
         path, accuracy = "".join(printed).split()
     finally:
@@ -105,7 +106,8 @@ def test_importing_the_allocator_loads_no_torch():
         ({"reward": "maths"}, "reward = 'maths': expected a function, or one of exact"),
         ({"device": "cpu"}, 'config={"producer.device": ...} or config={"learner.device": ...}'),
         ({"stepz": 5}, 'did you mean "run.steps"'),
-        ({"learning_rate": -1}, "learner.lr = -1"),
+        ({"learning_rate": -1}, "learner.lr = -1 in the call"),
+        ({"top_p": 0.9}, "evaluations have eval.top_p"),
         ({"recipe": "grop"}, "grpo"),
     ],
 )

@@ -690,7 +690,7 @@ def test_reasoning_gym_tasks_and_options_are_checked() -> None:
 
 def test_a_missing_reasoning_gym_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "reasoning_gym", None)
-    with pytest.raises(ConfigError, match=r"gvm-stream\[reasoning-gym\]"):
+    with pytest.raises(ConfigError, match=r"pip install -e ..\[reasoning-gym\]"):
         prepare_prompts(gym(), character_tokenizer(), end_tokens=())
 
 

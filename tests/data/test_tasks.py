@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
-from functools import partial
 
 import msgspec
 import pytest
@@ -27,8 +26,8 @@ async def played(config: Config, prompts: Sequence[Prompt]) -> list[str]:
     """Return the answer of the task that each rollout had, or why it had none."""
     items = [VerifyItem(answer="", response="", columns=prompt.columns) for prompt in prompts]
     async with environments(config) as episodes:
-        own = partial(msgspec.structs.replace, max_tokens=config.sampling.max_tokens)
-        episodes.submit([own(request(i, "one turn"), judged=item) for i, item in enumerate(items)])
+        requests = [request(i, "one turn", config.sampling.max_tokens) for i in range(len(items))]
+        episodes.submit([msgspec.structs.replace(one, judged=item) for one, item in zip(requests, items, strict=True)])
         verdicts = [done.verdict for _, done in sorted((await ended(episodes, len(items))).items())]
     return [f"{verdict.reward:.0f}" if isinstance(verdict, VerdictScored) else str(verdict) for verdict in verdicts]
 

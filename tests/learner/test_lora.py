@@ -78,5 +78,5 @@ def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         add_adapter(tiny_model("qwen2", seed=0), LearnerSection(lora_rank=2, lora_targets=("no_such_layer",)), None)
     monkeypatch.setitem(sys.modules, "peft", None)
     monkeypatch.setattr("gvm_stream.learner.lora.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"gvm-stream\[lora\]"):
+    with pytest.raises(ConfigError, match=r"pip install -e ..\[lora\]"):
         add_adapter(tiny_model("qwen2", seed=0), LearnerSection(lora_rank=2), None)

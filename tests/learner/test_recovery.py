@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 from safetensors.torch import load_file
 
@@ -135,3 +137,10 @@ def test_weights_that_cannot_be_written_end_the_learner(tmp_path: Path, batches:
     feed = ScriptedFeed(batches)
     with pytest.raises(WeightsError, match="cannot be written"):
         learner(tmp_path, feed).run()
+
+
+def test_weights_after_a_skipped_last_batch_can_still_be_the_best(tmp_path: Path, batches: list[TrainGroup]) -> None:
+    silent = msgspec.structs.replace(batches[-1], rollouts=())
+    with closing(learner(tmp_path, ScriptedFeed([*batches[:-1], silent]))) as whole:
+        whole.run()
+    assert (tmp_path / "weights" / f"evaluated-{STEPS:06d}.safetensors").is_file()

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from gvm_stream.broker.joining import check_hello
 from gvm_stream.config import LearnerSection, RunSection
 from gvm_stream.config.file import load_config, shared_config_of
-from gvm_stream.errors import StreamError
+from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.learner.trainer import Trainer
-from gvm_stream.methods import LearnerMethod
+from gvm_stream.methods import LearnerMethod, PromptMethod, load_methods
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
 from tests.support import ROOT
@@ -76,9 +76,48 @@ class Tripling(LearnerMethod):
 def test_the_hooks_of_the_learner_act_in_their_order():
     found, trainer = gradient(f"{__name__}:Tripling")
     torch.testing.assert_close(found, 3 * gradient()[0])
-    assert trainer.state_dict()["calls"] == [
+    assert trainer.state_dict()["method_Tripling"]["calls"] == [
         *("setup", "augment_batch", "before_batch", "first pass", "before_step", "pass with gradient", "after_batch")
     ]
+
+
+class Dropping(LearnerMethod):
+    def augment_batch(self, groups, step):
+        return [replace(group, samples=(replace(group.samples[0], advantage=1.0),)) for group in groups]
+
+    def state_dict(self):
+        return {"trained_steps": 777}
+
+    def load_state_dict(self, state):
+        Dropping.loaded = state
+
+
+def test_a_method_may_drop_samples_and_save_any_key():
+    model = make_model()
+    config = replace(make_config(LearnerSection(advantage="grpo")), run=RunSection(methods=(f"{__name__}:Dropping",)))
+    trainer = Trainer(config, model)
+    assert train(trainer, good_and_bad(model)).fates == {"trained": (0,), "zero_signal": (1,), "stale": ()}
+    trainer.load_state_dict(trainer.state_dict())
+    assert (trainer.trained_steps, Dropping.loaded) == (1, {"trained_steps": 777})
+
+
+class Misspelt(LearnerMethod):
+    def augment_batches(self, groups, step): ...
+
+
+class Misplaced(PromptMethod):
+    def augment_batch(self, groups, step): ...
+
+
+class Short(LearnerMethod):
+    def augment_batch(self, groups): ...
+
+
+@pytest.mark.parametrize("name", ["Misspelt", "Misplaced", "Short"])
+def test_a_hook_that_would_not_be_called_is_refused(name):
+    config = replace(make_config(LearnerSection()), run=RunSection(methods=(f"{__name__}:{name}",)))
+    with pytest.raises(ConfigError, match=r"expected augment_batch\(self, groups, step\) of a LearnerMethod"):
+        load_methods(config, "all")
 
 
 def test_reading_a_configuration_runs_no_code_of_the_user(tmp_path, monkeypatch):

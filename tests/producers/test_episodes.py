@@ -139,6 +139,6 @@ async def test_an_environment_that_cannot_be_loaded_says_why() -> None:
 async def test_what_a_template_drops_from_the_prompt_still_counts_as_sampled() -> None:
     template = "--data.chat_template=<|user|>{{ messages[-1].content }}<|assistant|>"
     async with environments(configured(template, "--sampling.max_tokens=12")) as episodes:
-        episodes.submit([request(0, "two turns")])
+        episodes.submit([request(0, "two turns", max_tokens=12)])
         done = (await ended(episodes, 1))[0]
     assert (done.sampled.size, done.finish) == (12, "length")

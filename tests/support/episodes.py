@@ -36,11 +36,11 @@ async def environments(config: Config) -> AsyncIterator[Episodes]:
             yield episodes
 
 
-def request(number: int, way: str) -> Request:
+def request(number: int, way: str, max_tokens: int = 200) -> Request:
     task = json.dumps({"split": "train", "task": WAYS.index(way)})
     judged = VerifyItem(answer="", response="", columns=task)
     prompt = np.zeros(1, np.int32)
-    return Request(id=number, prompt_tokens=prompt, max_tokens=200, temperature=1.0, judged=judged)
+    return Request(id=number, prompt_tokens=prompt, max_tokens=max_tokens, temperature=1.0, judged=judged)
 
 
 async def ended(episodes: Episodes, count: int) -> dict[int, Completion]:

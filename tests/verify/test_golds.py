@@ -109,5 +109,5 @@ def test_settings_that_a_verifier_needs_are_named() -> None:
 
 def test_a_missing_reasoning_gym_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "reasoning_gym", None)
-    with pytest.raises(ConfigError, match=r"gvm-stream\[reasoning-gym\]"):
+    with pytest.raises(ConfigError, match=r"pip install -e ..\[reasoning-gym\]"):
         require_settings(ANY, "reasoning_gym")

@@ -21,7 +21,7 @@ from gvm_stream.commands.report.template import fill
 from gvm_stream.commands.report.verdicts import Z95, verdicts
 from gvm_stream.commands.rollouts import ShownRollout, decoded, lines
 from gvm_stream.commands.terminal import count, duration, share
-from gvm_stream.config import Config
+from gvm_stream.config import UNLIMITED_STEPS, Config
 from gvm_stream.errors import DataError, GvmStreamError
 from gvm_stream.rewards import MAX_PARTS
 
@@ -83,7 +83,12 @@ def _tiles(report: dict[str, Any]) -> list[tuple[str, str, str]]:
             share(accuracies[-1]) if accuracies else "-",
             f"from {share(accuracies[0])}" if len(accuracies) > 1 else "",
         ),
-        ("batches", f"{report['steps']:,}", f"of {report['steps_planned']:,}" * (report["outcome"] != "finished")),
+        (
+            "batches",
+            f"{report['steps']:,}",
+            f"of {report['steps_planned']:,}"
+            * (report["outcome"] != "finished" and report["steps_planned"] != UNLIMITED_STEPS),
+        ),
         ("tokens", count(report["tokens"]["generated"]), f"{count(report['rollouts'])} rollouts"),
         ("time", duration(report["seconds"]), f"{count(per_second)} tokens/s" if per_second else ""),
     ]

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from gvm_stream.commands import terminal
 from gvm_stream.commands.report.file import REPORT, SETTINGS, load_report
+from gvm_stream.config import UNLIMITED_STEPS
 from gvm_stream.errors import DataError, plain
 
 
@@ -71,7 +72,10 @@ def picture(result: RunResult, folder: Path) -> RenderableType:
     table.add_column(style="dim", no_wrap=True)
     table.add_column(overflow="fold")
     table.add_row("reason", result.reason)
-    table.add_row("batches", f"{result.step:,}" + f" of {result.steps:,}" * (result.phase != "finished"))
+    table.add_row(
+        "batches",
+        f"{result.step:,}" + f" of {result.steps:,}" * (result.phase != "finished" and result.steps != UNLIMITED_STEPS),
+    )
     table.add_row("time", terminal.duration(result.seconds))
     table.add_row("held-out", terminal.evaluated(result.accuracy) if result.accuracy else "not measured")
     table.add_row("rollouts", f"{result.rollouts:,}")

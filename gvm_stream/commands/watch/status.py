@@ -77,7 +77,7 @@ def _figures(status: Status) -> Table:
     table.add_column(style="dim", no_wrap=True)
     table.add_column()
     left = terminal.left(status)
-    table.add_row("batches", f"{status.step} of {status.steps}" + (f", {left}" if left else ""))
+    table.add_row("batches", terminal.of_steps(status.step, status.steps) + (f", {left}" if left else ""))
     table.add_row("time", terminal.duration(status.seconds))
     table.add_row("policy", f"version {status.version}" if status.version >= 0 else "not published yet")
     table.add_row("held-out", terminal.accuracy(status))

@@ -157,7 +157,7 @@ def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
     left = terminal.left(status)
     progress.add_row(
         ProgressBar(total=status.steps, completed=status.step, width=width // 3),
-        terminal.one_line(f"batch {status.step} of {status.steps}" + (f", {left}" if left else "")),
+        terminal.one_line(f"batch {terminal.of_steps(status.step, status.steps)}" + (f", {left}" if left else "")),
     )
     return name, progress
 

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.broker.sqlite_spool import batches_in
 from gvm_stream.config.file import load_config
+from gvm_stream.data.store import load_prompt_set
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from tests.support.families import FAMILIES, VOCABULARY
@@ -42,7 +43,9 @@ def live(row: Row, folder: Path) -> None:
         with processes(row, file, "first") as forks:
             wait_until((run / "checkpoints" / "step-000003").exists, forks)
         steps = max(3, batches_in(run / SPOOL)[0]) + 2
-        with processes(row, file, "resumed", f"--run.steps={steps}") as forks:
+        epochs = 4 * steps / len(load_prompt_set(run / "prompts.msgpack").train)
+        end = f"--run.epochs={epochs}" if row.extra == "budget" else f"--run.steps={steps}"
+        with processes(row, file, "resumed", end) as forks:
             wait_until(lambda: all(fork.poll() == 0 for fork in forks), forks)
         logs = "".join(log.read_text() for log in folder.glob("*-*.log"))
         assert not [sign for sign in ("quarantined", "stays in force", "message refused") if sign in logs]
@@ -57,6 +60,10 @@ def live(row: Row, folder: Path) -> None:
         assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < AGREEMENT[row.dtype]
         checkpoints = sorted((run / "checkpoints").glob("[bs]*"))
         assert len(checkpoints) >= 3
+        assert bool(content["tokens"]["extra"]) == (row.extra == "own_method")
+        if row.extra == "budget":
+            stack.enter_context(Fork(folder / "export.log", "export", run, folder / "out", "--dtype=float32")).output()
+            checkpoints.insert(0, folder / "out")
         for checkpoint in checkpoints:
             with Fork(folder / "eval.log", "eval", "--config", file, "--checkpoint", checkpoint) as evaluation:
                 assert "4 scored samples" in evaluation.output()

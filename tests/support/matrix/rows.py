@@ -43,6 +43,8 @@ class Row(NamedTuple):
     """Not one of the pairs: the allocator sees nothing of models and optimisers. `SELECTING` has its rows."""
     reward: str = "binary"
     """Nor is this. `SHAPED` has its rows."""
+    extra: str = "none"
+    """Nor this. With `budget`, a recipe is trained for some epochs and exported. `EXTRA` has its rows."""
 
     def __str__(self) -> str:
         return "-".join(map(str, self))
@@ -71,6 +73,11 @@ SHAPED = [
     Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
     Row("Gemma-3", ranks=2, policy="neyman", reward="shaped"),
 ]
+EXTRA = [
+    Row("Gemma-3", "bfloat16", "vllm", "lora", ranks=2, extra="budget"),
+    Row("gpt-oss", source="environment", extra="budget"),
+    Row("Qwen3-MoE", "bfloat16", "vllm-server", extra="own_method"),
+]
 
 
 def covering(candidates: list[Row], covered: set[tuple]) -> list[Row]:
@@ -93,7 +100,7 @@ def table() -> tuple[list[Row], list[Row]]:
     living = covering([row for row in every if not row.refusal], set())
     refused = covering([row for row in every if row.refusal], set().union(*(row.pairs for row in living)))
     triples = [Row(family, "float32", engine) for family in FAMILIES for engine in FACTORS["engine"]]
-    return living + SELECTING + SHAPED, refused + [row for row in triples if row.refusal]
+    return living + SELECTING + SHAPED + EXTRA, refused + [row for row in triples if row.refusal]
 
 
 def parity(response: str) -> float:
@@ -136,6 +143,13 @@ def write_config(row: Row, folder: Path) -> Path:
     }
     if row.policy == "unbiased":
         config["allocation"] |= {"policy": "elimination", "options": {"unbiased": True}}
+    if row.extra == "budget":
+        config["run"]["recipe"] = "grpo"
+        config["eval"] |= {"temperature": 0.6, "top_p": 0.9, "max_tokens": 48}
+    if row.extra == "own_method":
+        remax = ROOT / "examples" / "own_remax.py"
+        config["run"]["methods"], config["learner"]["advantage"] = [f"{remax}:GreedyResponse"], f"{remax}:Remax"
+        config["eval"]["temperature"] = 0
     if row.source == "data":
         config["data"]["train"] = str(ROOT / "examples" / "arithmetic" / "heldout.jsonl")
         (folder / "parity.py").write_text(inspect.getsource(parity))
