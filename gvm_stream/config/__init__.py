@@ -226,6 +226,13 @@ class ProducerSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=
             "GPU, at `stream.nccl_address`."
         ),
     ] = "file"
+    weights_cache: Annotated[
+        str,
+        Meta(
+            description="Folder in which the producers of a host share the weights that they fetch from "
+            "`stream.weights_address`; it needs room for three versions. Empty: the folder for temporary files."
+        ),
+    ] = ""
     slots: Annotated[
         int, Meta(ge=1, description="Largest number of rollouts that a producer generates at the same time.")
     ] = 256

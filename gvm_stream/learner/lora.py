@@ -7,6 +7,7 @@ them, and checkpoints are ordinary adapters.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from copy import copy
 from importlib.util import find_spec
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import save, save_file
 from torch import Tensor
 from transformers import PreTrainedModel
 
@@ -35,6 +36,7 @@ from gvm_stream.models.adapters import without_adapter as without_adapter
 from gvm_stream.models.files import ADAPTER as ADAPTER
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.lora_targets import lora_targets
+from gvm_stream.weights.merger import CONFIG
 
 
 def add_adapter(model: PreTrainedModel, learner: LearnerSection, checkpoint: Path | str | None) -> None:
@@ -81,3 +83,8 @@ def save_adapter(model: PreTrainedModel, folder: Path, weights: dict[str, Tensor
     config.inference_mode = True
     config.save_pretrained(folder)
     save_file(for_both_classes(model, weights), folder / "adapter_model.safetensors", metadata={"format": "pt"})
+
+
+def adapter_file(model: PreTrainedModel, weights: dict[str, Tensor]) -> bytes:
+    """Return the adapter with these weights as one file, for `weights.merger`."""
+    return save(weights, {CONFIG: json.dumps(model.peft_config[NAME].to_dict(), default=sorted)})

@@ -15,7 +15,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
 from gvm_stream.learner.distributed import Ranks, SharedFeed, weights_of
-from gvm_stream.learner.lora import has_adapter, in_place_of
+from gvm_stream.learner.lora import adapter_file, adapter_weights, has_adapter, in_place_of
 from gvm_stream.models.adapters import as_merged, iter_weights, whole
 from gvm_stream.models.loading import skeleton
 from gvm_stream.models.precision import dithered, fast_products
@@ -69,14 +69,16 @@ class Publisher:
             if dtype == "bfloat16" and (not self._rounding or version % ROUNDING_EVERY == 0):
                 self._rounding = self._ranks.share(rounding_of(model, weights))
             canary = canary_of(model, weights, self._rounding)
-        for name, part in weights.items() if weights else iter_weights(model, getattr(torch, dtype)):
+        adapter = adapter_weights(model) if has_adapter(model) and self._config.stream.weights_address else {}
+        merged = iter_weights(model, getattr(torch, dtype), reproducible=bool(adapter))
+        for name, part in weights.items() if weights else merged:
             tensor = whole(part)
             if self._ranks.first:
                 if name not in self._host:
                     self._host[name] = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
                 self._host[name].copy_(tensor)
         if self._ranks.first:
-            self._writing = self._thread.submit(self._write, version, step, canary)
+            self._writing = self._thread.submit(self._write, version, step, canary, adapter)
 
     def wait(self) -> None:
         """Wait until the last version has been announced. Raise `WeightsError` if it could not be written."""
@@ -87,11 +89,12 @@ class Publisher:
     def close(self) -> None:
         self._thread.shutdown()
 
-    def _write(self, version: int, step: int, canary: Canary) -> None:
+    def _write(self, version: int, step: int, canary: Canary, adapter: dict[str, Tensor]) -> None:
         try:
             weights = checkpoint_names(self._skeleton, self._host)
             address = self._config.stream.weights_address
-            info = publish(weights, self._folder, version, address, canary=canary, keep=KEEP)
+            factors = adapter_file(self._model, adapter) if adapter else b""
+            info = publish(weights, self._folder, version, address, canary=canary, keep=KEEP, adapter=factors)
         except Exception:
             self._feed.interrupt()  # the main thread may be waiting for a batch that needs these weights
             raise

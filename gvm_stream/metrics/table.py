@@ -383,6 +383,15 @@ TABLE: tuple[Spec, ...] = (
     Spec(
         "producer",
         "counter",
+        "gvm_weights_fetched_bytes",
+        "Bytes of weights that this producer has fetched for its host, by their form.",
+        "form",
+        ("adapter", "delta", "whole"),
+        unit="bytes",
+    ),
+    Spec(
+        "producer",
+        "counter",
         "gvm_producer_wait_seconds",
         "Time in which the producer had nothing to do, by what it waited for.",
         "reason",

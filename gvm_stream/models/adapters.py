@@ -151,15 +151,19 @@ def whole(tensor: Tensor) -> Tensor:
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
-def iter_weights(model: PreTrainedModel, dtype: torch.dtype | None = None) -> Iterator[tuple[str, Tensor]]:
+def iter_weights(
+    model: PreTrainedModel, dtype: torch.dtype | None = None, *, reproducible: bool = False
+) -> Iterator[tuple[str, Tensor]]:
     """Yield the weights by their usual names, tied ones once, in `dtype` if it is given. An adapter is added to each
-    only when its turn has come. All ranks must call this."""
+    only when its turn has come. If the result is to be `reproducible` on other devices, its factors are multiplied in
+    float64, where the order of sums is lost in the rounding that follows. All ranks must call this."""
+    precision = torch.float64 if reproducible else torch.float32
     layers = {id(getattr(*_place(layer))): layer for layer in lora_layers(model)}
     seen: set[int] = set()
     for name, tensor in model.state_dict(keep_vars=True).items():
         if ".lora_" not in name and id(tensor) not in seen:
             seen.add(id(tensor))
-            weight = _merged(layers[id(tensor)]) if id(tensor) in layers else tensor.detach()
+            weight = _merged(layers[id(tensor)], precision) if id(tensor) in layers else tensor.detach()
             weight = weight.to(dtype) if dtype and weight.is_floating_point() else weight
             yield plain_name(name), weight
 
@@ -202,11 +206,11 @@ def _place(layer: Any) -> tuple[nn.Module, str]:  # noqa: ANN401
 
 
 @torch.no_grad()
-def _merged(layer: Any) -> Tensor:  # noqa: ANN401
+def _merged(layer: Any, precision: torch.dtype = torch.float32) -> Tensor:  # noqa: ANN401
     """Return the frozen tensor of a layer plus its part of the adapter, whole and in float32."""
     factors = [parameter for name, parameter in layer.named_parameters() if name.startswith("lora_")]
-    if any(isinstance(factor, DTensor) or factor.dtype != torch.float32 for factor in factors):  # under FSDP
-        memo = {id(factor): nn.Parameter(whole(factor).float()) for factor in factors}
+    if any(isinstance(factor, DTensor) or factor.dtype != precision for factor in factors):
+        memo = {id(factor): nn.Parameter(whole(factor).to(precision)) for factor in factors}
         layer = deepcopy(layer, memo | {id(shared): shared for shared in (layer.base_layer, layer._forward_pre_hooks)})
     delta: Tensor = layer.get_delta_weight(NAME).float()
     return delta.add_(whole(getattr(*_place(layer))))

@@ -66,7 +66,7 @@ async def produce(config: Config, name: str) -> None:
 
                 watch_gpu(metrics, config.producer.device)
             async with (
-                weights_source(config, name) as weights,
+                weights_source(config, name, partial(_count_fetched, metrics)) as weights,
                 VerifierPool(VerifierSection(kind="exact") if config.environment.id else config.verifier) as pool,
                 run_engine(make, to_session, _self_test(config)) as engine,
             ):
@@ -112,6 +112,10 @@ def prepare_engine(config: Config, name: str) -> tuple[Callable[[], Engine], Cal
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     end_tokens = end_token_ids(tokenizer, config.model.source)
     return _maker(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
+
+
+def _count_fetched(metrics: Metrics, form: str, size: int) -> None:
+    metrics.count("gvm_weights_fetched_bytes", size, label=form)
 
 
 def _self_test(config: Config) -> Callable[[Engine, Path], None] | None:
@@ -169,6 +173,7 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
                 stream=config.stream,
                 pull_as=name if producer.weights == "nccl" else "",
                 seed=seed_of(config.run.seed, name),
+                weights_cache=producer.weights_cache,
             )
 
         return vllm_server

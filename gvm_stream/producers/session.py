@@ -22,7 +22,15 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S, Health
 from gvm_stream.producers.credits import Credits
 from gvm_stream.producers.delivery import Delivery
-from gvm_stream.producers.engine_thread import Completed, EngineDied, EngineThread, Event, WeightsFailed, WeightsLoaded
+from gvm_stream.producers.engine_thread import (
+    Completed,
+    EngineDied,
+    EngineThread,
+    Event,
+    WeightsFailed,
+    WeightsLoaded,
+    WeightsWanted,
+)
 from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.producers.relay import Relay
@@ -127,6 +135,8 @@ class Session:
                     self._start([self._next.pop(c.id) for c in completions if c.id in self._next])
                 case WeightsLoaded() | WeightsFailed():
                     await self._updates.take(event)
+                case WeightsWanted():
+                    self._updates.load_again()
                 case EngineDied(error):
                     await self._engine_died(error)
 

@@ -62,12 +62,16 @@ class WeightUpdates:
         self.wanted: m.WeightsInfo | None = None
         self.version = -1
         """Policy version that the engine has loaded and whose canary was right; -1 if there is none."""
-        self._taking_work = False
+        self._taking_work = self._again = False
 
     def want(self, weights: m.WeightsInfo | None) -> None:
         if weights is not None:
             self.wanted = weights
             self._news.set()
+
+    def load_again(self) -> None:
+        self._again = True
+        self._news.set()
 
     async def take(self, outcome: WeightsLoaded | WeightsFailed) -> None:
         await self._outcomes.send(outcome)
@@ -77,9 +81,10 @@ class WeightUpdates:
         failures = 0
         while True:
             wanted = self.wanted
-            if wanted is None or wanted.version == self.version:
+            if wanted is None or (wanted.version == self.version and not self._again):
                 await self._wait_for_news()
                 continue
+            self._again = False
             problem = await self._load(wanted)
             if not problem:
                 failures = 0

@@ -10,6 +10,7 @@ from typing import Any
 import xxhash
 
 from gvm_stream.errors import WeightsError
+from gvm_stream.weights.delta import CHUNK_BYTES
 from gvm_stream.wire.messages import WeightsInfo
 
 XXH3 = "xxh3:"
@@ -32,6 +33,16 @@ def _digest(path: Path, algorithm: Callable[[], Any]) -> str:
     with path.open("rb") as file:
         digest: str = hashlib.file_digest(file, algorithm).hexdigest()
     return digest
+
+
+def published_path(folder: Path, version: int, *, adapter: bool = False) -> Path:
+    return folder / f"v{version:08d}.{'adapter' if adapter else 'safetensors'}"
+
+
+def read_chunk(path: Path, offset: int) -> bytes:
+    with path.open("rb") as file:
+        file.seek(offset)
+        return file.read(CHUNK_BYTES)
 
 
 def let_read(path: Path) -> None:

@@ -40,7 +40,8 @@ class NcclWeights:
     def __init__(self, stream: StreamSection, name: str, *, workers: int, shapes: Shapes, call: Call) -> None:
         self._stream, self._workers, self._shapes, self._call = stream, workers, shapes, call
         self._identity = identity_of("producer", name, new_epoch())
-        """Identity of this producer for all transfers, because the sender keeps an NCCL group for each identity."""
+        """Identity of this producer for all transfers, by which the sender knows the members of its groups."""
+        self._joined = False
         self._begun = False
         """True once an update has begun, because vLLM's model is not usable from then until the transfer ends."""
 
@@ -72,6 +73,10 @@ class NcclWeights:
                 found = {name: (KINDS.get(kind, kind), tuple(shapes[name])) for name, kind in kinds.items()}
                 check_tensors(self._shapes, found, "the learner's file")
                 self._begun = True
+            if call.name == "init_weight_transfer_engine":
+                if self._joined:  # vLLM would keep the memory of the group before
+                    self._call("shutdown_weight_transfer_engine", {})
+                self._joined = True
             self._call(call.name, call.info)
         except Exception as error:  # vLLM may raise any exception
             return " ".join(str(error).split()) or type(error).__name__

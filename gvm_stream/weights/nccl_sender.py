@@ -2,9 +2,9 @@
 own `nccl` backend.
 
 The learner starts it as a separate process, because a transfer never returns if its producer dies in the middle of it.
-Each producer forms an NCCL group of its own with this process, so producers can join and leave at any time, and each
-takes a version when it needs it. vLLM's trainer side drives the transfer. Its calls to the producer's vLLM, and their
-results, are sent as messages.
+All producers that ask for a version get it in one broadcast, in an NCCL group with this process. When a producer joins
+or stays away, that group is freed and a new one is formed. vLLM's trainer side drives the transfer. Its calls to the
+producers' vLLM, and their results, are sent as messages.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ import math
 import os
 import socket as sockets
 import sys
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cached_property, partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -29,15 +30,20 @@ from vllm.distributed.weight_transfer.nccl_engine import NCCLTrainerInitInfo
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError, WireError
+from gvm_stream.weights.files import published_path
 from gvm_stream.weights.sidecar import run_sidecar
 from gvm_stream.weights.vllm_transfer import mapped
 from gvm_stream.wire.codec import decode_to_nccl_sender, encode
 from gvm_stream.wire.sockets import parse_address
-from gvm_stream.wire.weight_messages import CallName, Pull, Pulled, PullRefused, WorkerAnswer, WorkerCall
+from gvm_stream.wire.weight_messages import CallName, Pulled, PullRefused, WorkerAnswer, WorkerCall
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
 BUFFER_BYTES = 256 << 20
-"""Size of the buffers into which vLLM packs tensors. There are two of them on each of the two GPUs."""
+"""Size of the buffers into which vLLM packs tensors. There are two of them on each GPU."""
+GATHER_S = 5.0
+"""Longest time in seconds that a broadcast waits for the producers that took part in an earlier one."""
+_numbers = count(1)
+"""Numbers of the calls. No two are alike, so a late answer is not taken for one in a later group."""
 
 
 class Described(list[ParamMeta]):
@@ -70,20 +76,22 @@ class FileSource(WeightSource):
 
 
 class Receiver:
-    """Stands for a producer's vLLM towards vLLM's trainer side, as a `VLLMWeightSyncClient`. The methods of that
-    interface are called from threads outside the event loop."""
+    """Stands for the vLLMs of one NCCL group towards vLLM's trainer side, as a `VLLMWeightSyncClient`. The methods of
+    that interface are called from threads outside the event loop."""
 
     def __init__(self, identity: bytes, socket: ZmqSocket, device: torch.device, timeout_s: float) -> None:
-        self._identity, self._socket, self._timeout_s = identity, socket, timeout_s
+        self._socket, self._timeout_s = socket, timeout_s
         self._token = trio.lowlevel.current_trio_token()
-        self._number = self.version = 0
+        self.members = {identity: 1}
+        """Identity of each producer -> number of its workers, in the order of their ranks."""
+        self.version = 0
         self._tell, self._answers = trio.open_memory_channel[WorkerAnswer](math.inf)
         self.source = FileSource(device)
         self.engine: TrainerWeightTransferEngine[Any] | None = None
         self.stream: torch.cuda.Stream | None = None
         if device.type == "cuda":
             self.stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        """CUDA stream of this receiver alone, so that a transfer that never ends does not block transfers to others."""
+        """CUDA stream of this group alone, so that a transfer that never ends does not block transfers to others."""
         self.busy = False
 
     def init_weight_transfer_engine(self, init_info: dict[str, Any]) -> None:
@@ -108,17 +116,22 @@ class Receiver:
         trio.from_thread.run(self._ask, name, info, trio_token=self._token)
 
     async def _ask(self, name: CallName, info: dict[str, Any]) -> None:
-        self._number += 1
-        call = WorkerCall(number=self._number, name=name, info=info)
-        if not self._socket.try_send([self._identity, encode(call)]):
-            raise WeightsError(f"the producer has gone before {name}")
+        asked, first_rank = set(), 1
+        for identity, workers in self.members.items():
+            own = info | {"rank_offset": first_rank} if name == "init_weight_transfer_engine" else info
+            call = WorkerCall(number=next(_numbers), name=name, info=own)
+            if not self._socket.try_send([identity, encode(call)]):
+                raise WeightsError(f"a producer has gone before {name}")
+            asked.add(call.number)
+            first_rank += workers
         with trio.move_on_after(self._timeout_s):
-            while (answer := await self._answers.receive()).number != call.number:
-                pass
-            if answer.problem:
-                raise WeightsError(answer.problem)
+            while asked:
+                answer = await self._answers.receive()
+                if answer.number in asked and answer.problem:
+                    raise WeightsError(answer.problem)
+                asked.discard(answer.number)
             return
-        raise WeightsError(f"the producer has not answered {name} for {self._timeout_s:g} s")
+        raise WeightsError(f"a producer has not answered {name} for {self._timeout_s:g} s")
 
 
 class NcclSender:
@@ -129,7 +142,10 @@ class NcclSender:
             device = torch.device("cuda", 0)
         self._folder, self._host, self._device, self._timeout_s = folder, host, device, timeout_s
         self._packed = packed
-        self._receivers: dict[bytes, Receiver] = {}
+        self._groups: list[Receiver] = []
+        self._waiting: dict[int, dict[bytes, int]] = {}
+        """Version -> the producers that wait for its broadcast, with the numbers of their workers."""
+        self._news = trio.Event()
 
     async def serve(self, socket: ZmqSocket) -> None:
         async with trio.open_nursery() as nursery:
@@ -139,38 +155,65 @@ class NcclSender:
                     message = decode_to_nccl_sender(content)
                 except WireError:
                     continue  # the sender does not speak this protocol, so it would not understand an answer
-                if isinstance(message, Pull):
-                    nursery.start_soon(self._pull, socket, identity, message)
-                elif identity in self._receivers:
-                    self._receivers[identity].take(message)
+                group = next((group for group in self._groups if identity in group.members), None)
+                if isinstance(message, WorkerAnswer):
+                    if group:
+                        group.take(message)
+                elif group and group.busy:
+                    refusal = PullRefused(version=message.version, reason="the transfer before has not ended")
+                    socket.try_send([identity, encode(refusal)])
+                else:
+                    if message.version not in self._waiting:
+                        nursery.start_soon(self._broadcast, socket, message.version)
+                    self._waiting.setdefault(message.version, {})[identity] = message.workers
+                    self._news.set()
+                    self._news = trio.Event()
 
-    async def _pull(self, socket: ZmqSocket, identity: bytes, pull: Pull) -> None:
-        if identity not in self._receivers:
-            self._receivers[identity] = Receiver(identity, socket, self._device, self._timeout_s)
-        receiver = self._receivers[identity]
-        reply: Pulled | PullRefused
-        if receiver.busy:
-            reply = PullRefused(version=pull.version, reason="the transfer before has not ended")
-        else:
-            receiver.busy = True
-            try:
-                # A thread that hangs in NCCL can be neither awaited nor ended, so it is abandoned.
-                await trio.to_thread.run_sync(
-                    self._send, receiver, pull, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
-                )
-                reply = Pulled(version=pull.version)
-            except Exception as error:  # from vLLM, NCCL or the producer's vLLM; it ends only this group
-                del self._receivers[identity]
-                reply = PullRefused(version=pull.version, reason=" ".join(str(error).split()))
-            receiver.busy = False
-        socket.try_send([identity, encode(reply)])
+    def _awaited(self, version: int) -> set[bytes]:
+        """Return the producers that have an older version, and have not asked for one yet."""
+        behind = [group.members for group in self._groups if group.version < version and not group.busy]
+        return set().union(*behind).difference(*self._waiting.values())
 
-    def _send(self, receiver: Receiver, pull: Pull) -> None:
+    async def _broadcast(self, socket: ZmqSocket, version: int) -> None:
+        with trio.move_on_after(GATHER_S):
+            while self._awaited(version):
+                await self._news.wait()
+        concerned = self._awaited(version) | self._waiting[version].keys()
+        members = self._waiting.pop(version)
+        outdated = [g for g in self._groups if g.members != members and concerned & g.members.keys() and not g.busy]
+        self._groups = [group for group in self._groups if group not in outdated]
+        group = next((group for group in self._groups if group.members == members), None)
+        if group is None:
+            group = Receiver(min(members), socket, self._device, self._timeout_s)
+            group.members = members
+            self._groups.append(group)
+        group.busy, group.version = True, version
+        await self._free(outdated)
+        reply: Pulled | PullRefused = PullRefused(version=version, reason=f"it took over {self._timeout_s:g} s")
+        try:
+            with trio.move_on_after(self._timeout_s):
+                await _in_thread(partial(self._send, group))
+                reply = Pulled(version=version)
+        except Exception as error:  # from vLLM, NCCL or a producer's vLLM; it ends only this group
+            reply = PullRefused(version=version, reason=" ".join(str(error).split()))
+        group.busy = False
+        for identity in members:
+            socket.try_send([identity, encode(reply)])
+        if isinstance(reply, PullRefused):
+            self._groups.remove(group)
+            await self._free([group])
+
+    async def _free(self, groups: list[Receiver]) -> None:
+        """Abort the communicators, which gives back their memory on the GPU and ends a transfer that hangs in one."""
+        for engine in filter(None, (group.engine for group in groups)):
+            with suppress(Exception):  # of a communicator that is broken already
+                await _in_thread(engine.shutdown)
+
+    def _send(self, receiver: Receiver) -> None:
         with self._on_stream_of(receiver):
-            receiver.version = pull.version
-            receiver.source.open(self._folder / f"v{pull.version:08d}.safetensors")
+            receiver.source.open(published_path(self._folder, receiver.version))
             if receiver.engine is None:
-                receiver.engine = self._join(receiver, 1 + pull.workers)
+                receiver.engine = self._join(receiver, 1 + sum(receiver.members.values()))
             receiver.engine.send_weights()
 
     def _join(self, receiver: Receiver, world_size: int) -> TrainerWeightTransferEngine[Any]:
@@ -192,6 +235,11 @@ class NcclSender:
             return nullcontext()
         torch.cuda.set_device(self._device)  # applies to this thread only
         return torch.cuda.stream(receiver.stream)
+
+
+async def _in_thread(function: Callable[[], None]) -> None:
+    """A thread that hangs in NCCL can be neither awaited nor ended, so it is abandoned."""
+    await trio.to_thread.run_sync(function, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
 
 
 def free_port(host: str) -> int:

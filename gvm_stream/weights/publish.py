@@ -12,22 +12,23 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.weights.files import checksum, let_read
+from gvm_stream.weights.files import checksum, let_read, published_path
 from gvm_stream.wire.messages import Canary, WeightsInfo
 
 _PUBLISHED = re.compile(r"v(\d{8,})\.safetensors")
 
 
 def publish(
-    weights: dict[str, Tensor], root: Path, version: int, address: str, canary: Canary, keep: int
+    weights: dict[str, Tensor], root: Path, version: int, address: str, canary: Canary, keep: int, adapter: bytes = b""
 ) -> WeightsInfo:
     """Write `root/vVERSION.safetensors` (Hugging Face names, tied tensors once) and return its announcement.
 
     The file appears complete or not at all. It is not synced to the disk, because a learner that is started again after
     a power cut publishes a new version. Of the older versions, the newest `keep` - 1 are kept and the others are
-    deleted. Raise `WeightsError` if the file cannot be written.
+    deleted. `adapter` is the content of the file that `weights.merger` makes the weights of, if there is one. Raise
+    `WeightsError` if a file cannot be written.
     """
-    path = _path(root, version)
+    path = published_path(root.resolve(), version)
     partial = path.with_suffix(".partial")
     try:
         root.mkdir(parents=True, exist_ok=True)
@@ -35,13 +36,23 @@ def publish(
         let_read(partial)
         # The checksum is that of the written file, because producers read the file.
         digest, size = checksum(partial), partial.stat().st_size
+        if adapter:
+            published_path(root, version, adapter=True).write_bytes(adapter)
         os.replace(partial, path)
         _delete_before(root, version, keep - 1)
     except (OSError, SafetensorError) as error:
         with suppress(OSError):
             partial.unlink()
         raise WeightsError(f"weights of version {version} cannot be written to {path}: {error}") from error
-    return WeightsInfo(version=version, path=str(path), size=size, checksum=digest, address=address, canary=canary)
+    return WeightsInfo(
+        version=version,
+        path=str(path),
+        size=size,
+        checksum=digest,
+        address=address,
+        canary=canary,
+        adapter_size=len(adapter),
+    )
 
 
 def published_versions(root: Path) -> list[int]:
@@ -54,11 +65,12 @@ def published_versions(root: Path) -> list[int]:
 def delete_old_versions(root: Path) -> None:
     """Keep only the newest version."""
     for found in published_versions(root)[:-1]:
-        _path(root, found).unlink(missing_ok=True)
+        _delete(root, found)
 
 
-def _path(root: Path, version: int) -> Path:
-    return root.resolve() / f"v{version:08d}.safetensors"
+def _delete(root: Path, version: int) -> None:
+    for adapter in (True, False):
+        published_path(root, version, adapter=adapter).unlink(missing_ok=True)
 
 
 def _delete_before(root: Path, version: int, keep: int) -> None:
@@ -66,4 +78,4 @@ def _delete_before(root: Path, version: int, keep: int) -> None:
     resumed from an older checkpoint, a producer may still be loading them."""
     older = [found for found in published_versions(root) if found < version]
     for found in older[: max(0, len(older) - keep)]:
-        _path(root, found).unlink(missing_ok=True)
+        _delete(root, found)

@@ -1,49 +1,79 @@
 """`python -m gvm_stream.weights.server FOLDER STREAM`: serves published weights to producers on other hosts.
 
 The learner starts it as a separate process, so that large reads disturb neither the learner nor the allocator. The
-files do not change after they have been announced, so a chunk is simply the bytes at an offset. STREAM is the [stream]
-section of the configuration as JSON. If there are keys, the server uses the learner's key and accepts only producers.
+files do not change after they have been announced, so a chunk is the bytes at an offset, or their difference from an
+earlier version. STREAM is the [stream] section of the configuration as JSON. If there are keys, the server uses the
+learner's key and accepts only producers.
 """
 
 from __future__ import annotations
 
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 
 import msgspec
 import trio
+from cachetools import LRUCache, cached
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WireError
+from gvm_stream.weights.delta import CHUNK_BYTES as CHUNK_BYTES
+from gvm_stream.weights.delta import encode_delta
+from gvm_stream.weights.files import published_path, read_chunk
 from gvm_stream.weights.sidecar import run_sidecar
 from gvm_stream.wire.codec import decode_to_weight_server, encode
 from gvm_stream.wire.messages import Message
 from gvm_stream.wire.weight_messages import Chunk, ChunkRefused, ChunkRequest
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
-CHUNK_BYTES = 4 << 20
+THREADS = 8
+"""Number of chunks that are read and encoded at a time."""
+CACHE_BYTES = 1 << 30
+"""Size of the deltas that are kept for the other hosts: a few versions of 7 billion parameters."""
 
 
 def answer(folder: Path, request: ChunkRequest) -> Message:
-    """Return the requested bytes, or a refusal if they cannot be read."""
+    """Return the requested bytes, as a delta if that pays, or a refusal if they cannot be read."""
+    version, offset = request.version, request.offset
     try:
-        with (folder / f"v{request.version:08d}.safetensors").open("rb") as file:
-            file.seek(request.offset)
-            return Chunk(version=request.version, offset=request.offset, data=file.read(CHUNK_BYTES))
+        if (
+            request.base is not None
+            and not request.adapter
+            and (delta := _delta(folder, request.base, version, offset))
+        ):
+            return Chunk(version=version, offset=offset, data=delta, delta=True)
+        data = read_chunk(published_path(folder, version, adapter=request.adapter), offset)
+        return Chunk(version=version, offset=offset, data=data)
     except (OSError, ValueError, OverflowError) as error:  # the last two: an invalid offset
-        return ChunkRefused(version=request.version, reason=f"they are not there any more ({error})")
+        return ChunkRefused(version=version, reason=f"they are not there any more ({error})")
+
+
+@cached(LRUCache(CACHE_BYTES, lambda delta: 1024 + len(delta or b"")), condition=threading.Condition())
+def _delta(folder: Path, base: int, version: int, offset: int) -> bytes | None:
+    """Return a delta, which is computed once however many hosts ask for it, or None if there is none that pays."""
+    try:
+        old = read_chunk(published_path(folder, base), offset)
+    except FileNotFoundError:
+        return None
+    return encode_delta(old, read_chunk(published_path(folder, version), offset))
 
 
 async def serve(folder: Path, socket: ZmqSocket) -> None:
-    while True:
-        ((identity, content),) = await socket.recv_requests(1)
-        try:
-            request = decode_to_weight_server(content)
-        except WireError:
-            continue  # the sender does not speak this protocol, so it would not understand an answer
-        reply = await trio.to_thread.run_sync(answer, folder, request)
-        socket.try_send([identity, encode(reply)])
+    async def work() -> None:
+        while True:
+            ((identity, content),) = await socket.recv_requests(1)
+            try:
+                request = decode_to_weight_server(content)
+            except WireError:
+                continue  # the sender does not speak this protocol, so it would not understand an answer
+            reply = await trio.to_thread.run_sync(answer, folder, request)
+            socket.try_send([identity, encode(reply)])
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(THREADS):
+            nursery.start_soon(work)
 
 
 def main() -> int:

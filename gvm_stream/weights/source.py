@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-import tempfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from functools import partial
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import trio
 
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.errors import StreamError, WeightsError, WireError
-from gvm_stream.weights.files import verify_weights
-from gvm_stream.wire.codec import decode_from_weight_server, encode
-from gvm_stream.wire.link import identity_of, new_epoch
+from gvm_stream.errors import WeightsError
+from gvm_stream.weights.fetch import Base, Fetch
+from gvm_stream.weights.files import published_path, verify_weights
+from gvm_stream.weights.host_cache import HostCache, run_of
+from gvm_stream.weights.merger import Merger
 from gvm_stream.wire.messages import WeightsInfo
-from gvm_stream.wire.sockets import open_dealer
-from gvm_stream.wire.weight_messages import ChunkRefused, ChunkRequest
-from gvm_stream.wire.zmq_trio import ZmqSocket
+
+log = logging.getLogger(__name__)
 
 
 class WeightsSource:
-    """A host that does not see the learner's files fetches a copy from the learner's weight server."""
+    """A host that does not see the learner's files fetches a whole copy from the learner's weight server."""
 
     def __init__(self, stream: StreamSection, name: str, folder: Path) -> None:
         self._stream, self._name, self._folder = stream, name, folder
@@ -36,48 +35,119 @@ class WeightsSource:
             await trio.to_thread.run_sync(verify_weights, info, path)
             yield path
             return
-        copy = self._folder / f"v{info.version:08d}.safetensors"
+        async with self._copy(info) as copy:
+            yield copy
+
+    @asynccontextmanager
+    async def _copy(self, info: WeightsInfo) -> AsyncIterator[Path]:
+        copy = published_path(self._folder, info.version)
         try:
-            try:
-                await self._fetch(info, copy)
-            except (OSError, WireError, StreamError) as error:
-                raise WeightsError(f"weights of version {info.version} cannot be fetched to {copy}: {error}") from error
+            await Fetch(self._stream, self._name, info, copy).run()
             await trio.to_thread.run_sync(verify_weights, info, copy)
             yield copy
         finally:
             copy.unlink(missing_ok=True)
 
-    async def _fetch(self, info: WeightsInfo, copy: Path) -> None:
-        """Write the weights to `copy`, chunk by chunk. Raise WeightsError if the server refuses, ends too early or is
-        silent for `stream.silence_s`."""
-        identity, key = identity_of("producer", self._name, new_epoch()), "stream.weights_address"
-        with (
-            open_dealer(info.address, key, self._stream, "producer", identity, "learner") as (raw, watch),
-            ZmqSocket(raw) as socket,
-            copy.open("wb") as file,
-        ):
-            while (offset := file.tell()) < info.size:
-                chunk = await watch.unless_refused(partial(self._chunk, socket, info, offset))
-                if not chunk:
-                    raise WeightsError(
-                        f"weights of version {info.version} end after {offset} bytes at {info.address}, expected "
-                        f"{info.size}"
-                    )
-                await trio.to_thread.run_sync(file.write, chunk)
 
-    async def _chunk(self, socket: ZmqSocket, info: WeightsInfo, offset: int) -> bytes:
-        await socket.send([encode(ChunkRequest(version=info.version, offset=offset))])
-        with trio.move_on_after(self._stream.silence_s):
-            while True:
-                answer = decode_from_weight_server(await socket.recv())
-                if isinstance(answer, ChunkRefused):
-                    raise WeightsError(f"weights of version {info.version} cannot be fetched: {answer.reason}")
-                if (answer.version, answer.offset) == (info.version, offset):
-                    return answer.data
-        raise WeightsError(
-            f"weights of version {info.version} cannot be fetched: {info.address} has been silent for "
-            f"{self._stream.silence_s:g} s at byte {offset} of {info.size}"
-        )
+class CachedSource(WeightsSource):
+    """Shares the copy with the other processes of this host, and keeps it. Of the next version, the first that needs it
+    fetches the adapter, or else what has changed, or else everything: the first of these that gives the checksum."""
+
+    def __init__(
+        self,
+        stream: StreamSection,
+        name: str,
+        root: str = "",
+        merger: Merger | None = None,
+        count: Callable[[str, int], None] = lambda form, size: None,
+    ) -> None:
+        """`root` is `producer.weights_cache`. `count` gets the form and the bytes of every transfer."""
+        self._stream, self._name, self._root, self._merger, self._count = stream, name, root, merger, count
+        self._cache: HostCache | None = None
+
+    def close(self) -> None:
+        for part in filter(None, (self._merger, self._cache)):
+            part.close()
+        self._cache = None
+
+    @asynccontextmanager
+    async def _copy(self, info: WeightsInfo) -> AsyncIterator[Path]:
+        with ExitStack() as stack:
+            try:
+                cache = self._cache_for(info)
+                async with cache.turn(self._stream.progress_s):
+                    path = cache.path(info)
+                    if fetched := not path.exists():
+                        await self._fill(cache, info)
+                    stack.enter_context(cache.holding(path))
+                if not fetched and await _problem(info, path):  # outside the turn, so that all check at once
+                    async with cache.turn(self._stream.progress_s):
+                        if await _problem(info, path):
+                            path.unlink(missing_ok=True)
+                            await self._fill(cache, info)
+                        stack.enter_context(cache.holding(path))
+            except OSError as error:
+                where = f'producer.weights_cache = "{self._root}"'
+                raise WeightsError(f"weights of version {info.version} cannot be kept in {where}: {error}") from error
+            yield path
+
+    def _cache_for(self, info: WeightsInfo) -> HostCache:
+        if self._cache and self._cache.run != run_of(info):  # the learner has moved
+            self._cache.close()
+            self._cache = None
+        self._cache = self._cache or HostCache(self._root, info)
+        return self._cache
+
+    async def _fill(self, cache: HostCache, info: WeightsInfo) -> None:
+        partial = cache.folder / "partial"
+        try:
+            if not (
+                await self._merged(info, partial) or await self._patched(info, partial, cache.before(info.version))
+            ):
+                await self._fetch("whole", Fetch(self._stream, self._name, info, partial))
+                await trio.to_thread.run_sync(verify_weights, info, partial)
+            partial.replace(cache.path(info))
+        finally:
+            partial.unlink(missing_ok=True)
+
+    async def _merged(self, info: WeightsInfo, target: Path) -> bool:
+        if not (info.adapter_size and self._merger):
+            return False
+        adapter = target.with_name("adapter.safetensors")
+        await trio.Path(adapter).unlink(missing_ok=True)  # a merger may have it mapped
+        await self._fetch("adapter", Fetch(self._stream, self._name, info, adapter, adapter=True))
+        try:
+            await self._merger.merge(adapter, target)
+        except WeightsError as error:
+            log.warning("%s; from now on the merged weights are fetched", error)
+            self._merger.close()
+            self._merger = None
+            return False
+        if problem := await _problem(info, target):
+            log.warning("with the adapter added to the base model here, %s; they are fetched", problem)
+        return not problem
+
+    async def _patched(self, info: WeightsInfo, target: Path, base: Base | None) -> bool:
+        if base is None or base.path.stat().st_size != info.size:
+            return False
+        await self._fetch("delta", Fetch(self._stream, self._name, info, target, base))
+        if problem := await _problem(info, target):
+            log.warning("with the changes since version %d, %s; they are fetched whole", base.version, problem)
+        return not problem
+
+    async def _fetch(self, form: str, fetch: Fetch) -> None:
+        try:
+            await fetch.run()
+        finally:
+            self._count(form, fetch.received)
+
+
+async def _problem(info: WeightsInfo, path: Path) -> str:
+    try:
+        await trio.to_thread.run_sync(verify_weights, info, path)
+    except WeightsError as error:
+        return str(error)
+    return ""
 
 
 class AnnouncedFile:
@@ -98,10 +168,12 @@ class AnnouncedFile:
 
 
 @asynccontextmanager
-async def weights_source(config: Config, name: str) -> AsyncIterator[WeightsSource | AnnouncedFile]:
+async def weights_source(
+    config: Config, name: str, count: Callable[[str, int], None] = lambda form, size: None
+) -> AsyncIterator[WeightsSource | AnnouncedFile]:
     """Yield the source of weights for the producer `name`, according to `producer.weights`."""
-    with tempfile.TemporaryDirectory(prefix="gvm-weights-") as folder:
-        source = WeightsSource(config.stream, name, Path(folder))
+    merger = Merger(config.model.source, config.model.dtype)
+    with closing(CachedSource(config.stream, name, config.producer.weights_cache, merger, count)) as source:
         if config.producer.weights == "nccl":
             yield AnnouncedFile(source, self_test=config.producer.self_test)
         else:

@@ -2,16 +2,17 @@
 
 vLLM finds the backend by the entry point `vllm.general_plugins`, in every worker process and also in an external `vllm
 serve`. An update names a safetensors file. A worker that sees the file maps it into memory; any other worker first
-fetches it from the learner's weight server.
+gets it from the learner's weight server, through the cache of its host.
 """
 
 from __future__ import annotations
 
+import atexit
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -27,7 +28,7 @@ from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, i
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WeightsError
-from gvm_stream.weights.source import WeightsSource
+from gvm_stream.weights.source import CachedSource
 from gvm_stream.wire.messages import WeightsInfo
 
 BACKEND = "gvm"
@@ -51,6 +52,8 @@ class Update(WeightTransferUpdateInfo):
     address: str = ""
     keys: str = ""
     """Folder with keys on the worker's host, as in `stream.keys`."""
+    cache: str = ""
+    """`producer.weights_cache`."""
 
 
 class GvmTransfer(WeightTransferEngine[NoInit, Update]):
@@ -168,12 +171,18 @@ def weights_of(update: Update) -> dict[str, Tensor]:
         version=update.version, path=update.path, size=update.size, checksum=update.checksum, address=update.address
     )
 
-    async def fetch(folder: Path) -> dict[str, Tensor]:
-        async with WeightsSource(StreamSection(keys=update.keys), "vllm-worker", folder).local(info) as copy:
+    async def fetch() -> dict[str, Tensor]:
+        async with _source(update.keys, update.cache).local(info) as copy:
             return mapped(copy)
 
-    with TemporaryDirectory(prefix="gvm-weights-") as folder:
-        return trio.run(fetch, Path(folder))
+    return trio.run(fetch)
+
+
+@cache
+def _source(keys: str, root: str) -> CachedSource:
+    source = CachedSource(StreamSection(keys=keys), "vllm-worker", root)
+    atexit.register(source.close)
+    return source
 
 
 def mapped(path: Path) -> dict[str, Tensor]:

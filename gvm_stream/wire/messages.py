@@ -144,6 +144,8 @@ class WeightsInfo(Message, frozen=True, kw_only=True):
     address: str
     """Address at which the file is served to other hosts; empty if it is not served."""
     canary: Canary | None = None
+    adapter_size: int = 0
+    """Size in bytes of the adapter that gives this file when it is added to the base model; 0 if none is served."""
 
 
 class Published(Message, tag="published", frozen=True, kw_only=True):

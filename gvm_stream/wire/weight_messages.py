@@ -14,12 +14,18 @@ class ChunkRequest(Message, tag="chunk?", frozen=True, kw_only=True):
 
     version: int
     offset: int
+    base: int | None = None
+    """A version that the producer has. The answer may be the difference from it."""
+    adapter: bool = False
+    """Whether the bytes are those of the version's adapter."""
 
 
 class Chunk(Message, tag="chunk", frozen=True, kw_only=True):
     version: int
     offset: int
     data: bytes
+    delta: bool = False
+    """Whether `data` is the difference from the base (`weights.delta`)."""
 
 
 class ChunkRefused(Message, tag="nochunk", frozen=True, kw_only=True):
@@ -31,7 +37,13 @@ class ChunkRefused(Message, tag="nochunk", frozen=True, kw_only=True):
 # A transfer begins with a `Pull`. Then each call that vLLM's trainer side makes to vLLM's workers is sent as a
 # `WorkerCall` and answered by a `WorkerAnswer`. It ends with `Pulled` or `PullRefused`.
 
-CallName = Literal["init_weight_transfer_engine", "start_weight_update", "update_weights", "finish_weight_update"]
+CallName = Literal[
+    "init_weight_transfer_engine",
+    "start_weight_update",
+    "update_weights",
+    "finish_weight_update",
+    "shutdown_weight_transfer_engine",
+]
 
 
 class Pull(Message, tag="pull", frozen=True, kw_only=True):

@@ -59,6 +59,12 @@ ENGINES = dashboard(
             quantiles("Weight update", "From announcement to in force.", "s", "gvm_weight_update_seconds"),
             quantiles("Stall", "Generation stands still for an update.", "s", "gvm_weight_stall_seconds"),
             graph(
+                "Weights fetched",
+                "Bytes a second from the learner's weight server. Whole files are for hosts that join.",
+                "Bps",
+                Curve(f"sum by (form) (rate(gvm_weights_fetched_bytes_total[{PER_S}]))", "{{form}}"),
+            ),
+            graph(
                 "Canary",
                 "Mean difference of log-probs between engine and learner after an update, in nats; quarantined at 1.",
                 "none",

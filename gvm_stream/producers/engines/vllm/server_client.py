@@ -32,10 +32,12 @@ NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0, "p
 """Sampling parameters sent with every request, because missing ones may be taken from the checkpoint."""
 LOAD = re.compile(r"^vllm:(\w+)(?:\{[^}]*\})? (\S+)$", re.MULTILINE)
 GENERATE = "inference/v1/generate"
+AWAY = (429, 502, 503, 504)
+"""Statuses by which a server or its proxy says that it cannot serve now."""
 
 
 class Unreachable(ModelError):
-    """A server does not answer, or the connection broke."""
+    """A server does not answer, the connection broke, or a proxy says that the server is away."""
 
 
 class StreamChunk(msgspec.Struct, frozen=True):
@@ -87,7 +89,8 @@ class VllmServer:
             async with self._client.stream("POST", f"{self.url}/{GENERATE}", json=body) as answer:
                 if answer.status_code != httpx2.codes.OK:
                     await answer.aread()
-                    raise ModelError(f"the server {self.url} refuses a generation: {answer.text[:300]}")
+                    kind = Unreachable if answer.status_code in AWAY else ModelError
+                    raise kind(f"the server {self.url} refuses a generation: {answer.text[:300]}")
                 async for line in answer.aiter_lines():
                     if line.startswith("data: {"):
                         yield chunk_of(json.loads(line.removeprefix("data: ")), self.url)
@@ -209,7 +212,7 @@ class VllmServer:
         if answer.status_code == httpx2.codes.NOT_FOUND:
             raise ModelError(f"the server {self.url} has no route {name}: start it with VLLM_SERVER_DEV_MODE=1")
         if answer.status_code != httpx2.codes.OK:
-            raise ModelError(
+            raise (Unreachable if answer.status_code in AWAY else ModelError)(
                 f"the server {self.url} answers {name} with status {answer.status_code}: "
                 f"{' '.join(answer.text.split())[:300]}"
             )
@@ -231,6 +234,8 @@ def chunk_of(message: dict[str, Any], url: str) -> StreamChunk:
     (choice,) = message["choices"]
     content = (choice["logprobs"] or {}).get("content") or []
     spans = choice["weight_versions"] or []
+    if not all(str(span["version"]).isdigit() for span in spans):
+        raise Unreachable(f"the server {url} has been started again, and has no weights of this run")
     return StreamChunk(
         tokens=choice["token_ids"] or [],
         logprobs=[entry["logprob"] for entry in content],

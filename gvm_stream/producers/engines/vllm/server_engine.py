@@ -7,13 +7,16 @@ everything that arrives through a queue, from which `step` takes it.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import queue
 import random
 import secrets
 import threading
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -48,7 +51,9 @@ ABORT_AGAIN_S = 0.2
 KEPT_S = 2.0
 """Seconds for which an idle connection is kept. A server closes it after five, which could fail the next request."""
 GIVE_UP_S = 10.0
-"""Time in seconds without an answer after which a server is given up."""
+"""Time in seconds for which the requests of a server that is left out may still end by themselves."""
+RETRY_S = 10.0
+"""Time in seconds until a server is tried again that answers, but could not be taken back."""
 CONNECTS = 2
 """How often a connection that cannot be made is tried again."""
 IDLE = EngineLoad(running=0, waiting=0, cache_used=0.0, preemptions=0)
@@ -60,12 +65,22 @@ class Replica:
     load: EngineLoad = IDLE
     put_back: int = 0
     """Number of requests that a weight update has put back and that the server has not counted as preempted yet."""
+    lost: ModelError | WeightsError | None = None
+    """Why the server is left out; None while it gets requests."""
+    lost_at: float = 0.0
     silent: bool = False
-    """True while the server does not answer. It gets no new requests."""
-    lost: Unreachable | None = None
-    """The error after which the server is given up."""
+    """True while the server does not answer."""
+    tried_at: float = -math.inf
+    """When it could not be taken back."""
     pull: Callable[[int], None] | None = None
     """Loads the weights of a version by NCCL; None if weights come from files."""
+
+    def leave_out(self, error: ModelError | WeightsError) -> None:
+        if not self.lost:
+            log.warning("%s; it is left out until it is well", error)
+            self.lost_at = time.monotonic()
+        self.lost = error
+        self.silent |= isinstance(error, Unreachable)  # until `_look` gets an answer
 
 
 @dataclass(eq=False)
@@ -78,6 +93,7 @@ class Sent:
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     aborted: bool = False
+    connection: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
 @dataclass(frozen=True)
@@ -95,8 +111,9 @@ class RequestFailed:
 class VllmServerEngine(QueuedEngine):
     """An engine whose `slots` are shared among all servers. Each request goes to the server with the fewest. Requests
     with the same prompt go to the same server as long as no other has fewer, so that they share the prefix. A request
-    that fails ends as `error`. A server that does not answer for `GIVE_UP_S` is given up, and the engine fails with the
-    last one.
+    that fails ends as `error`. A server that fails is left out. It may have been started again meanwhile, so when it
+    answers, the engine asks for its weights again (`wants_weights`), and `load_weights` takes the server back. The
+    engine fails if it has had no server for half of `stream.progress_s`.
 
     Servers are started with VLLM_SERVER_DEV_MODE=1, --enable-scale-out, --logprobs-mode processed_logprobs and
     --weight-transfer-config '{"backend": "gvm"}', or "nccl" if `pull_as` is given. `stream` says how servers that
@@ -120,6 +137,7 @@ class VllmServerEngine(QueuedEngine):
         pull_as: str = "",
         version: int = 0,
         seed: int = 0,
+        weights_cache: str = "",
     ) -> None:
         super().__init__(slots, max_length, vocabulary, kv_policy, version)
         self._shapes, self._end_tokens, self._stream = shapes, list(end_tokens), stream or StreamSection()
@@ -131,19 +149,26 @@ class VllmServerEngine(QueuedEngine):
         self._home: dict[bytes, Replica] = {}
         """Prompt -> the server that got its last request."""
         self._news: queue.SimpleQueue[Came | RequestFailed | Exception] = queue.SimpleQueue()
+        self._pull_as, self._longest = pull_as, max(max_length, LENGTH + 1)
+        self._weights_cache = weights_cache
         self._open(servers)
         try:
-            for number, replica in enumerate(self._replicas):
-                start = partial(replica.server.start, by_file=not pull_as, exact_versions=not self._recompute)
-                self._call(start, version, max(max_length, LENGTH + 1))
-                replica.load = self._call(replica.server.load)
-                if pull_as:
-                    replica.pull = self._nccl_weights(replica.server, f"{pull_as}-{number}").pull
+            for replica in self._replicas:
+                try:
+                    self._start(replica)
+                except Unreachable as error:
+                    replica.leave_out(error)
+            if not self._well:
+                raise ModelError(str(self._replicas[0].lost))
             for replica in self._replicas:
                 self._spawn(self._look, replica)
         except BaseException:
             self.close()
             raise
+
+    @property
+    def wants_weights(self) -> bool:
+        return any(map(_may_return, self._replicas))
 
     def abort(self, ids: list[int]) -> None:
         self._abort_waiting(ids)
@@ -153,10 +178,8 @@ class VllmServerEngine(QueuedEngine):
                 self._spawn(self._abort, sent)
 
     def step(self) -> list[Completion]:
-        for replica in [replica for replica in self._replicas if replica.lost]:
-            assert replica.lost
-            self._give_up(replica, replica.lost)
-        while self._waiting and len(self._sent) < self._slots and (at := self._replicas_that_answer()):
+        self._give_up()
+        while self._waiting and len(self._sent) < self._slots and (at := self._well):
             self._send(self._waiting.pop(next(iter(self._waiting))), at)
         if (self._sent or self._waiting) and not self._ended:
             self._take(STEP_S)
@@ -174,7 +197,7 @@ class VllmServerEngine(QueuedEngine):
         return dict.fromkeys(self._waiting, 0) | running
 
     def load(self) -> EngineLoad:
-        loads = [replica.load for replica in self._replicas]
+        loads = [replica.load for replica in self._well] or [IDLE]
         running = min(len(self._sent), sum(load.running for load in loads))
         return EngineLoad(
             running=running,
@@ -184,26 +207,43 @@ class VllmServerEngine(QueuedEngine):
         )
 
     def load_weights(self, path: Path, version: int) -> None:
-        """Load the weights into one server after the other. Give up one that cannot take what others have taken."""
-        info = {} if self._replicas[0].pull else self._announcement(path, version)
-        loaded = 0
-        for replica in list(self._replicas):
-            try:
-                with self._paused(replica.server):
-                    if replica.pull:
-                        replica.pull(version)
-                    else:
-                        self._call(replica.server.update, info, version)
-            except (ModelError, WeightsError) as error:
-                refused = isinstance(error, WeightsError) or not (replica.pull or isinstance(error, Unreachable))
-                if refused and not loaded:
-                    raise WeightsError(str(error)) from error
-                self._give_up(replica, error)
-                continue
-            loaded += 1
-            if self._recompute:
+        """Load the weights into all servers at once, also into those that are to be taken back. Leave out those that
+        cannot take them, unless all refuse them."""
+        info = {} if self._pull_as else self._announcement(path, version)
+        well = self._well
+        replicas = [*well, *filter(_may_return, self._replicas)]
+        for replica in replicas[len(well) :]:
+            self._end_requests_of(replica)
+        with ThreadPoolExecutor(len(self._replicas)) as threads:
+            errors = list(threads.map(partial(self._update, info, version), replicas))
+        if well and all(errors) and all(isinstance(error, WeightsError) for error in errors[: len(well)]):
+            for replica in replicas[len(well) :]:
+                replica.tried_at = time.monotonic()
+            raise WeightsError(str(errors[0])) from errors[0]
+        for replica, error in zip(replicas, errors, strict=True):
+            if error:
+                replica.leave_out(error)
+                replica.tried_at = time.monotonic()
+            elif replica not in well:
+                log.warning("the server %s is well again and is taken back", replica.server.url)
+                replica.lost, replica.tried_at = None, -math.inf
+            if self._recompute and not error:
                 replica.put_back += sum(sent.replica is replica for sent in self._sent.values())
         self.version = version
+
+    def _update(self, info: dict[str, object], version: int, replica: Replica) -> ModelError | WeightsError | None:
+        """Return what went wrong: a `WeightsError` if the server goes on with the weights that it had."""
+        try:
+            if replica.lost:
+                self._start(replica)
+            with self._paused(replica.server):
+                if replica.pull:
+                    replica.pull(version)
+                else:
+                    self._call(replica.server.update, info, version)
+        except (ModelError, WeightsError) as error:
+            return error if replica.pull or isinstance(error, Unreachable) else WeightsError(str(error))
+        return None
 
     def _announcement(self, path: Path, version: int) -> dict[str, object]:
         check_weights_file(self._shapes, path)
@@ -214,11 +254,19 @@ class VllmServerEngine(QueuedEngine):
             "checksum": checksum(path) if self._stream.weights_address else "",
             "address": self._stream.weights_address,
             "keys": self._stream.keys,
+            "cache": self._weights_cache,
         }
 
     def score(self, tokens: Int32) -> Float32:
-        rows: Float32 = np.concatenate([self._call(replica.server.score, tokens) for replica in self._replicas])
-        return rows
+        """There is no row for a server that is left out."""
+        rows = [np.empty((0, len(tokens) - 1), np.float32)]
+        for replica in self._well:
+            try:
+                rows.append(self._call(replica.server.score, tokens))
+            except ModelError as error:
+                replica.leave_out(error)
+                replica.tried_at = time.monotonic()
+        return np.concatenate(rows)
 
     def close(self) -> None:
         for requests in (self._waiting, self._sent, self._by_id, self._ended):
@@ -237,12 +285,19 @@ class VllmServerEngine(QueuedEngine):
         finally:
             self._call(server.resume)
 
-    def _nccl_weights(self, server: VllmServer, name: str) -> NcclWeights:
-        workers, call = self._call(server.workers), partial(self._call, server.call)
-        return NcclWeights(self._stream, name, workers=workers, shapes=self._shapes, call=call)
+    def _start(self, replica: Replica) -> None:
+        server = replica.server
+        start = partial(server.start, by_file=not self._pull_as, exact_versions=not self._recompute)
+        self._call(start, self.version, self._longest)
+        replica.load, replica.put_back = self._call(server.load), 0
+        if self._pull_as:
+            name = f"{self._pull_as}-{self._replicas.index(replica)}"
+            workers, call = self._call(server.workers), partial(self._call, server.call)
+            replica.pull = NcclWeights(self._stream, name, workers=workers, shapes=self._shapes, call=call).pull
 
-    def _replicas_that_answer(self) -> list[Replica]:
-        return [replica for replica in self._replicas if not replica.silent]
+    @property
+    def _well(self) -> list[Replica]:
+        return [replica for replica in self._replicas if not replica.lost]
 
     def _send(self, request: Request, replicas: Sequence[Replica]) -> None:
         counts = Counter(id(sent.replica) for sent in self._sent.values())
@@ -256,14 +311,21 @@ class VllmServerEngine(QueuedEngine):
         self._sent[sent.key] = self._by_id[request.id] = sent
         self._spawn(self._generate, sent, f"{self._salt}-{self.version}", self._seeds.getrandbits(63))
 
-    def _give_up(self, replica: Replica, error: Exception) -> None:
-        """Go on without a server. Raise `ModelError` if it was the last one."""
-        self._replicas.remove(replica)
-        if not self._replicas:
-            raise ModelError(str(error)) from error
-        log.warning("%s; the producer goes on with %d other servers", error, len(self._replicas))
+    def _give_up(self) -> None:
+        """End the requests of servers that have been left out for long. Raise `ModelError` if all have been."""
+        now = time.monotonic()
+        for replica in self._replicas:
+            if replica.lost and now - replica.lost_at > GIVE_UP_S:
+                self._end_requests_of(replica)
+        last = max(self._replicas, key=lambda replica: replica.lost_at)
+        patience = self._stream.progress_s / 2
+        if not (self._well or self.wants_weights) and now - last.lost_at > patience:
+            raise ModelError(f"{last.lost}; there has been no server for {patience:g} s") from last.lost
+
+    def _end_requests_of(self, replica: Replica) -> None:
         for sent in [sent for sent in self._sent.values() if sent.replica is replica]:
-            self._end_failed(sent, str(error))
+            self._token.run_sync_soon(sent.connection.cancel)  # a server ends a request whose connection is closed
+            self._end_failed(sent, str(replica.lost))
 
     def _take(self, timeout_s: float) -> None:
         """Process one queued message. If it is an unexpected error, raise it."""
@@ -342,13 +404,15 @@ class VllmServerEngine(QueuedEngine):
     async def _generate(self, sent: Sent, salt: str, seed: int) -> None:
         server = sent.replica.server
         try:
-            async for chunk in server.generate(sent.key, sent.request, self._end_tokens, salt, seed):
-                self._news.put(Came(sent.key, chunk))
-                if chunk.finish:
-                    return
-            raise Unreachable(f"the server {server.url} broke off a generation")
+            with sent.connection:
+                async for chunk in server.generate(sent.key, sent.request, self._end_tokens, salt, seed):
+                    self._news.put(Came(sent.key, chunk))
+                    if chunk.finish:
+                        return
+                raise Unreachable(f"the server {server.url} broke off a generation")
         except ModelError as error:
-            sent.replica.silent |= isinstance(error, Unreachable)  # until `_look` gets an answer
+            if isinstance(error, Unreachable):
+                sent.replica.leave_out(error)
             self._news.put(RequestFailed(sent.key, error))
 
     async def _abort(self, sent: Sent) -> None:
@@ -358,21 +422,21 @@ class VllmServerEngine(QueuedEngine):
             await trio.sleep(ABORT_AGAIN_S)
 
     async def _look(self, replica: Replica) -> None:
-        """Ask a server for its load again and again, until it is given up."""
-        answered_at = trio.current_time()
-        while replica in self._replicas and not replica.lost:
-            asked_at = trio.current_time()
+        """Ask a server for its load again and again."""
+        while True:
             try:
                 load = await replica.server.load()
-            except Unreachable as error:
+            except ModelError as error:
+                replica.leave_out(error)
                 replica.silent = True
-                if trio.current_time() - answered_at > GIVE_UP_S:
-                    replica.lost = error
             else:
-                answered_at, replica.silent = asked_at, False
-                more = load.preemptions - replica.load.preemptions
+                more = max(0, load.preemptions - replica.load.preemptions)  # a new server counts from 0
                 ours = min(more, replica.put_back)
                 replica.put_back -= ours
                 self._preemptions += more - ours
-                replica.load = load
+                replica.load, replica.silent = load, False
             await trio.sleep(LOOK_S)
+
+
+def _may_return(replica: Replica) -> bool:
+    return bool(replica.lost) and not replica.silent and time.monotonic() - replica.tried_at > RETRY_S
