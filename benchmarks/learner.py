@@ -39,9 +39,10 @@ from benchmarks.completions import EXAMPLE, LR, PER_PROMPT, Completed, peak_mb, 
 from benchmarks.learner_trl import measure_trl
 from benchmarks.report import finish, machine, parser, say
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection
-from gvm_stream.learner.distributed import Ranks, SharedFeed
+from gvm_stream.learner.distributed import SharedFeed
 from gvm_stream.learner.model import load_model
 from gvm_stream.learner.publisher import Publisher
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.forward import response_logprobs, response_states
 from gvm_stream.models.grad_norm import lm_head_grad_sq_norms

@@ -40,9 +40,9 @@ def versions(config: Config, folder: Path) -> Iterator[WeightsInfo]:
     """Yield the announcements of the first weights, and of those after each batch."""
     from gvm_stream.commands.eval import generate
     from gvm_stream.data.prepare import prepare_prompts
-    from gvm_stream.learner.distributed import Ranks
     from gvm_stream.learner.model import load_and_shard
     from gvm_stream.learner.publisher import Publisher
+    from gvm_stream.learner.ranks import Ranks
     from gvm_stream.learner.trainer import Trainer
     from gvm_stream.models.tokens import end_token_ids, load_tokenizer
     from gvm_stream.producers.main import prepare_engine
@@ -76,7 +76,12 @@ def versions(config: Config, folder: Path) -> Iterator[WeightsInfo]:
                 )
                 groups.append(
                     TrainGroup(
-                        group=i, prompt=prompt.id, prompt_tokens=prompt.tokens, weight=1, prior=(1, 1), rollouts=(rollout,)
+                        group=i,
+                        prompt=prompt.id,
+                        prompt_tokens=prompt.tokens,
+                        weight=1,
+                        prior=(1, 1),
+                        rollouts=(rollout,),
                     )
                 )
             result = trainer.train(step, groups, lambda: None)

@@ -227,10 +227,15 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _load(config_path(options), overrides)
     require_access(Path(config.run.dir) / "checkpoints")
     _logging("learner", "learner", config)
+    from gvm_stream.commands.launch import launch, ranks_to_start
     from gvm_stream.commands.preflight import preflight
-    from gvm_stream.learner.main import main as run_learner
 
     preflight(config, learner_only=True)
+    if (ranks := ranks_to_start(config)) > 1:
+        resume = ["--resume"] * options.resume
+        return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])
+    from gvm_stream.learner.main import main as run_learner
+
     run_learner(config, resume=options.resume)
     return 0
 

@@ -22,7 +22,16 @@ HEAVY = (
     *("data/test_tasks", "data/test_prompt_estimates", "metrics/test_trackers", "models/test_adapters"),
     *("verify/test_code.", "verify/test_constants", "verify/test_pool", "verify/test_reward_functions"),
     *("allocator/policies/test_cochran", "allocator/policies/test_elimination", "allocator/test_properties"),
-    *("verify/test_blocking", "wire/test_fuzz", "learner/test_variance", "commands/test_top", "commands/test_status"),
+    *(
+        "commands/test_launch",
+        "weights/test_host_cache",
+        "models/test_kernels",
+        "verify/test_blocking",
+        "wire/test_fuzz",
+        "learner/test_variance",
+        "commands/test_top",
+        "commands/test_status",
+    ),
 )
 """Beginnings of the files that `make test-fast` leaves out."""
 

@@ -16,7 +16,7 @@ DOWNWARDS = (
     "cli api vllm_plugin",
     "commands",
     "producers learner broker",
-    "diagnosis",
+    "diagnosis memory_needs",
     "weights",
     "wire",
     "metrics",

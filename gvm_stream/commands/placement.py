@@ -9,7 +9,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from gvm_stream.commands.memory_needs import (
+from gvm_stream.config import Config
+from gvm_stream.errors import ConfigError
+from gvm_stream.memory_needs import (
+    USABLE,
     Shape,
     cache_bytes,
     engine_bytes,
@@ -17,11 +20,6 @@ from gvm_stream.commands.memory_needs import (
     learner_memory,
     shape_of,
 )
-from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError
-
-USABLE = 0.95
-"""Share of a GPU's memory that processes may plan with."""
 
 
 class Gpu(NamedTuple):
@@ -42,6 +40,8 @@ class Placement(NamedTuple):
     """Bytes of the key-value cache on each of the GPUs; 0 if vLLM may fill them."""
     share: float = 0.0
     """Share of the GPU's memory that the process takes in all; 0 if it may take everything."""
+    settings: tuple[str, ...] = ()
+    """Further keys with their values."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -58,7 +58,7 @@ class Placement(NamedTuple):
         if self.cache:
             options = {"kv_cache_memory_bytes": self.cache, "gpu_memory_utilization": self.share}
             found += [f"--producer.engine_options.{name}={value}" for name, value in options.items()]
-        return found
+        return found + [f"--{setting}" for setting in self.settings]
 
 
 def visible_gpus() -> list[Gpu]:
@@ -82,30 +82,35 @@ def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Placement]:
     """Return the place of the learner and of every producer that `gvm-stream run` starts, by name. Processes that use
     no GPU have no place.
 
-    The learner gets the first GPU and the producers the others. Only if there are too few do they share the learner's.
+    The learner gets the first GPUs and the producers the others. Only if there are too few do they share the learner's.
     Raise ConfigError if the processes do not fit.
     """
     if not gpus:
         return {}
     placements: dict[str, Placement] = {}
     busy: Counter[Gpu] = Counter()
-    learner: Gpu | None = None
+    learner: tuple[Gpu, ...] = ()
     if config.learner.device.startswith("cuda"):
-        number = _named("learner.device", config.learner.device, gpus, 1)
-        learner = gpus[number or 0]
-        placements["learner"] = Placement((learner,), "" if number is None else "learner.device")
-        busy[learner] += 1
+        ranks = learner_ranks(config, gpus)
+        number = _named("learner.device", config.learner.device, gpus, ranks)
+        learner = tuple(gpus[number or 0 :][:ranks])
+        placements["learner"] = Placement(learner, "" if number is None else "learner.device")
+        busy.update(learner)
     producer, needed = config.producer, engine_devices(config)
     if producer.engine == "vllm" or (not producer.uses_vllm and producer.device != "cpu"):
         if needed > len(gpus):
             raise ConfigError(f"a producer's engine is to run on {needed} GPUs, and there are {len(gpus)}")
         first = _named("producer.device", producer.device, gpus, needed)
-        others = [gpu for gpu in gpus if gpu != learner]
+        others = [gpu for gpu in gpus if gpu not in learner]
         for producer_number in range(config.run.producers):
             free = sorted(others if len(others) >= needed else gpus, key=lambda gpu: busy[gpu])
             own = tuple(free if first is None else gpus[first:])[:needed]
             placements[f"producer-{producer_number}"] = Placement(own, "" if first is None else "producer.device")
             busy.update(own)
+    if learner:
+        alone = all(busy[gpu] == 1 for gpu in learner)  # or else an engine gets the room for whole gradients
+        reduce = ["learner.reduce_gradients=pass"] * (len(learner) > 1 and not alone and _reduces_if_room(config))
+        placements["learner"] = placements["learner"]._replace(settings=(f"learner.ranks={len(learner)}", *reduce))
     if producer.engine != "vllm" or max(busy.values(), default=0) < 2:
         return placements
     shape = shape_of(config.model.source)
@@ -115,6 +120,27 @@ def place(config: Config, gpus: Sequence[Gpu]) -> dict[str, Placement]:
     }
 
 
+def learner_ranks(config: Config, gpus: Sequence[Gpu]) -> int:
+    """Return `learner.ranks`, or the fewest GPUs on which the learner fits. Raise ConfigError if there are too few."""
+    if wanted := config.learner.ranks:
+        if wanted > len(gpus):
+            raise ConfigError(f"learner.ranks = {wanted} needs a GPU for each, and there are {len(gpus)}")
+        return wanted
+    shape, smallest = shape_of(config.model.source), min(gpu.memory for gpu in gpus)
+    needs = [learner_memory(config, shape, ranks).total for ranks in range(1, len(gpus) + 1)]
+    if min(needs) > USABLE * smallest:
+        raise ConfigError(
+            f"the learner needs {needs[-1] / 2**30:.1f} GiB on each of {len(gpus)} GPUs of {smallest / 2**30:.0f} GiB; "
+            "expected more GPUs, a lower learner.micro_batch_tokens, or one of learner.gradient_checkpointing, "
+            "lora_rank and offload_state. To try all the same, set learner.ranks"
+        )
+    return next(ranks for ranks, need in enumerate(needs, 1) if need <= USABLE * smallest)
+
+
+def _reduces_if_room(config: Config) -> bool:
+    return config.learner.reduce_gradients == "auto" and not config.learner.lora_rank
+
+
 def _named(key: str, device: str, gpus: Sequence[Gpu], needed: int) -> int | None:
     """Return the number of the first GPU that a device names, or None if it names none. Raise ConfigError if there are
     not `needed` GPUs from there on."""
@@ -122,13 +148,13 @@ def _named(key: str, device: str, gpus: Sequence[Gpu], needed: int) -> int | Non
     if not named:
         return None
     if int(number) + needed > len(gpus):
-        more = f", of which the engine needs {needed}" if needed > 1 else ""
+        more = f", of which it needs {needed}" if needed > 1 else ""
         raise ConfigError(f'{key} = "{device}", and there are {len(gpus)} GPUs{more}')
     return int(number)
 
 
 def _shared(
-    config: Config, shape: Shape, placement: Placement, busy: Mapping[Gpu, int], learner: Gpu | None
+    config: Config, shape: Shape, placement: Placement, busy: Mapping[Gpu, int], learner: Sequence[Gpu]
 ) -> Placement:
     """Return the place of a producer with the size of its cache, if it shares a GPU."""
     options = config.producer.engine_options
@@ -138,8 +164,8 @@ def _shared(
     fixed = engine_bytes(config, shape) / devices
     rooms = []
     for gpu in placement.gpus:
-        training = learner_memory(config, shape).total if gpu == learner else 0.0
-        engines = busy[gpu] - (gpu == learner)
+        training = learner_memory(config, shape, len(learner)).total if gpu in learner else 0.0
+        engines = busy[gpu] - (gpu in learner)
         own = (USABLE * gpu.memory - training) / engines
         rooms.append(min(own, options.get("gpu_memory_utilization", 1.0) * gpu.memory) - fixed)
     longest = config.max_length

@@ -46,7 +46,10 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
             method.validate_models(partial(_skeleton, config.model.source))
         for key, source in models_of(config).items():
             kind = text_settings(source).get("model_type")
-            parts = key == "model.path" and (config.learner.lora_rank or ":" in config.learner.optimizer)
+            learner = config.learner
+            parts = key == "model.path" and (
+                learner.lora_rank or ":" in learner.optimizer or learner.attention == "sdpa"
+            )
             if kind and (parts or kind not in TESTED or is_adapter(source)):  # importing torch takes seconds
                 _assemble(config, key, source)
     except ModelError as error:
@@ -67,6 +70,7 @@ def _assemble(config: Config, key: str, source: str) -> None:
     from gvm_stream.learner.optimizers.imported import check_imported
     from gvm_stream.models.adapters import load_adapter
     from gvm_stream.models.head import head_problem
+    from gvm_stream.models.kernels import set_attention
     from gvm_stream.models.loading import load_skeleton
     from gvm_stream.models.lora_targets import check_same_targets
     from gvm_stream.weights.causal_lm import batching_problem
@@ -78,6 +82,8 @@ def _assemble(config: Config, key: str, source: str) -> None:
                 raise ConfigError(f"{key} = {source!r} ({type(model).__name__}) {problem}")
     if policy and config.producer.engine == "transformers" and (problem := batching_problem(model)):
         raise ConfigError(f"{key} = {source!r}: {problem}")
+    if learner.attention == "sdpa":  # whether the others can be had shows on the learner's machine only
+        set_attention(model, learner.attention)
     if policy and ":" in learner.optimizer:
         check_imported(learner)
     if policy and learner.lora_rank:

@@ -107,7 +107,7 @@ class Supervisor:
         given = ["--config", str(settings)]
         resumed = ["--resume"] if resume else []
         self.allocator = self._child("allocator", ["allocator", *given, "--supervised", *resumed])
-        self._learner = self._child("learner", ["learner", *given, *resumed])
+        self._learner = self._child("learner", ["learner", *given, "--run.restarts=0", *resumed])  # restarted here
         self._producers = [
             self._child(f"producer-{i}", ["producer", *given, "--name", f"producer-{i}"])
             for i in range(config.run.producers)

@@ -79,6 +79,7 @@ MOVED = {
     "learner.__main__": "compat.learner_main",
     "learner.batch": "compat.learner_batch",
     "learner.objective": "compat.learner_objective",
+    "commands.memory_needs": "memory_needs",
     "learner.energy": "models.grad_norm",
     "learner.figures": "learner.step_metrics",
     "learner.gradient": "learner.forward_backward",
@@ -158,6 +159,10 @@ RENAMED: dict[str, dict[str, str]] = {
     "estimators.advantages": {"LEAST_ENERGY": "MIN_GRAD_SQ_NORM"},
     "estimators.choice": {"choose": "compat.removed.choose"},
     "estimators.losses": {"Lesson": "TeacherLogprobs", "LEAST_REST": "MIN_REST"},
+    "learner.distributed": {
+        **{name: f"learner.ranks.{name}" for name in ("join_ranks", "FOREVER", "ENDING_MS")},
+        "balance": "compat.removed.balance",
+    },
     "learner.forward_backward": {"Gradient": "ForwardBackward", "Prepared": "PackedStep"},
     "learner.lora": {"merged_weights": "compat.removed.merged_weights"},
     "learner.model": {

@@ -112,3 +112,14 @@ def needed_columns(path: str, row: Mapping[str, object]) -> str:
 
 
 transcript_parts = property(lambda transcript: (transcript.tokens, transcript.logprobs, transcript.spans))
+
+
+def balance(rows: Sequence[Any], ranks: Any) -> list[Any]:  # noqa: ANN401
+    """Return this rank's rows. The longest rows are assigned first, each to the rank with the fewest tokens so far."""
+    tokens, mine = [0] * ranks.size, []
+    for row in sorted(rows, key=lambda row: row.tokens.size, reverse=True):
+        idlest = tokens.index(min(tokens))
+        tokens[idlest] += row.tokens.size
+        if idlest == ranks.rank:
+            mine.append(row)
+    return mine

@@ -284,6 +284,40 @@ class LearnerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "far less memory."
         ),
     ] = False
+    attention: Annotated[
+        Literal["auto", "sdpa", "eager", "flex_attention", "flash_attention_2", "flash_attention_3"],
+        Meta(
+            description="Kernel of transformers for attention. auto: sdpa, or eager where the model needs it. On a "
+            "GPU, flex_attention and flash attention (a package of its own) need no dense mask for sliding windows."
+        ),
+    ] = "auto"
+    compile: Annotated[
+        bool,
+        Meta(description="Compile the decoder layers with torch.compile. It needs a compiler, and starts slowly."),
+    ] = False
+    offload_activations: Annotated[
+        bool, Meta(description="Keep the inputs of the layers in main memory. It needs gradient_checkpointing.")
+    ] = False
+    offload_state: Annotated[
+        bool,
+        Meta(description="Keep weights, gradients and the optimiser in main memory, and make its steps on the CPU."),
+    ] = False
+    ranks: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=64,
+            description="Number of processes of the learner on its machine, one for each GPU. 0: as many GPUs as it "
+            "needs, or what torchrun has started.",
+        ),
+    ] = 0
+    reduce_gradients: Annotated[
+        Literal["auto", "step", "pass"],
+        Meta(
+            description="When several ranks add up their gradients: after every pass, or once a step, for which each "
+            "keeps 4 bytes a trained parameter. auto: once a step with LoRA, and on GPUs that have room for it."
+        ),
+    ] = "auto"
     device: Annotated[
         str, Meta(pattern=DEVICE, description="torch device of the learner. auto: a GPU if there is one.")
     ] = "cpu"

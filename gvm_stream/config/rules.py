@@ -59,6 +59,8 @@ def check_models(config: Config) -> None:
         _check_files(key, source)
     check_room(config, max_positions(text_settings(config.model.source)))
     check_template(config)
+    if config.learner.attention.startswith("flash") and config.model.dtype == "float32":
+        raise ConfigError(f'learner.attention = "{config.learner.attention}" needs model.dtype = "bfloat16"')
     _check_adapter(config)
     _check_vllm(config)
 
@@ -88,6 +90,16 @@ def check_learner(learner: LearnerSection) -> None:
         raise ConfigError(
             f"learner.optimizer_options = {learner.optimizer_options} are for an optimiser that is given as "
             f'module:Class; learner.optimizer is "{learner.optimizer}"'
+        )
+    if learner.offload_activations and not learner.gradient_checkpointing:
+        raise ConfigError(
+            "learner.offload_activations = true moves what learner.gradient_checkpointing keeps, which is false; "
+            "expected true"
+        )
+    if learner.device == "cpu" and learner.attention.startswith("fl"):
+        raise ConfigError(
+            f'learner.attention = "{learner.attention}" trains on GPUs only, and learner.device is "cpu"; expected '
+            '"auto", "sdpa" or "eager"'
         )
     if learner.snr_scaling and not learner.measure_every:
         raise ConfigError(

@@ -125,6 +125,8 @@ def _learner(config: Config) -> Iterator[Row]:
     yield "learner.bema_correction", not learner.bema, "with {learner.bema}"
     yield "learner.delta_l_power", learner.aggregate != "delta_l", 'with {learner.aggregate}; it is for "delta_l"'
     yield "learner.kl_estimator", not learner.kl_coefficient, "with {learner.kl_coefficient}"
+    yield "learner.offload_*", learner.device == "cpu", "with {learner.device}, as all is in main memory"
+    yield "learner.reduce_gradients", learner.ranks == 1 and not learner.offload_state, "with {learner.ranks}"
     yield "learner.teacher_top_k", not learner.teacher, "without learner.teacher"
     yield "learner.advantage*", learner.loss == "distill_top_k", "with {learner.loss}, which reads no reward"
     if learner.loss == "pg":

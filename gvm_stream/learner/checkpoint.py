@@ -32,8 +32,9 @@ from transformers import GenerationConfig, PreTrainedModel
 
 from gvm_stream.errors import ModelError
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
+from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.description import description, write_description
 from gvm_stream.models.files import base_of
 from gvm_stream.weights.files import checksum, checksum_like, let_read

@@ -18,16 +18,19 @@ from transformers import PreTrainedModel
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.estimators.losses import MAX_LOG_RATIO, Responses, kl_terms
 from gvm_stream.learner.batch_plan import BatchPlan
-from gvm_stream.learner.distributed import Ranks, balance
 from gvm_stream.learner.lora import has_adapter, without_adapter
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.model import load_and_shard
+from gvm_stream.learner.passes import PassPlanner
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.learner.variance import PartObserver
+from gvm_stream.memory_needs import reduces_once
 from gvm_stream.methods import Forward, Methods, OptimizerStep
 from gvm_stream.models.files import is_adapter
 from gvm_stream.models.forward import logprobs_and_entropies, response_grad_sq_norms, response_logprobs, response_states
-from gvm_stream.models.packing import MicroBatch, micro_batch, pack, padding_share
+from gvm_stream.models.loading import compute_device
+from gvm_stream.models.packing import MicroBatch, micro_batch, padding_share
 from gvm_stream.sample import Sample, SampleKey, SampleKind
 
 T = TypeVar("T")
@@ -68,7 +71,9 @@ class ForwardBackward:
     def __init__(self, objective: TrainingObjective, methods: Methods, model: PreTrainedModel, ranks: Ranks) -> None:
         self._objective, self._methods, self.model, self._ranks = objective, methods, model, ranks
         self._config = config = methods.config
-        self._device = next(model.parameters()).device
+        self._device = compute_device(model)
+        self.planner = PassPlanner.on(self._device.type, config.learner.micro_batch_tokens, ranks.size)
+        self._reduces_once = isinstance(model, FSDPModule) and all(ranks.gather(self._has_room_for_gradients()))
         self.reference: PreTrainedModel | None = None
         """The start model of the KL penalty; with a new adapter, the model without it. It is computed like the policy,
         so their log-probs are equal bit for bit as long as their weights are."""
@@ -114,7 +119,9 @@ class ForwardBackward:
         samples: list[Sample] = []
         columns: list[dict[str, Tensor]] = []
         for part, batches in zip(step.parts, step.passes, strict=True):
-            for batch in batches:
+            for number, batch in enumerate(batches, 1):
+                if self._reduces_once:
+                    self.model.set_requires_gradient_sync(number == len(batches))  # type: ignore[operator]
                 found = self._backward(Forward(batch, first_pass=False, seed=seed), advantages)
                 if batch is not step.idle:
                     samples += batch.samples
@@ -123,14 +130,18 @@ class ForwardBackward:
             observer.part(part.share, part.tokens, part.shadow)
         return StepMetrics.joined(self._ranks.gather(_metrics(samples, columns)))
 
+    def _has_room_for_gradients(self) -> bool:
+        on_gpu = self._device.type == "cuda"
+        capacity = torch.cuda.get_device_properties(self._device).total_memory if on_gpu else 0
+        return reduces_once(self._config, self._ranks.size, capacity)
+
     def _pack(self, parts: Sequence[Part]) -> PackedStep:
-        max_tokens = self._config.learner.micro_batch_tokens
-        mine = [pack(balance(part.rows, self._ranks), max_tokens, self._device) for part in parts]
+        own = [[batches[self._ranks.rank] for batches in self.planner.plan(part.rows)] for part in parts]
         shortest = min((row for part in parts for row in part.rows), key=lambda row: row.length)
         idle = micro_batch([replace(shortest, index=-1, loss_weight=0.0)], self._device)
-        counts = map(max, zip(*self._ranks.gather([len(part) for part in mine]), strict=True))
-        passes = [part + [idle] * (count - len(part)) for part, count in zip(mine, counts, strict=True)]
-        return PackedStep(parts, passes, idle, padding_share([batch for part in mine for batch in part]))
+        passes = [[micro_batch(rows, self._device) if rows else idle for rows in part] for part in own]
+        padding = padding_share([batch for part in passes for batch in part if batch is not idle])
+        return PackedStep(parts, passes, idle, padding)
 
     def _before_step(self, step: PackedStep, plan: BatchPlan) -> dict[SampleKey, Floats]:
         if not self._methods.learner:
@@ -201,12 +212,13 @@ class ForwardBackward:
 
 def _replaced(batch: MicroBatch, advantages: Mapping[SampleKey, Floats]) -> Tensor:
     """Return the advantages of a micro-batch, with these in place of those that its samples have."""
-    old = batch.advantages.tolist()
-    rows = [advantages.get(sample.key, np.array(own)) for sample, own in zip(batch.samples, old, strict=True)]
-    padded = np.zeros(batch.mask.shape if max(map(len, rows)) > 1 else (len(rows), 1), np.float32)
+    own = [np.atleast_1d(0.0 if sample.advantage is None else sample.advantage) for sample in batch.samples]
+    rows = [advantages.get(sample.key, old) for sample, old in zip(batch.samples, own, strict=True)]
+    by_token = batch.advantages.shape[1] > 1 or max(map(len, rows)) > 1
+    padded = np.zeros(batch.mask.shape if by_token else (len(rows), 1), np.float32)
     for target, row in zip(padded, rows, strict=True):
         target[: len(row) if len(row) > 1 else None] = row  # a single value is that of all tokens
-    return batch.advantages.new_tensor(padded)
+    return torch.from_numpy(padded).to(batch.advantages.device, non_blocking=True)
 
 
 def _metrics(samples: Sequence[Sample], columns: Sequence[dict[str, Tensor]]) -> StepMetrics:

@@ -24,10 +24,11 @@ from gvm_stream.diagnosis import SEVERAL, diagnosis
 from gvm_stream.errors import ConfigError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.checkpoint import Checkpoint, Saver, complete_checkpoints, read_trainer_state, set_aside
-from gvm_stream.learner.distributed import Ranks, SharedFeed, join_ranks
+from gvm_stream.learner.distributed import SharedFeed
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.publisher import Publisher
+from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import StepResult, Trainer
 from gvm_stream.logs import set_version
 from gvm_stream.methods import load_methods
@@ -46,11 +47,15 @@ def main(config: Config, *, resume: bool) -> None:
     """Run the learner, or one rank under torchrun. Raise GvmStreamError unless the run's end or a signal ends it."""
     disable_progress_bar()
     config = on_own_device(config)
+    resume |= os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    # Shapes change with every pass, and blocks of a fixed size would leave gaps.
+    if not {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & os.environ.keys():
+        os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"
     torch.set_num_threads(config.learner.threads)
     torch.set_float32_matmul_precision("high")  # TF32 on GPUs, several times as fast; nothing else on CPUs
     torch.manual_seed(config.run.seed)
     load_methods(config, "all")  # raises an error for a user's class that cannot be imported, before anything waits
-    with join_ranks(config.learner.device) as ranks, ExitStack() as stack:
+    with join_ranks(config.learner.device, sharded=config.learner.offload_state) as ranks, ExitStack() as stack:
         root = Path(config.run.dir)
         checkpoints = ranks.share(_checkpoints(root, resume=resume) if ranks.first else [])
         metrics, health = Metrics("learner"), Health(config.stream.progress_s)
@@ -80,7 +85,12 @@ def main(config: Config, *, resume: bool) -> None:
             health.waiting_for = ""
             with closing(learner):
                 learner.run()
-        except (ModelError, TrainingError, WeightsError) as error:  # the run must not wait for a new learner
+        except (
+            ConfigError,
+            ModelError,
+            TrainingError,
+            WeightsError,
+        ) as error:  # the run must not wait for a new learner
             shared.send(Goodbye(reason=str(error), failed=True))
             raise
 

@@ -10,8 +10,13 @@ from msgspec.structs import replace
 
 from gvm_stream.learner.batch_plan import BatchPlan
 from gvm_stream.learner.forward_backward import Part
-from gvm_stream.learner.variance import random_parts
+from gvm_stream.learner.passes import PassPlanner
+from gvm_stream.learner.variance import PARTS, random_parts
+from gvm_stream.models.packing import PASS
 from gvm_stream.sample import Sample, SampleGroup
+
+MEASURING = 0.1
+MIN_PARTS = 4
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,10 +48,21 @@ def deal(groups: Sequence[SampleGroup], plan: BatchPlan, max_count: int, seed: i
     return mini_batches
 
 
-def parts_of(mini_batch: MiniBatch, plan: BatchPlan, *, divided: bool, seed: int) -> list[Part]:
-    """Return the mini-batch as one part, or divided at random into many parts of whole groups."""
+def parts_to_measure(mini_batch: MiniBatch, plan: BatchPlan, planner: PassPlanner, seed: int) -> list[Part]:
+    """Return the mini-batch in as many parts as add at most `MEASURING` to its cost, but in at least `MIN_PARTS`. No
+    pass has rows of two parts, so on GPUs many parts make many passes that are half empty."""
+    if planner.pass_cost == PASS:  # on a CPU, a pass costs little more than its tokens
+        return parts_of(mini_batch, plan, divided=True, seed=seed)
+    limit = (1 + MEASURING) * planner.cost(mini_batch.rows)
+    choices = [parts_of(mini_batch, plan, divided=True, seed=seed, wanted=n) for n in range(PARTS, MIN_PARTS - 1, -1)]
+    costs = [sum(planner.cost(part.rows) for part in parts) for parts in choices]
+    return next(parts for parts, cost in zip(choices, costs, strict=True) if cost <= max(limit, min(costs)))
+
+
+def parts_of(mini_batch: MiniBatch, plan: BatchPlan, *, divided: bool, seed: int, wanted: int = 0) -> list[Part]:
+    """Return the mini-batch as one part, or divided at random into many parts of whole groups (`random_parts`)."""
     groups = mini_batch.groups
-    dealt = random_parts([group.shadow for group in groups], seed=seed) if divided else [list(range(len(groups)))]
+    dealt = random_parts([group.shadow for group in groups], seed, wanted) if divided else [list(range(len(groups)))]
     total = sum(plan.shares[group.id] for group in groups)
     parts = []
     for members in dealt:

@@ -13,11 +13,13 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError
-from gvm_stream.learner.distributed import Ranks, shard
+from gvm_stream.learner.distributed import shard
 from gvm_stream.learner.lora import add_adapter
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import merge_adapter
 from gvm_stream.models.files import base_of, is_adapter
 from gvm_stream.models.head import head_problem
+from gvm_stream.models.kernels import compile_layers, set_attention
 from gvm_stream.models.loading import first_line, load_base, text_model
 
 
@@ -58,8 +60,9 @@ def load_model(path: str, dtype: str, device: str, *, gradient_checkpointing: bo
     return model
 
 
-def checkpoint_layers(model: PreTrainedModel) -> None:
-    """Have backward passes compute every layer of `model` again instead of keeping its activations.
+def checkpoint_layers(model: PreTrainedModel, *, offload: bool = False) -> None:
+    """Have backward passes compute every layer of `model` again instead of keeping its activations. With `offload`, the
+    inputs of the layers wait in main memory.
 
     transformers' `activation_checkpointing_enable` does the same, but only takes effect in training mode. Here the
     modules inside the layers stay in evaluation mode, without dropout. Raise ModelError if the model has no layers that
@@ -72,19 +75,33 @@ def checkpoint_layers(model: PreTrainedModel) -> None:
         )
     for layer in layers:
         layer.gradient_checkpointing = True
-        layer._gradient_checkpointing_func = partial(checkpoint, use_reentrant=False)
+        layer._gradient_checkpointing_func = partial(_offloaded if offload else checkpoint, use_reentrant=False)
         layer.training = True
+
+
+def _offloaded(*arguments: Any, **options: Any) -> Any:  # noqa: ANN401
+    with torch.autograd.graph.save_on_cpu(pin_memory=torch.cuda.is_available()):
+        return checkpoint(*arguments, **options)
 
 
 def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpointing: bool = False) -> PreTrainedModel:
     """Load a model for the learner, with what is trained in float32. With several ranks, each keeps its part."""
     device, learner = config.learner.device, config.learner
-    at = device if ranks.size == 1 else "cpu"
+    at = "cpu" if ranks.sharded else device
     if learner.lora_rank:
-        base = base_of(config.model.source)
-        model = load_model(base, config.model.dtype, at, gradient_checkpointing=gradient_checkpointing)
+        model = load_model(base_of(config.model.source), config.model.dtype, at)
         add_adapter(model, learner, path if is_adapter(path) else None)
     else:
-        dtype = "float32" if ranks.size == 1 or is_adapter(path) else "auto"
-        model = load_model(path, dtype, at, gradient_checkpointing=gradient_checkpointing)
-    return shard(model, ranks, device, config.model.dtype)
+        model = load_model(path, "auto" if ranks.sharded and not is_adapter(path) else "float32", at)
+    return set_up(model, config, ranks, gradient_checkpointing=gradient_checkpointing)
+
+
+def set_up(model: PreTrainedModel, config: Config, ranks: Ranks, *, gradient_checkpointing: bool) -> PreTrainedModel:
+    """Give a model the kernels, the checkpointing and the division among the ranks that `config` asks for."""
+    learner = config.learner
+    set_attention(model, learner.attention)
+    if gradient_checkpointing:
+        checkpoint_layers(model, offload=learner.offload_activations)
+    if learner.compile:
+        compile_layers(model)
+    return shard(model, ranks, learner.device, config.model.dtype, offload=learner.offload_state)

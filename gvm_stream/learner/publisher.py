@@ -14,10 +14,11 @@ from torch.func import functional_call
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
-from gvm_stream.learner.distributed import Ranks, SharedFeed, weights_of
+from gvm_stream.learner.distributed import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, has_adapter, in_place_of
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import as_merged, iter_weights, whole
-from gvm_stream.models.loading import skeleton
+from gvm_stream.models.loading import compute_device, skeleton
 from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_tokens
 from gvm_stream.weights.causal_lm import checkpoint_names
@@ -65,7 +66,7 @@ class Publisher:
         self.wait()
         model, dtype = self._model, self._config.model.dtype
         weights = None if has_adapter(model) else weights_of(model, dtype)
-        with fast_products(model.device, dtype):
+        with fast_products(compute_device(model), dtype):
             if dtype == "bfloat16" and (not self._rounding or version % ROUNDING_EVERY == 0):
                 self._rounding = self._ranks.share(rounding_of(model, weights))
             canary = canary_of(model, weights, self._rounding)
@@ -106,7 +107,7 @@ def canary_of(model: PreTrainedModel, weights: dict[str, Tensor] | None, roundin
     """Return the canary of `weights`, which are the weights of `model` as they are published
     (`distributed.weights_of`), or None if the model has them in that type itself. All ranks must take part."""
     tokens = canary_tokens(model.config.get_text_config().vocab_size)
-    logprobs = canary_logprobs(partial(_forward, model, weights), tokens.to(model.device)).cpu()
+    logprobs = canary_logprobs(partial(_forward, model, weights), tokens.to(compute_device(model))).cpu()
     return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
 
 
@@ -114,16 +115,17 @@ def rounding_of(model: PreTrainedModel, weights: dict[str, Tensor] | None) -> fl
     """Return `Canary.rounding`. The arguments are those of `canary_of`."""
     tokens = canary_tokens(model.config.get_text_config().vocab_size)
     with dithered(model, first_row=1):
-        return canary_rounding(partial(_forward, model, weights), tokens.to(model.device))
+        return canary_rounding(partial(_forward, model, weights), tokens.to(compute_device(model)))
 
 
 def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, **inputs: object) -> object:
     """Compute as an engine does. A sharded model takes its own weights in the type of its mixed precision, which gives
     the same result."""
-    if weights is not None and not isinstance(model, FSDPModule):
-        return functional_call(model, in_place_of(model, weights) if has_adapter(model) else weights, (), inputs)
-    with as_merged(model):
-        output = model(**inputs)
+    with torch.compiler.set_stance("force_eager"):  # other weights would be compiled anew
+        if weights is not None and not isinstance(model, FSDPModule):
+            return functional_call(model, in_place_of(model, weights) if has_adapter(model) else weights, (), inputs)
+        with as_merged(model):
+            output = model(**inputs)
     if isinstance(model, FSDPModule):
         model.reshard()  # because no backward pass follows
     return output

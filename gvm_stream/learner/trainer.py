@@ -16,15 +16,16 @@ from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
 from gvm_stream.learner import random_states
 from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
-from gvm_stream.learner.distributed import Ranks
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
 from gvm_stream.learner.loss import TrainingObjective
-from gvm_stream.learner.mini_batches import deal, parts_of
+from gvm_stream.learner.mini_batches import deal, parts_of, parts_to_measure
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.metrics.labels import SkipCause
+from gvm_stream.models.loading import compute_device
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import SampleGroup
 from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
@@ -78,7 +79,7 @@ class Trainer:
         self._model = model
         self._ranks = ranks or Ranks()
         self._gradient = ForwardBackward(self._objective, self._methods, model, self._ranks)
-        self._device = next(model.parameters()).device
+        self._device = compute_device(model)
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
         self._average = make_average(model, config.learner)
@@ -100,7 +101,9 @@ class Trainer:
         learner = self._config.learner
         measured = bool(learner.measure_every) and step % learner.measure_every == 0
         parts = [
-            parts_of(mini_batch, plan, divided=(measured and not k) or bool(learner.gradient_agreement), seed=step)
+            parts_to_measure(mini_batch, plan, self._gradient.planner, seed=step)
+            if measured and not k and not learner.gradient_agreement
+            else parts_of(mini_batch, plan, divided=bool(learner.gradient_agreement), seed=step)
             for k, mini_batch in enumerate(deal(decoded, plan, learner.mini_batches, seed=step))
         ]
         done: list[_Done] = []

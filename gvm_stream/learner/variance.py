@@ -46,9 +46,9 @@ CHUNK = 1 << 20
 """Number of coordinates that are sketched at a time."""
 
 
-def random_parts(shadow: Sequence[bool], seed: int) -> list[list[int]]:
-    """Divide the groups of a step into about PARTS parts, given as lists of indices. Shadow-uniform groups, which were
-    allocated uniformly whatever the policy says, get their own parts.
+def random_parts(shadow: Sequence[bool], seed: int, wanted: int = 0) -> list[list[int]]:
+    """Divide the groups of a step into about `wanted` parts, or PARTS, given as lists of indices. Shadow-uniform
+    groups, which were allocated uniformly whatever the policy says, get their own parts.
 
     `shadow` says for every group whether it is shadow-uniform. Groups without signal belong to parts as well, because
     their gradient of 0 is an estimate like any other.
@@ -58,7 +58,7 @@ def random_parts(shadow: Sequence[bool], seed: int) -> list[list[int]]:
     for kind in (False, True):
         members = [i for i, is_shadow in enumerate(shadow) if is_shadow == kind]
         rng.shuffle(members)
-        count = min(len(members), max(1, round(PARTS * len(members) / len(shadow))))
+        count = min(len(members), max(1, round((wanted or PARTS) * len(members) / len(shadow))))
         parts += [members[k::count] for k in range(count)]
     return parts
 

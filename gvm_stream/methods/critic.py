@@ -55,7 +55,7 @@ class CriticMethod(LearnerMethod):
         import torch
         from transformers.modeling_layers import GradientCheckpointingLayer
 
-        from gvm_stream.models.loading import text_model
+        from gvm_stream.models.loading import compute_device, text_model
 
         super().setup(learner)
         model = learner.model
@@ -68,7 +68,7 @@ class CriticMethod(LearnerMethod):
         if width > NUMBERS:
             signs = torch.randint(0, 2, (width, NUMBERS), generator=torch.Generator().manual_seed(0))
             projection = (2.0 * signs - 1) / width**0.5
-        self._projection = projection.to(next(model.parameters()).device)
+        self._projection = projection.to(compute_device(model))
         self._critic = self.advantage.critic(projection.shape[1], projection.shape[1] + ENTROPIES)
         self.states: dict[SampleKey, States] = {}
         """Those of this rank in the first pass of a step."""

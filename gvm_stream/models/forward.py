@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from torch import Tensor
-from transformers import PreTrainedModel
+from transformers import PreTrainedModel, masking_utils
 
 from gvm_stream.models.grad_norm import lm_head_grad_sq_norms
 from gvm_stream.models.head import head_of
@@ -18,12 +21,24 @@ def response_states(model: PreTrainedModel, batch: MicroBatch) -> Tensor:
     """
     row, _, position = batch.index
     states: list[Tensor] = []
-    with model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0])):
+    with model.base_model.register_forward_hook(lambda module, inputs, output: states.append(output[0])), _unpacked():
         no_logits = model(input_ids=batch.token_ids, use_cache=False, logits_to_keep=position[:0]).logits
     if no_logits.requires_grad and not states[0].requires_grad:
         # The lm_head alone is trained. FSDP sums gradients only if the backward pass goes through an output.
         states[0] = states[0] + no_logits.sum()
     return states[0].flatten(0, 1).index_select(0, row * batch.token_ids.shape[1] + position - 1)
+
+
+@contextmanager
+def _unpacked() -> Iterator[None]:
+    """Keep transformers from searching the positions for several sequences in one row, for which it waits for the
+    device. It has no argument that says there are none."""
+    search = masking_utils.find_packed_sequence_indices
+    masking_utils.find_packed_sequence_indices = lambda position_ids: None
+    try:
+        yield
+    finally:
+        masking_utils.find_packed_sequence_indices = search
 
 
 def response_logprobs(model: PreTrainedModel, batch: MicroBatch, temperature: float) -> Tensor:

@@ -66,6 +66,15 @@ def text_model(model: PreTrainedModel) -> nn.Module:
     return found
 
 
+def compute_device(model: nn.Module) -> torch.device:
+    """Return the device on which a model computes, which is not that of its parameters if they are offloaded."""
+    parameter = next(model.parameters())
+    mesh = getattr(parameter, "device_mesh", None)
+    if mesh is not None and mesh.device_type == "cuda":
+        return torch.device("cuda", torch.cuda.current_device())
+    return parameter.device
+
+
 def has_text_class(config: PreTrainedConfig) -> bool:
     """Return whether `AutoModelForCausalLM` loads only the text model of such a checkpoint."""
     mapping = MODEL_FOR_CAUSAL_LM_MAPPING

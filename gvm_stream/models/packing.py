@@ -58,7 +58,7 @@ def pack(samples: Sequence[Sample], max_tokens: int, device: torch.device | str 
     which is counted as the number of tokens, including padding, plus PASS for every micro-batch.
     """
     longest_first = sorted(samples, key=lambda sample: sample.length, reverse=True)
-    bounds = _split(np.array([sample.length for sample in longest_first]), max_tokens)
+    bounds = cheapest_bounds(np.array([sample.length for sample in longest_first]), max_tokens, PASS)
     return [micro_batch(longest_first[first:stop], device) for first, stop in pairwise(bounds)]
 
 
@@ -97,7 +97,7 @@ def micro_batch(samples: Sequence[Sample], device: torch.device | str = "cpu") -
     )
 
 
-def _split(lengths: npt.NDArray[np.int64], max_tokens: int) -> list[int]:
+def cheapest_bounds(lengths: npt.NDArray[np.int64], max_tokens: int, pass_cost: int) -> list[int]:
     """Return the bounds at which to split rows of descending `lengths`, including both ends. They are found as the
     shortest path over all possible bounds."""
     cost = np.zeros(len(lengths) + 1, np.int64)
@@ -108,7 +108,7 @@ def _split(lengths: npt.NDArray[np.int64], max_tokens: int) -> list[int]:
             first += 1
         costs = cost[first:stop] + lengths[first:stop] * np.arange(stop - first, 0, -1)
         cheapest = int(costs.argmin())
-        cost[stop] = costs[cheapest] + PASS
+        cost[stop] = costs[cheapest] + pass_cost
         before[stop] = first + cheapest
     bounds = [len(lengths)]
     while bounds[0]:

@@ -50,7 +50,7 @@ class Merger:
 
     def _start(self) -> subprocess.Popen[str]:
         variables = {name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"}
-        variables["CUDA_VISIBLE_DEVICES"] = ""
+        variables |= {"CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}  # a base model that is not here is no help
         pipe = subprocess.PIPE
         return subprocess.Popen(self._command, stdin=pipe, stdout=pipe, text=True, env=variables, process_group=0)
 

@@ -17,11 +17,11 @@ import pytest
 
 from gvm_stream.commands import placement
 from gvm_stream.commands.doctor import content, engines, machine, memory, network
-from gvm_stream.commands.memory_needs import Shape
 from gvm_stream.commands.placement import Gpu
 from gvm_stream.config import Config, MetricsSection, ProducerSection, StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.memory_needs import Shape
 from gvm_stream.wire.keys import create_keys, fingerprint, load_pair
 from tests.support import ROOT
 from tests.support.doubles import mounted
@@ -317,7 +317,7 @@ SMALL, LARGE = (
         (SMALL, 1, "tcp://127.0.0.1:5710", "ok", ""),
         (LARGE, 1, "tcp://127.0.0.1:5710", "fail", "more GPUs"),
         (LARGE, 1, "tcp://10.0.0.1:5710", "warn", "more GPUs"),
-        (LARGE, 8, "tcp://127.0.0.1:5710", "warn", "at least 2 processes"),
+        (LARGE, 8, "tcp://127.0.0.1:5710", "ok", ""),
         (LARGE._replace(parameters=70 * 10**9), 8, "tcp://127.0.0.1:5710", "fail", "more GPUs"),
         (LARGE, 0, "tcp://127.0.0.1:5710", "warn", "see the GPUs"),
     ],

@@ -9,11 +9,11 @@ import torch
 from transformers import Qwen2Config, Qwen2ForCausalLM
 
 from gvm_stream.commands import placement
-from gvm_stream.commands.memory_needs import Shape, layer_bytes, learner_memory, shape_of
 from gvm_stream.commands.placement import Gpu, Placement, described, place, visible_gpus
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.memory_needs import Shape, layer_bytes, learner_memory, shape_of
 from tests.support import ROOT
 
 EXAMPLES = ROOT / "examples"
@@ -47,6 +47,8 @@ def numbers(places: dict[str, Placement]) -> dict[str, str]:
         (["producer.device=cuda:0"], 2, {"learner": "0", "producer-0": "0"}),
         (["learner.device=cpu"], 2, {"producer-0": "0"}),
         (["producer.engine=transformers", "producer.device=cpu"], 2, {"learner": "0"}),
+        (["learner.ranks=2", "run.producers=2"], 4, {"learner": "0,1", "producer-0": "2", "producer-1": "3"}),
+        (["learner.ranks=2", "learner.device=cuda:1"], 3, {"learner": "1,2", "producer-0": "0"}),
         ([], 0, {}),
     ],
 )
@@ -84,6 +86,22 @@ def test_an_engine_alone_on_its_gpu_may_fill_it_and_one_that_shares_gets_its_siz
     assert described({"producer-0": shared}) == ["GPU 0 (H100): producer-0 with a cache of 21.0 GiB"]
 
 
+def test_a_learner_that_is_too_large_for_one_gpu_gets_as_many_as_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    large = Shape(parameters=7_615_616_512, layers=28, hidden=3584, intermediate=18_944, keys=1024, vocabulary=152_064)
+    monkeypatch.setattr(placement, "shape_of", lambda path: large)
+    places = place(config(), GPUS[:4])
+    assert numbers(places) == {"learner": "0,1,2", "producer-0": "3"}
+    assert config(*places["learner"].overrides).learner.ranks == 3
+    assert numbers(place(config("learner.lora_rank=16"), GPUS[:4]))["learner"] == "0"
+
+
+def test_ranks_that_share_a_gpu_with_an_engine_keep_no_whole_gradients() -> None:
+    def reduction(gpus: int) -> str:
+        return config(*place(config("learner.ranks=2"), GPUS[:gpus])["learner"].overrides).learner.reduce_gradients
+
+    assert (reduction(2), reduction(3)) == ("pass", "auto")
+
+
 def test_the_smallest_example_fits_on_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     qwen = Shape(parameters=494_032_768, layers=24, hidden=896, intermediate=4864, keys=256, vocabulary=151_936)
     monkeypatch.setattr(placement, "shape_of", lambda path: qwen)
@@ -95,7 +113,11 @@ def test_the_smallest_example_fits_on_its_gpu(monkeypatch: pytest.MonkeyPatch) -
 def test_processes_that_do_not_fit_are_refused_with_what_is_left() -> None:
     small = Gpu("0", "RTX 4090", 24 << 30)
     with pytest.raises(ConfigError, match=r"GPU 0 \(24 GiB\) is too small .*: 0.0 GiB are left for a producer"):
+        place(config("learner.ranks=1"), [small])
+    with pytest.raises(ConfigError, match=r"the learner needs 36.0 GiB on each of 1 GPUs of 24 GiB; expected more"):
         place(config(), [small])
+    with pytest.raises(ConfigError, match=r"learner.ranks = 3 needs a GPU for each, and there are 2"):
+        place(config("learner.ranks=3"), GPUS[:2])
     with pytest.raises(ConfigError, match="is to run on 4 GPUs, and there are 2"):
         place(config("producer.engine_options.tensor_parallel_size=4"), GPUS[:2])
     with pytest.raises(ConfigError, match=r'learner.device = "cuda:2", and there are 2 GPUs'):

@@ -19,8 +19,8 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ModelError
 from gvm_stream.learner import checkpoint
 from gvm_stream.learner.checkpoint import complete_checkpoints, read_trainer_state, set_aside
-from gvm_stream.learner.distributed import Ranks
 from gvm_stream.learner.model import load_model
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from tests.support import training as small
 from tests.support.checkpoints import make_saver, tokenizer

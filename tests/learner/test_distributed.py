@@ -23,13 +23,13 @@ from transformers import PreTrainedModel
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import TrainingError
 from gvm_stream.learner.checkpoint import Saver, complete_checkpoints, read_trainer_state
-from gvm_stream.learner.distributed import Ranks, balance, gather_weights, join_ranks, shard, weights_of
+from gvm_stream.learner.distributed import gather_weights, shard, weights_of
 from gvm_stream.learner.model import load_model
 from gvm_stream.learner.publisher import canary_of
+from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import Canary, TrainGroup
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
-from tests.support.samples import sample
 from tests.support.stream_processes import (
     CONFIG,
     ROOT,
@@ -93,6 +93,8 @@ def make_trainer(loss: str, model: PreTrainedModel, ranks: Ranks) -> Trainer:
     learner = LearnerSection(
         lr=1e-3, loss=loss, micro_batch_tokens=64, weight_decay=0.1, warmup_steps=4, max_logprob_mismatch=20.0
     )
+    if loss in ("pg", "muon"):
+        learner = msgspec.structs.replace(learner, reduce_gradients="step")
     if loss == "muon":
         learner = msgspec.structs.replace(learner, loss="pg", optimizer="muon", muon_lr=3e-3, average=0.5)
     if loss == "poise":
@@ -133,6 +135,16 @@ def logprobs_of(canary: Canary) -> torch.Tensor:
     return torch.from_numpy(np.frombuffer(canary.logprobs, "<f4").copy())
 
 
+def reductions(when: str, ranks: Ranks) -> tuple[int, int]:
+    """The passes of a step, and how often gradients are sent in them."""
+    learner = LearnerSection(micro_batch_tokens=64, max_logprob_mismatch=20.0, measure_every=0, reduce_gradients=when)
+    trainer = Trainer(make_config(learner), shard(make_model("qwen2"), ranks, "cpu", "float32"), ranks)
+    passes = []
+    with torch.profiler.profile() as profile:
+        trainer.train(0, make_groups(0), lambda: passes.append(None))
+    return len(passes), sum(event.name.startswith("c10d::_reduce_scatter") for event in profile.events())
+
+
 def as_a_rank(task: str, folder: Path) -> None:
     torch.set_num_threads(1)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it as soon as one rank has failed
@@ -145,6 +157,7 @@ def as_a_rank(task: str, folder: Path) -> None:
             result = run_steps(loss, ranks, folder)
             if ranks.first:
                 torch.save(result, folder / f"{loss}.pt")
+        torch.save({when: reductions(when, ranks) for when in ("step", "pass")}, folder / f"reductions-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
             if ranks.first:
@@ -215,6 +228,13 @@ def test_a_checkpoint_of_two_ranks_is_continued_by_one(two_ranks: Path, loss: st
         torch.testing.assert_close(weight, weights[name], atol=CLOSE[loss], rtol=0)
 
 
+def test_gradients_are_sent_once_a_step_or_after_every_pass(two_ranks: Path) -> None:
+    found = torch.load(two_ranks / "reductions-0.pt")
+    (passes, once), (_, always) = found["step"], found["pass"]
+    assert passes > 2
+    assert always == passes * once > 0
+
+
 def test_an_error_of_one_rank_ends_the_others_with_its_reason(tmp_path: Path) -> None:
     command = torchrun("-m", "tests.learner.test_distributed", "fail", str(tmp_path))
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
@@ -278,15 +298,6 @@ def test_a_learner_on_two_ranks_is_interrupted_and_resumed(tmp_path: Path) -> No
     assert content["outcome"] == "finished"
     assert [row["step"] for row in content["history"]["steps"]] == list(range(12))
     assert_account_sums(content)
-
-
-def test_rows_are_divided_by_tokens_and_each_has_one_place() -> None:
-    lengths = [9, 40, 1, 7, 7, 30, 12]
-    rows = [sample([0] * length, 1, i) for i, length in enumerate(lengths)]
-    parts = [balance(rows, Ranks(rank, 2)) for rank in range(2)]
-    assert sorted(row.rollout_id for part in parts for row in part) == list(range(7))
-    assert [sum(row.length for row in part) for part in parts] == [56, 50]
-    assert [row.rollout_id for row in balance(rows[:1], Ranks(1, 2))] == []
 
 
 def environment_of(pid: int) -> list[str]:

@@ -12,8 +12,8 @@ from transformers import PreTrainedModel
 from gvm_stream.config import Config, DataSection, ModelSection
 from gvm_stream.errors import WeightsError
 from gvm_stream.learner import publisher
-from gvm_stream.learner.distributed import Ranks
 from gvm_stream.learner.publisher import KEEP, Publisher
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from gvm_stream.weights.causal_lm import copy_weights
 from gvm_stream.weights.files import verify_weights

@@ -11,8 +11,8 @@ import torch
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.checkpoint import read_trainer_state
-from gvm_stream.learner.distributed import Ranks
 from gvm_stream.learner.model import load_model
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import TrainGroup
 from tests.support.checkpoints import make_saver, tokenizer

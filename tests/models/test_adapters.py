@@ -17,10 +17,11 @@ from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.checkpoint import read_trainer_state
-from gvm_stream.learner.distributed import Ranks, weights_of
+from gvm_stream.learner.distributed import weights_of
 from gvm_stream.learner.lora import add_adapter
 from gvm_stream.learner.model import load_and_shard, load_model
 from gvm_stream.learner.publisher import canary_of
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models import adapters
 from gvm_stream.weights.canary import canary_logprobs, canary_tokens

@@ -11,7 +11,7 @@ from tokenizers.models import WordLevel
 from transformers import PreTrainedModel, PreTrainedTokenizerFast
 
 from gvm_stream.learner.checkpoint import Saver, complete_checkpoints
-from gvm_stream.learner.distributed import Ranks
+from gvm_stream.learner.ranks import Ranks
 
 
 @pytest.fixture(scope="module")

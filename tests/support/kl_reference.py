@@ -12,7 +12,8 @@ from torch.distributed.tensor import DTensor
 from transformers import LlamaForCausalLM
 
 from gvm_stream.config import LearnerSection, ModelSection
-from gvm_stream.learner.distributed import Ranks, shard
+from gvm_stream.learner.distributed import shard
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import TrainGroup
 from tests.support.training import group, make_config, make_model, rollout

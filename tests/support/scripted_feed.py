@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from gvm_stream.learner.distributed import Ranks, SharedFeed
+from gvm_stream.learner.distributed import SharedFeed
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.wire.messages import Batch, Checkpointed, Published, StepDone, Stop, ToAllocator, TrainGroup, Welcome
 
 

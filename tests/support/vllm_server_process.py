@@ -106,11 +106,16 @@ class Relay:
 
     def __init__(self, url: str) -> None:
         self._server = socket.create_server(("127.0.0.1", 0))
-        host, port = url.removeprefix("http://").split(":")
-        self._target = (host, int(port))
+        self.lead_to(url)
+        self.unavailable = False
+        """Set: new connections are answered with 503, as by a proxy without a server."""
         self._ends: list[socket.socket] = []
         self.url = f"http://127.0.0.1:{self._server.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
+
+    def lead_to(self, url: str) -> None:
+        host, port = url.removeprefix("http://").split(":")
+        self._target = (host, int(port))
 
     def cut(self) -> None:
         for end in (self._server, *self._ends):
@@ -121,7 +126,18 @@ class Relay:
     def _accept(self) -> None:
         with suppress(OSError):  # the end of `cut`
             while True:
-                ends = (self._server.accept()[0], socket.create_connection(self._target))
+                client = self._server.accept()[0]
+                try:
+                    if self.unavailable:
+                        raise ConnectionRefusedError
+                    ends = (client, socket.create_connection(self._target))
+                except OSError:
+                    with client, suppress(OSError):
+                        client.recv(1 << 16)
+                        client.sendall(
+                            b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+                        )
+                    continue
                 self._ends += ends
                 for source, target in (ends, ends[::-1]):
                     threading.Thread(target=self._copy, args=(source, target), daemon=True).start()

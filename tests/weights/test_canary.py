@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from gvm_stream.config import Config, DataSection, ModelSection
-from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
+from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.learner.publisher import canary_of, rounding_of
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.packing import pack
 from gvm_stream.producers.weight_updates import canary_tolerance

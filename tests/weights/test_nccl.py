@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -173,6 +174,37 @@ def test_a_transfer_that_hangs_holds_up_no_other_producer(
         hanging(2)
 
 
+def test_producers_share_one_broadcast_and_the_group_of_a_dead_one_is_freed(
+    double: None, stream: StreamSection, models: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from gvm_stream.weights import nccl_sender
+    from tests.support.nccl_double import StoreCommunicator
+
+    sent, freed, broadcast = [], [], StoreCommunicator.broadcast
+    monkeypatch.setattr(StoreCommunicator, "destroy", lambda self: freed.append(self.world_size))
+    monkeypatch.setattr(
+        StoreCommunicator, "broadcast", lambda self, *a, **k: (sent.append(self), broadcast(self, *a, **k))
+    )
+    monkeypatch.setattr(nccl_sender, "published_path", lambda folder, version: models[1] / "model.safetensors")
+    calls: list[list[CallName]] = [[], [], []]
+    pulls = [recorded_pull(stream, models[0], own, f"p{number}") for number, own in enumerate(calls)]
+
+    def groups_for(version: int, living: list[Pull]) -> list[int]:
+        sent.clear()
+        with ThreadPoolExecutor(3) as threads:
+            list(threads.map(lambda pull: pull(version), living))
+        return [group.world_size for group in set(sent)]
+
+    for pull in pulls:  # they join one after the other
+        assert groups_for(1, [pull]) == [2]
+    assert (groups_for(2, pulls), freed) == ([4], [2, 2, 2])
+    assert (groups_for(3, pulls), freed) == ([4], [2, 2, 2])
+    assert calls[0].count("init_weight_transfer_engine") == 2
+    monkeypatch.setattr(nccl_sender, "GATHER_S", 1.0)
+    assert (groups_for(4, pulls[:2]), freed) == ([3], [2, 2, 2, 4])
+    assert calls[0].count("shutdown_weight_transfer_engine") == 2
+
+
 def test_without_nccl_nothing_is_taken_for_sent(
     stream: StreamSection, models: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,9 +242,13 @@ def test_a_server_takes_its_weights_by_the_same_calls(
             stream=stream,
             pull_as="p",
         )
+        beside = recorded_pull(stream, models[0], [], "beside")
         try:
-            for version in (1, 2):
-                engine.load_weights(Path("nowhere"), version)
+            for version in (1, 2):  # the second is one broadcast to both
+                with ThreadPoolExecutor(1) as thread:
+                    other = thread.submit(beside, version)
+                    engine.load_weights(Path("nowhere"), version)
+                other.result()
                 (completion,) = run(engine, requests_for(random_prompts(1))).values()
                 assert completion.spans == ((version, 0, 12),)
                 (request,) = requests_for(random_prompts(1))

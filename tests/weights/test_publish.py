@@ -12,7 +12,8 @@ from safetensors.torch import load_file
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.learner.distributed import Ranks, gather_weights, weights_of
+from gvm_stream.learner.distributed import gather_weights, weights_of
+from gvm_stream.learner.ranks import Ranks
 from gvm_stream.weights.files import verify_weights
 from gvm_stream.weights.publish import publish as write
 from gvm_stream.weights.publish import published_versions

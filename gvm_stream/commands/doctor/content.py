@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Literal
 
 from gvm_stream.commands.doctor.finding import Finding
-from gvm_stream.commands.memory_needs import DTYPE_BYTES, shape_of
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config import Config
@@ -22,6 +21,7 @@ from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
+from gvm_stream.memory_needs import DTYPE_BYTES, shape_of
 from gvm_stream.models.files import base_of, split_revision, text_settings
 from gvm_stream.verify.code import shared_sandbox
 

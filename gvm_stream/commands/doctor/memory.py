@@ -6,17 +6,16 @@ from pathlib import Path
 from typing import Literal
 
 from gvm_stream.commands.doctor.finding import Finding, gib
-from gvm_stream.commands.memory_needs import (
-    CONTEXT_BYTES,
+from gvm_stream.commands.placement import described, learner_ranks, place, visible_gpus
+from gvm_stream.config import Config
+from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.memory_needs import (
     Shape,
     cache_bytes,
     engine_bytes,
     learner_memory,
     shape_of,
 )
-from gvm_stream.commands.placement import USABLE, described, place, visible_gpus
-from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.wire.sockets import is_loopback, parse_address
 
 
@@ -33,23 +32,24 @@ def memory(config: Config) -> Finding:
         return Finding("warn", "not known: the model cannot be loaded", "see the model")
     host, _ = parse_address(config.stream.address, "stream.address")
     too_small: Literal["fail", "warn"] = "fail" if is_loopback(host) else "warn"
-    training = learner_memory(config, shape)
     if not config.learner.device.startswith("cuda"):
         free = available_memory()
         found = f"{need}; {gib(free)} of memory are available"
-        fits = training.total <= free
+        ranks = config.learner.ranks or 1
+        fits = ranks * learner_memory(config, shape, ranks).total <= free
         return Finding("ok", found) if fits else Finding(too_small, found, "a smaller model, or more memory")
     gpus = visible_gpus()
     if not gpus:
         return Finding("warn", f"{need}; there is no GPU to compare with", "see the GPUs")
     smallest = min(gpu.memory for gpu in gpus)
     found = f"{need}; there {'is' if len(gpus) == 1 else 'are'} {len(gpus)} x {gib(smallest)}"
-    own = training.activations + training.logits + CONTEXT_BYTES
-    if training.total > USABLE * smallest:
-        if own + training.state / len(gpus) > USABLE * smallest:
-            return Finding(too_small, found, "more GPUs: torchrun divides the model among those of all its hosts")
-        ranks = -int(-training.state // (USABLE * smallest - own))
-        return Finding("warn", found, f"start the learner under torchrun with at least {ranks} processes")
+    try:
+        ranks = learner_ranks(config, gpus)
+    except ConfigError as error:
+        return Finding(too_small, found, f"{error}, or start it under torchrun on several hosts")
+    if ranks > 1:
+        each = learner_memory(config, shape, ranks).total
+        found += f"; divided among {ranks} of them, the learner needs {gib(each)} on each"
     try:
         placements = place(config, gpus)
     except ConfigError as error:

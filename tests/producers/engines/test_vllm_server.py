@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 import urllib.request
@@ -17,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 
+from gvm_stream.config import StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.models.packing import pack
@@ -25,8 +23,16 @@ from gvm_stream.producers.engines.vllm import server_client, server_engine
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
 from gvm_stream.weights.causal_lm import expected_shapes
 from tests.support.samples import sample, teacher_of
-from tests.support.stream_processes import CONFIG, free_address
-from tests.support.tiny_models import LONGEST, VOCABULARY, random_prompts, requests_for, run, save_tiny_model
+from tests.support.stream_processes import CONFIG, overrides, report, started, wait_for_status
+from tests.support.tiny_models import (
+    LONGEST,
+    VOCABULARY,
+    full_forward_logprobs,
+    random_prompts,
+    requests_for,
+    run,
+    save_tiny_model,
+)
 from tests.support.vllm_server_process import FLAGS, Relay, Served, shared_server, vllm_serve
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(400)]
@@ -51,7 +57,7 @@ def replicas_of(engine: VllmServerEngine) -> list[server_engine.Replica]:
 
 
 def engine_for(
-    model: Path, *servers: str, slots: int = 8, max_length: int = LONGEST, seed: int = 0
+    model: Path, *servers: str, slots: int = 8, max_length: int = LONGEST, seed: int = 0, progress_s: float = 300
 ) -> VllmServerEngine:
     return VllmServerEngine(
         servers,
@@ -62,6 +68,7 @@ def engine_for(
         end_tokens=(),
         kv_policy="recompute",
         seed=seed,
+        stream=StreamSection(progress_s=progress_s),
     )
 
 
@@ -139,14 +146,45 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
         assert sorted(completion.finish for completion in completions.values()) == ["error"] * 4 + ["length"] * 4
         assert all(len(completion.tokens) and relay.url in completion.error for completion in lost)
         assert engine.generated_tokens == sum(len(completion.tokens) for completion in completions.values())
-        while len(engine._replicas) == 2:
-            run(engine, requests_for(random_prompts(2)))
         assert f"the server {relay.url} is not to be reached" in caplog.text
-        assert "the producer goes on with 1 other servers" in caplog.text
+        assert "it is left out until it is well" in caplog.text
         engine.load_weights(model / "model.safetensors", 1)
         assert run(engine, requests_for(random_prompts(1)))[0].spans == ((1, 0, 12),)
     finally:
         engine.close()
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("alone", [False, True])
+def test_a_server_that_answers_503_is_left_out_and_taken_back_with_the_newest_weights(
+    model: Path, tmp_path: Path, alone: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    url, other = shared_server(model).url, save_tiny_model(tmp_path / "other", "one-head", seed=1)
+    proxy = Relay(url)
+    engine = engine_for(model, proxy.url, *[url] * (not alone))
+    try:
+        engine.load_weights(model / "model.safetensors", 1)
+        proxy.unavailable = True
+        while "status 503" not in caplog.text:
+            run(engine, requests_for(random_prompts(1))) if not alone else time.sleep(0.05)
+        engine.load_weights(other / "model.safetensors", 2)
+        assert len(engine.score(random_prompts(1)[0])) == (not alone)
+        if not alone:
+            assert {done.spans for done in run(engine, requests_for(random_prompts(4))).values()} == {((2, 0, 12),)}
+        assert not engine.wants_weights
+        proxy.unavailable = False
+        while not engine.wants_weights:
+            time.sleep(0.05)
+        engine.load_weights(other / "model.safetensors", 2)
+        assert f"the server {proxy.url} is well again" in caplog.text
+        assert len(engine.score(random_prompts(1)[0])) == 1 + (not alone)
+        requests = requests_for(random_prompts(4))
+        for done in run(engine, requests).values():
+            assert done.spans == ((2, 0, 12),)
+            assert abs(done.logprobs - full_forward_logprobs(other, requests[done.id], done.tokens)).max() < 1e-4
+    finally:
+        engine.close()
+        proxy.cut()
 
 
 def test_a_step_ends_although_the_server_is_faster_than_this_thread(
@@ -222,7 +260,7 @@ def test_a_server_that_stands_still_is_named(model: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(server_client, "ANSWER_S", 3.0)
     monkeypatch.setattr(server_engine, "GIVE_UP_S", 2.0)
     served = shared_server(model)
-    engine = engine_for(model, served.url)
+    engine = engine_for(model, served.url, progress_s=2)
     os.killpg(served.process.pid, signal.SIGSTOP)
     try:
         with pytest.raises(ModelError, match=f"the server {served.url} is not to be reached: ReadTimeout"):
@@ -251,8 +289,8 @@ def test_a_server_without_the_routes_for_training_is_refused_with_what_it_lacks(
 def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic: Served) -> None:
     scores = []
     for teacher in (arithmetic.url, str(ARITHMETIC)):
-        overrides = ["--learner.loss=distill", f"--learner.teacher={teacher}", "--learner.teacher_top_k=5"]
-        found = teacher_of(load_config(CONFIG, overrides))
+        given = ["--learner.loss=distill", f"--learner.teacher={teacher}", "--learner.teacher_top_k=5"]
+        found = teacher_of(load_config(CONFIG, given))
         rows = [sample(tokens % 20, 4, i) for i, tokens in enumerate(random_prompts(6, shortest=8))]
         scores.append(list(found.scores(pack(rows, 50))))
     assert len(scores[0]) == len(scores[1]) > 1
@@ -262,32 +300,27 @@ def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic
         assert (served.tokens == local.tokens).float().mean() > 0.95  # but for ties
 
 
-def test_the_whole_stream_learns_through_a_server_and_ends_with_a_sentence_when_it_dies(
+def test_a_run_goes_on_when_its_only_server_is_replaced_and_ends_with_a_sentence_when_it_stays_away(
     arithmetic: Served, tmp_path: Path
 ) -> None:
-    command = [
-        sys.executable,
-        *("-m", "gvm_stream", "run", str(CONFIG), "--plain", "--eval.prompts=8", "--eval.every_steps=0"),
-        *("--producer.engine=vllm-server", f'--producer.servers=["{arithmetic.url}"]', "--producer.slots=32"),
-        *("--allocation.prompts_per_step=8", f"--stream.address={free_address()}", "--metrics.port=0"),
-    ]
-    done = subprocess.run(
-        [*command, f"--run.dir={tmp_path / 'run'}", "--run.steps=3"], capture_output=True, text=True, timeout=200
-    )
-    assert done.returncode == 0, done.stderr[-2000:]
-    report = json.loads((tmp_path / "run" / "report.json").read_text())
-    assert (report["final_version"], report["ledger_conserved"]) == (3, True)
-
-    endless = [*command, f"--run.dir={tmp_path / 'cut'}", "--run.steps=1000000", "--run.restarts=0"]
-    running = subprocess.Popen(endless, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert running.stdout is not None
-    for line in running.stdout:
-        if "batch 2/" in line or "batch 3/" in line or "version 2" in line:
-            break
-    arithmetic.kill()
-    deadline = time.monotonic() + 100
-    rest = running.communicate(timeout=deadline - time.monotonic())[0]
-    assert running.returncode == 1
-    assert f"the server {arithmetic.url} " in rest + "".join(
-        path.read_text() for path in (tmp_path / "cut" / "logs").iterdir()
-    )
+    proxy = Relay(arithmetic.url)
+    settings = {"producer__engine": "vllm-server", "producer__servers": f'["{proxy.url}"]', "producer__slots": "32"}
+    settings |= {"allocation__prompts_per_step": "8", "allocation__max_lag": "0", "eval__prompts": "8"}
+    given = overrides(tmp_path, run__steps="1000000", run__restarts="0", stream__progress_s="60", **settings)
+    with (
+        vllm_serve(ARITHMETIC, tmp_path / "log") as fresh,
+        started(["run", str(CONFIG), "--plain", *given], tmp_path / "out") as running,
+    ):
+        wait_for_status(given, lambda status: status.step >= 2)
+        arithmetic.kill()
+        step = wait_for_status(given, lambda status: True).step
+        proxy.lead_to(fresh.url)
+        wait_for_status(given, lambda status: status.step >= step + 4)
+        fresh.kill()
+        assert running.wait(100) == 1
+    log = (tmp_path / "run" / "logs" / "producer-0.log").read_text()
+    assert f"the server {proxy.url} is well again and is taken back" in log
+    assert "there has been no server for 30 s" in (tmp_path / "out").read_text()
+    content = report(tmp_path)
+    assert content["ledger_conserved"]
+    assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < 1e-4

@@ -48,7 +48,9 @@ def live(row: Row, folder: Path) -> None:
         with processes(row, file, "resumed", end) as forks:
             wait_until(lambda: all(fork.poll() == 0 for fork in forks), forks)
         logs = "".join(log.read_text() for log in folder.glob("*-*.log"))
-        assert not [sign for sign in ("quarantined", "stays in force", "message refused") if sign in logs]
+        assert not [
+            sign for sign in ("quarantined", "stays in force", "message refused", "are fetched") if sign in logs
+        ]
         content = report(folder)
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)
@@ -102,7 +104,7 @@ def processes(row: Row, file: Path, name: str, *overrides: str) -> Iterator[list
     with ExitStack() as stack:
         forks = [
             Fork(file.with_name(f"{name}-allocator.log"), "allocator", *given, *resume),
-            Fork(file.with_name(f"{name}-producer.log"), "producer", *given, "--name=producer-0"),
+            Fork(file.with_name(f"{name}-producer.log"), "producer", *given, "--name=producer-0", hidden=unseen(file)),
             *(
                 Fork(file.with_name(f"{name}-rank{rank}.log"), "learner", *given, *resume, RANK=rank, **group)
                 for rank in range(row.ranks)
@@ -128,9 +130,17 @@ def server(file: Path) -> Iterator[None]:
         if value
     ]
     log = file.with_name("server.log")
-    with Fork(log, *flags, module="tests.support.forking_vllm", VLLM_SERVER_DEV_MODE=1) as fork:
+    with Fork(log, *flags, module="tests.support.forking_vllm", hidden=unseen(file), VLLM_SERVER_DEV_MODE=1) as fork:
         wait_until(lambda: log.exists() and "Application startup complete" in log.read_text(), [fork])
         yield
+
+
+def unseen(file: Path) -> list[Path]:
+    """Return the folders that a host has for itself, if weights are served: the learner's, and its own cache."""
+    config = load_config(file)
+    return (
+        [Path(config.run.dir) / "weights", Path(config.producer.weights_cache)] if config.stream.weights_address else []
+    )
 
 
 def wait_until(condition: Callable[[], bool], forks: list[Fork]) -> None:

@@ -44,7 +44,8 @@ class Row(NamedTuple):
     reward: str = "binary"
     """Nor is this. `SHAPED` has its rows."""
     extra: str = "none"
-    """Nor this. With `budget`, a recipe is trained for some epochs and exported. `EXTRA` has its rows."""
+    """Nor this. With `budget`, a recipe is trained for some epochs and exported; with `remote`, producer and server do
+    not see the weights. `EXTRA` has its rows."""
 
     def __str__(self) -> str:
         return "-".join(map(str, self))
@@ -77,6 +78,11 @@ EXTRA = [
     Row("Gemma-3", "bfloat16", "vllm", "lora", ranks=2, extra="budget"),
     Row("gpt-oss", source="environment", extra="budget"),
     Row("Qwen3-MoE", "bfloat16", "vllm-server", extra="own_method"),
+    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, extra="remote"),
+    Row("Gemma-3", "bfloat16", "vllm-server", extra="remote"),
+    Row("Qwen2", "bfloat16", "vllm", extra="offload"),
+    Row("Mistral", "bfloat16", weights="lora", ranks=2, extra="offload"),
+    Row("Qwen3", "bfloat16", "vllm", ranks=2, extra="compile"),
 ]
 
 
@@ -150,6 +156,13 @@ def write_config(row: Row, folder: Path) -> Path:
         remax = ROOT / "examples" / "own_remax.py"
         config["run"]["methods"], config["learner"]["advantage"] = [f"{remax}:GreedyResponse"], f"{remax}:Remax"
         config["eval"]["temperature"] = 0
+    if row.extra == "remote":
+        config["stream"]["weights_address"] = free_address()
+        config["producer"]["weights_cache"] = str(folder / "cache")
+    if row.extra == "offload":
+        config["learner"] |= {"offload_state": True, "offload_activations": True, "attention": "eager"}
+    if row.extra == "compile":
+        config["learner"] |= {"compile": True, "reduce_gradients": "step"}
     if row.source == "data":
         config["data"]["train"] = str(ROOT / "examples" / "arithmetic" / "heldout.jsonl")
         (folder / "parity.py").write_text(inspect.getsource(parity))

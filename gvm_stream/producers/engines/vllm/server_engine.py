@@ -216,6 +216,9 @@ class VllmServerEngine(QueuedEngine):
             self._end_requests_of(replica)
         with ThreadPoolExecutor(len(self._replicas)) as threads:
             errors = list(threads.map(partial(self._update, info, version), replicas))
+        for number, replica in enumerate(replicas if info and len(replicas) > 1 else ()):
+            if isinstance(errors[number], WeightsError):  # alone, in case two addresses lead to one server
+                errors[number] = self._update(info, version, replica)
         if well and all(errors) and all(isinstance(error, WeightsError) for error in errors[: len(well)]):
             for replica in replicas[len(well) :]:
                 replica.tried_at = time.monotonic()

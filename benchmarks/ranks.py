@@ -1,0 +1,91 @@
+"""Kills a rank of a learner on two ranks, again and again, and counts how often the run goes on.
+
+The run is the arithmetic example's, with the real processes. Ranks 0 and 1 take turns, and die at a random moment of a
+batch. `run` and `learner` are gvm-stream's own commands; `torchrun` has `--max-restarts`, as in the deployment files.
+
+    python -m benchmarks.ranks --json [--kills 10] [--ways run learner torchrun]
+"""
+
+from __future__ import annotations
+
+import random
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from benchmarks.report import finish, machine, parser, say
+from tests.support import stream_processes as processes
+
+WAYS = ("run", "learner", "torchrun")
+
+
+def ranks_of(pid: int) -> dict[int, int]:
+    """Return the process ids of the ranks below a process, by rank."""
+    found: dict[int, int] = {}
+    for child in processes.descendants(pid):
+        with suppress(OSError):
+            for variable in Path(f"/proc/{child}/environ").read_text().split("\0"):
+                if variable.startswith("RANK="):
+                    found.setdefault(int(variable.removeprefix("RANK=")), child)
+    return found
+
+
+def trials(way: str, kills: int, folder: Path) -> dict[str, Any]:
+    settings = {"allocation__prompts_per_step": "8", "learner__checkpoint_every": "3", "eval__prompts": "8"}
+    given = processes.overrides(folder, run__steps="1000000", run__restarts=str(kills), learner__ranks="2", **settings)
+    common, moments, seconds = [str(processes.CONFIG), *given], random.Random(0), []
+    with ExitStack() as stack:
+
+        def start(verb: str, *more: str, wrapper: tuple[str, ...] = ()) -> subprocess.Popen[bytes]:
+            return stack.enter_context(processes.started([verb, *common, *more], folder / f"{verb}.log", wrapper))
+
+        if way == "run":
+            head = parent = start("run", "--plain")
+        else:
+            head, _ = start("allocator"), start("producer")
+            torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+            wrapper = (*torchrun, f"--max-restarts={kills}", "--no-python") if way == "torchrun" else ()
+            parent = start("learner", wrapper=wrapper)
+        processes.wait_for_status(given, lambda status: status.step >= 4)
+        for number in range(kills):
+            time.sleep(moments.uniform(0, 0.5))
+            ranks, killed_at = ranks_of(parent.pid), time.monotonic()
+            processes.kill(ranks[number % 2])
+            assert not processes.gone_within(list(ranks.values()), 60), "a rank has outlived the other"
+            step = processes.wait_for_status(given, lambda status: True).step
+            processes.wait_for_status(given, lambda status, step=step: status.step >= step + 2)  # type: ignore[misc]
+            seconds.append(time.monotonic() - killed_at)
+            say(f"{way}: rank {number % 2} killed in batch {step}, training again after {seconds[-1]:.0f} s")
+        head.send_signal(signal.SIGTERM)
+        head.wait(processes.TIMEOUT_S)
+    report = processes.report(folder)
+    processes.assert_account_sums(report)
+    assert [row["step"] for row in report["history"]["steps"]] == list(range(report["steps"]))
+    return {
+        "came_back": len(seconds),
+        "seconds": seconds,
+        "batches": report["steps"],
+        "rollouts_lost": report["attempts"].get("lost", 0) + report["faults"].get("lost_batches", 0),
+        "outcome": report["outcome"],
+    }
+
+
+def main() -> None:
+    arguments = parser(__doc__)
+    arguments.add_argument("--kills", type=int, default=10)
+    arguments.add_argument("--ways", nargs="+", choices=WAYS, default=WAYS)
+    options = arguments.parse_args()
+    ways = {}
+    for way in options.ways:
+        with tempfile.TemporaryDirectory() as folder:
+            ways[way] = trials(way, options.kills, Path(folder))
+    finish({"benchmark": "ranks", "machine": machine(), "kills": options.kills, "ways": ways}, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,69 @@
+"""Starts the learner's ranks on this machine, with the launcher of torchrun, and again if one of them is killed."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import uuid
+from collections.abc import Sequence
+
+from gvm_stream.commands.placement import learner_ranks, visible_gpus
+from gvm_stream.config import Config
+from gvm_stream.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+SHUTDOWN_S = 540
+"""Seconds that the ranks have after a signal, to save a checkpoint."""
+
+
+def ranks_to_start(config: Config) -> int:
+    """Return the number of processes that the learner needs here: 1 if it is this one. Raise ConfigError if torchrun
+    has started another number than `learner.ranks`, or if the GPUs are too few."""
+    wanted = config.learner.ranks
+    if "WORLD_SIZE" in os.environ:
+        started = int(os.environ.get("LOCAL_WORLD_SIZE", wanted))
+        if wanted not in (0, started):
+            raise ConfigError(f"learner.ranks = {wanted}, and torchrun has started {started} here; expected that, or 0")
+        return 1
+    gpus = visible_gpus() if config.learner.device.startswith("cuda") else []
+    return learner_ranks(config, gpus) if gpus else wanted or 1
+
+
+def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
+    """Run `gvm-stream ARGUMENTS` as `ranks` processes and return their exit status. After a kill they continue from the
+    last checkpoint, `run.restarts` times; then this process ends by the same signal, as a single rank would."""
+    from torch.distributed.elastic.multiprocessing import SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
+    logging.getLogger("torch.distributed").setLevel(logging.CRITICAL)  # the ranks say why they end
+    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(SHUTDOWN_S))
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    os.environ.setdefault("OMP_NUM_THREADS", str(config.learner.threads))
+    words = [word.replace("$", "$$") for word in arguments]  # the launcher takes them for templates
+    killed = 0
+    for restart in range(config.run.restarts + 1):
+        if restart:
+            log.warning("a rank was killed by signal %d; all are started again from the last checkpoint", killed)
+        here = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
+        settings = LaunchConfig(1, 1, ranks, run_id=uuid.uuid4().hex, max_restarts=0, **here)  # type: ignore[arg-type]
+        try:
+            elastic_launch(settings, sys.executable)("-m", "gvm_stream", *words, *["--resume"] * bool(restart))
+        except SignalException:
+            return 0
+        except ChildFailedError as error:
+            since = error.get_first_failure()[1].timestamp
+            statuses = [failure.exitcode for failure in error.failures.values() if failure.timestamp <= since + 1]
+            causes = [status for status in statuses if status != -signal.SIGTERM] or statuses  # the launcher sends it
+            if min(causes) > 0:
+                return max(causes)
+            killed = -min(causes)
+        else:
+            return 0
+    if killed != signal.SIGKILL:
+        signal.signal(killed, signal.SIG_DFL)
+    signal.raise_signal(killed)
+    return 1

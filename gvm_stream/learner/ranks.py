@@ -1,0 +1,178 @@
+"""The processes of the learner: how they find each other, exchange small messages, and end together.
+
+`torchrun` starts the processes. Without it there is one rank, and the functions here have nothing to do.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import secrets
+import select
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed.rendezvous import rendezvous
+
+from gvm_stream.errors import GvmStreamError, StreamError
+
+T = TypeVar("T")
+
+FOREVER = timedelta(days=365)
+"""Time-out of messages between ranks, since rank 0 may wait for a batch for any length of time. No shorter one is
+needed: a rank that ends closes its connections, which ends the others."""
+ENDING_MS = 2000
+"""Time in milliseconds to wait for the end of a process whose connections have closed. It ends a moment after them."""
+STUCK_S = 10.0
+"""Seconds after which a rank is ended that has not noticed the death of another, as happens inside NCCL."""
+_FAILURE = "gvm_stream_failure"
+_PR_SET_PDEATHSIG = 1
+
+
+class Ranks:
+    """The processes of the learner, as seen from one of them."""
+
+    def __init__(
+        self, rank: int = 0, size: int = 1, talk: dist.ProcessGroup | None = None, save: dist.ProcessGroup | None = None
+    ) -> None:
+        self.rank, self.size = rank, size
+        self.talk = talk
+        """Process group for small messages between the main threads."""
+        self.save = save
+        """Process group for the threads that write checkpoints."""
+
+    @property
+    def first(self) -> bool:
+        return self.rank == 0
+
+    @property
+    def sharded(self) -> bool:
+        """Whether models are under FSDP, which a single rank needs for offloading only."""
+        return self.size > 1 or self.talk is not None
+
+    def share(self, value: T) -> T:
+        """Return the value of rank 0 on every rank."""
+        if self.size == 1:
+            return value
+        values = [value]
+        dist.broadcast_object_list(values, src=0, group=self.talk)
+        return values[0]
+
+    def gather(self, value: T) -> list[T]:
+        """Return the values of all ranks, in order of rank, on every rank."""
+        if self.size == 1:
+            return [value]
+        values = [value] * self.size
+        dist.all_gather_object(values, value, group=self.talk)
+        return values
+
+
+@contextmanager
+def join_ranks(device: str, *, sharded: bool = False) -> Iterator[Ranks]:
+    """Connect to the other ranks, if torchrun has started this process. `device` is that of torch. With `sharded`, a
+    single rank gets process groups, too.
+
+    The first rank that fails writes its reason to the store of torchrun. The others end with StreamError and that
+    reason. If a rank was killed, another rank on its host writes the reason.
+    """
+    if int(os.environ.get("WORLD_SIZE", "1")) == 1:
+        yield _groups(device, torch.device(device).index or 0, dist.HashStore(), 0, 1) if sharded else Ranks()
+        if sharded:
+            dist.destroy_process_group()
+        return
+    if "TORCHELASTIC_RUN_ID" in os.environ:  # if torchrun is killed, its ranks must not train beside their successors
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    shared, rank, size = next(rendezvous("env://"))
+    store = dist.PrefixStore(_attempt(shared, rank, size), shared)
+    ranks = _groups(device, int(os.environ.get("LOCAL_RANK", "0")), store, rank, size)
+    neighbours = _watch(ranks)
+    try:
+        with _unless_stuck(neighbours, store.clone()):
+            yield ranks
+    except Exception as error:
+        # torch reports the end of another rank as a RuntimeError like many others, so look at the processes.
+        gone = _ended(neighbours, 0 if isinstance(error, GvmStreamError) else ENDING_MS)
+        mine = _gone(gone[0]) if gone else f"rank {rank}: {error}"
+        first = store.compare_set(_FAILURE, "", mine).decode()
+        if first == mine and not gone:
+            raise
+        raise StreamError(f"the learner ends because of {first}") from error
+    store.set(f"done/{rank}", "")
+    dist.destroy_process_group()
+
+
+def _groups(device: str, gpu: int, store: dist.Store, rank: int, size: int) -> Ranks:
+    if on_gpu := device.startswith("cuda"):
+        torch.cuda.set_device(gpu)
+    dist.init_process_group("cuda:nccl,cpu:gloo" if on_gpu else "gloo", store=store, rank=rank, world_size=size)
+    talk, save = (dist.new_group(backend="gloo", timeout=FOREVER) for _ in range(2))
+    return Ranks(rank, size, talk, save)
+
+
+def _attempt(store: dist.Store, rank: int, size: int) -> str:
+    """Return a word that these ranks share, and that none before them had.
+
+    torchrun keeps its store over restarts, with the addresses of dead processes, and its count of restarts differs
+    between hosts (pytorch/pytorch#135712). So every rank asks under a new word of its own, and rank 0 answers all
+    questions, also those of the dead, until every rank has confirmed the answer.
+    """
+    own, queue = secrets.token_hex(8), "gvm_stream_attempt"
+    if rank:
+        store.queue_push(queue, own)
+        word = store.get(own).decode()
+        store.queue_push(queue, word)
+        return word
+    for _ in range(size - 1):
+        while (asked := store.queue_pop(queue).decode()) != own:
+            store.set(asked, own)
+    return own
+
+
+def _watch(ranks: Ranks) -> dict[int, int]:
+    """Map a descriptor of each other process on this host, readable once that has ended, to its rank."""
+    host = os.environ["GROUP_RANK"]
+    places = ranks.gather((host, os.getpid()))
+    return {os.pidfd_open(pid): rank for rank, (at, pid) in enumerate(places) if at == host and rank != ranks.rank}
+
+
+def _ended(neighbours: dict[int, int], timeout_ms: int) -> list[int]:
+    poller = select.poll()
+    for descriptor in neighbours:
+        poller.register(descriptor, select.POLLIN)
+    return sorted(neighbours[descriptor] for descriptor, _ in poller.poll(timeout_ms))
+
+
+@contextmanager
+def _unless_stuck(neighbours: dict[int, int], store: dist.Store) -> Iterator[None]:
+    """End this process if the block still runs `STUCK_S` after a neighbour has ended without finishing its own."""
+    over, left = os.eventfd(0), threading.Event()
+
+    def watch() -> None:
+        living = neighbours | {over: -1}
+        while (ended := _ended(living, -1)[0]) >= 0 and not left.wait(STUCK_S):
+            if not store.check([f"done/{ended}"]):
+                first = store.compare_set(_FAILURE, "", _gone(ended)).decode()
+                sys.stderr.write(f"error: the learner ends because of {first}\n")
+                os._exit(StreamError.exit_status)
+            living = {descriptor: rank for descriptor, rank in living.items() if rank != ended}
+
+    thread = threading.Thread(target=watch, name="neighbours")
+    thread.start()
+    try:
+        yield
+    finally:
+        left.set()
+        os.eventfd_write(over, 1)
+        thread.join()
+        os.close(over)
+
+
+def _gone(rank: int) -> str:
+    return f"rank {rank}, which is gone (killed or crashed)"

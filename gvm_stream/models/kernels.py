@@ -1,0 +1,37 @@
+"""Chooses how a model computes: its kernel for attention, and compiled layers."""
+
+from __future__ import annotations
+
+from transformers import PreTrainedModel
+from transformers.modeling_layers import GradientCheckpointingLayer
+
+from gvm_stream.errors import ConfigError
+from gvm_stream.models.loading import first_line, text_model
+
+
+def set_attention(model: PreTrainedModel, name: str) -> None:
+    """Have the text model use the kernel `name` of transformers. Raise ConfigError if it cannot, or would compute
+    something else with it."""
+    if name == "auto":
+        return
+    where, text = f'learner.attention = "{name}" is not for {type(model).__name__}', model.config.get_text_config()
+    if name == "sdpa" and getattr(text, "attn_logit_softcapping", None):
+        raise ConfigError(
+            f'{where}: it would leave out the cap on the logits of attention; expected another, or "auto"'
+        )
+    try:
+        model.set_attn_implementation(name if text is model.config else {"text_config": name})
+    except (ValueError, ImportError, KeyError) as error:
+        raise ConfigError(f"{where} here: {first_line(error)}") from error
+    if text._attn_implementation != name:
+        raise ConfigError(f'{where} here: transformers takes "{text._attn_implementation}" in its place')
+
+
+def compile_layers(model: PreTrainedModel) -> None:
+    """Compile each decoder layer when it first runs. Layers that are alike share their code, for all shapes. Raise
+    ConfigError if the model has no such layers."""
+    layers = [module for module in text_model(model).modules() if isinstance(module, GradientCheckpointingLayer)]
+    if not layers:
+        raise ConfigError(f"learner.compile = true is of no use to {type(model).__name__}: it has no decoder layers")
+    for layer in layers:
+        layer.compile(dynamic=True)  # type: ignore[no-untyped-call]
