@@ -117,6 +117,7 @@ def _parser() -> argparse.ArgumentParser:
         add_config_argument(verb)
         if name == "producer":
             verb.add_argument("--name", default="", help="name of this producer (default: host and process id)")
+            verb.add_argument("--restarts", type=int, default=0, metavar="N", help="start it again if it dies, N times")
         else:
             verb.add_argument("--resume", action="store_true", help="continue from the newest checkpoint in run.dir")
         if name == "allocator":
@@ -243,6 +244,13 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _load(config_path(options), overrides)
     _logging(options.name or "producer", "producer", config)
+    if options.restarts < 0:
+        raise ConfigError(f"--restarts {options.restarts}: expected 0 or more")
+    if options.restarts:
+        from gvm_stream.commands.launch import keep_running
+
+        given = [f"--config={config_path(options)}", f"--name={options.name}", *overrides]
+        return keep_running(["producer", *given], options.restarts)
     from gvm_stream.producers.main import main as run_producer
 
     run_producer(config, options.name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -13,6 +14,7 @@ import trio
 from gvm_stream.errors import GvmStreamError
 
 T = TypeVar("T")
+_PR_SET_PDEATHSIG = 1
 
 
 def run_process(main: Callable[[], Awaitable[T]]) -> T:
@@ -25,6 +27,11 @@ def run_process(main: Callable[[], Awaitable[T]]) -> T:
         if ours is None:
             raise
         raise ours from group
+
+
+def end_with_parent(number: signal.Signals) -> None:
+    """Have Linux send this process the signal `number` when its parent ends."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
 
 
 def leaf_error(group: BaseExceptionGroup[BaseException]) -> GvmStreamError | None:

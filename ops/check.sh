@@ -38,7 +38,7 @@ for script in ("setup", "run"):  # for shellcheck
 PY
 
 say 'shell'
-shellcheck ops/*.sh ops/slurm/*.sbatch "$scratch"/skypilot-*.sh
+shellcheck ops/*.sh benchmarks/*.sh ops/slurm/*.sbatch "$scratch"/skypilot-*.sh
 
 say 'systemd'
 for unit in ops/systemd/*.service; do # the programs are not installed here
@@ -48,6 +48,13 @@ done
 systemd-analyze verify --man=no --recursive-errors=no \
     "$scratch"/gvm-stream-{allocator,learner}.service "$scratch/gvm-stream-producer@4.service" 2>&1 | tee "$scratch/systemd"
 [[ ! -s $scratch/systemd ]]
+
+say 'extras for GPUs'
+extras=(--extra={vllm,vllm-server,environments,lora,reasoning-gym,gpu-metrics})
+for constraints in /dev/null constraints-gpu.txt; do # resolved, not installed
+    "$tools/bin/uv" pip compile --quiet --no-annotate --python "$tools/bin/python" -c "$constraints" "${extras[@]}" \
+        pyproject.toml | grep -E '^(vllm|torch|verifiers)==' | xargs
+done
 
 say 'prometheus'
 promtool check config ops/prometheus/prometheus.yml

@@ -1,17 +1,20 @@
-"""Starts the learner's ranks on this machine, with the launcher of torchrun, and again if one of them is killed."""
+"""Starts the processes behind one command, and again if they die: the learner's ranks, or a producer."""
 
 from __future__ import annotations
 
 import logging
 import os
 import signal
+import subprocess
 import sys
 import uuid
 from collections.abc import Sequence
+from functools import partial
 
 from gvm_stream.commands.placement import learner_ranks, visible_gpus
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
+from gvm_stream.process import end_with_parent
 
 log = logging.getLogger(__name__)
 
@@ -33,8 +36,9 @@ def ranks_to_start(config: Config) -> int:
 
 
 def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
-    """Run `gvm-stream ARGUMENTS` as `ranks` processes and return their exit status. After a kill they continue from the
-    last checkpoint, `run.restarts` times; then this process ends by the same signal, as a single rank would."""
+    """Run `gvm-stream ARGUMENTS` as `ranks` processes, with the launcher of torchrun, and return their exit status.
+    After a kill they continue from the last checkpoint, `run.restarts` times; then this process ends by the same
+    signal, as a single rank would."""
     from torch.distributed.elastic.multiprocessing import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.launcher.api import LaunchConfig, elastic_launch
@@ -67,3 +71,26 @@ def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
         signal.signal(killed, signal.SIG_DFL)
     signal.raise_signal(killed)
     return 1
+
+
+def keep_running(arguments: Sequence[str], restarts: int) -> int:
+    """Run `gvm-stream ARGUMENTS` until it ends well, with a wrong configuration or after a signal, and at most
+    `restarts` times again. Return its last exit status."""
+    child: subprocess.Popen[bytes] | None = None
+
+    def stop(number: int, frame: object) -> None:
+        nonlocal restarts
+        restarts = 0
+        if child:
+            child.send_signal(number)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stop)
+    while True:
+        command, prepare = [sys.executable, "-m", "gvm_stream", *arguments], partial(end_with_parent, signal.SIGTERM)
+        child = subprocess.Popen(command, start_new_session=True, preexec_fn=prepare)  # Ctrl-C reaches it once
+        status = child.wait()
+        if status in (0, ConfigError.exit_status) or not restarts:
+            return status if status >= 0 else 128 - status
+        restarts -= 1
+        log.warning("the process ended with status %d and is started again; %d restarts are left", status, restarts)

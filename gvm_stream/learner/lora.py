@@ -87,4 +87,5 @@ def save_adapter(model: PreTrainedModel, folder: Path, weights: dict[str, Tensor
 
 def adapter_file(model: PreTrainedModel, weights: dict[str, Tensor]) -> bytes:
     """Return the adapter with these weights as one file, for `weights.merger`."""
-    return save(weights, {CONFIG: json.dumps(model.peft_config[NAME].to_dict(), default=sorted)})
+    config: Any = model.peft_config[NAME]
+    return save(weights, {CONFIG: json.dumps(config.to_dict(), default=sorted)})

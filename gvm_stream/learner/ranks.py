@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import secrets
 import select
@@ -19,9 +18,11 @@ from typing import TypeVar
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import HashStore, PrefixStore, Store
 from torch.distributed.rendezvous import rendezvous
 
 from gvm_stream.errors import GvmStreamError, StreamError
+from gvm_stream.process import end_with_parent
 
 T = TypeVar("T")
 
@@ -33,7 +34,6 @@ ENDING_MS = 2000
 STUCK_S = 10.0
 """Seconds after which a rank is ended that has not noticed the death of another, as happens inside NCCL."""
 _FAILURE = "gvm_stream_failure"
-_PR_SET_PDEATHSIG = 1
 
 
 class Ranks:
@@ -83,18 +83,18 @@ def join_ranks(device: str, *, sharded: bool = False) -> Iterator[Ranks]:
     reason. If a rank was killed, another rank on its host writes the reason.
     """
     if int(os.environ.get("WORLD_SIZE", "1")) == 1:
-        yield _groups(device, torch.device(device).index or 0, dist.HashStore(), 0, 1) if sharded else Ranks()
+        yield _groups(device, torch.device(device).index or 0, HashStore(), 0, 1) if sharded else Ranks()
         if sharded:
             dist.destroy_process_group()
         return
     if "TORCHELASTIC_RUN_ID" in os.environ:  # if torchrun is killed, its ranks must not train beside their successors
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        end_with_parent(signal.SIGKILL)
     shared, rank, size = next(rendezvous("env://"))
-    store = dist.PrefixStore(_attempt(shared, rank, size), shared)
+    store = PrefixStore(_attempt(shared, rank, size), shared)
     ranks = _groups(device, int(os.environ.get("LOCAL_RANK", "0")), store, rank, size)
     neighbours = _watch(ranks)
     try:
-        with _unless_stuck(neighbours, store.clone()):
+        with _unless_stuck(neighbours, store.clone()):  # type: ignore[attr-defined]
             yield ranks
     except Exception as error:
         # torch reports the end of another rank as a RuntimeError like many others, so look at the processes.
@@ -108,7 +108,7 @@ def join_ranks(device: str, *, sharded: bool = False) -> Iterator[Ranks]:
     dist.destroy_process_group()
 
 
-def _groups(device: str, gpu: int, store: dist.Store, rank: int, size: int) -> Ranks:
+def _groups(device: str, gpu: int, store: Store, rank: int, size: int) -> Ranks:
     if on_gpu := device.startswith("cuda"):
         torch.cuda.set_device(gpu)
     dist.init_process_group("cuda:nccl,cpu:gloo" if on_gpu else "gloo", store=store, rank=rank, world_size=size)
@@ -116,7 +116,7 @@ def _groups(device: str, gpu: int, store: dist.Store, rank: int, size: int) -> R
     return Ranks(rank, size, talk, save)
 
 
-def _attempt(store: dist.Store, rank: int, size: int) -> str:
+def _attempt(store: Store, rank: int, size: int) -> str:
     """Return a word that these ranks share, and that none before them had.
 
     torchrun keeps its store over restarts, with the addresses of dead processes, and its count of restarts differs
@@ -150,7 +150,7 @@ def _ended(neighbours: dict[int, int], timeout_ms: int) -> list[int]:
 
 
 @contextmanager
-def _unless_stuck(neighbours: dict[int, int], store: dist.Store) -> Iterator[None]:
+def _unless_stuck(neighbours: dict[int, int], store: Store) -> Iterator[None]:
     """End this process if the block still runs `STUCK_S` after a neighbour has ended without finishing its own."""
     over, left = os.eventfd(0), threading.Event()
 

@@ -146,7 +146,7 @@ def _own_method(path: str) -> type[Method]:
     for name, part in vars(kind).items():
         for hook in get_close_matches(name, hooks, 1, 0.9) if isfunction(part) and name[0] != "_" else ():
             base, expected = hooks[hook], signature(getattr(hooks[hook], hook))
-            if hook != name or not issubclass(kind, base) or not _takes(part, len(expected.parameters)):
+            if hook != name or base not in kind.__mro__ or not _takes(part, len(expected.parameters)):
                 wanted = f"{hook}({', '.join(expected.parameters)}) of a {base.__name__}"
                 raise ValueError(f'run.methods: "{path}" has {name}{signature(part)}, expected {wanted}')
     return kind

@@ -34,4 +34,4 @@ def compile_layers(model: PreTrainedModel) -> None:
     if not layers:
         raise ConfigError(f"learner.compile = true is of no use to {type(model).__name__}: it has no decoder layers")
     for layer in layers:
-        layer.compile(dynamic=True)  # type: ignore[no-untyped-call]
+        layer.compile(dynamic=True)

@@ -50,14 +50,14 @@ def answer(folder: Path, request: ChunkRequest) -> Message:
         return ChunkRefused(version=version, reason=f"they are not there any more ({error})")
 
 
-@cached(LRUCache(CACHE_BYTES, lambda delta: 1024 + len(delta or b"")), condition=threading.Condition())
-def _delta(folder: Path, base: int, version: int, offset: int) -> bytes | None:
-    """Return a delta, which is computed once however many hosts ask for it, or None if there is none that pays."""
+@cached(LRUCache(CACHE_BYTES, lambda delta: 1024 + len(delta)), condition=threading.Condition())
+def _delta(folder: Path, base: int, version: int, offset: int) -> bytes:
+    """Return a delta, which is computed once however many hosts ask for it, or nothing if there is none that pays."""
     try:
         old = read_chunk(published_path(folder, base), offset)
     except FileNotFoundError:
-        return None
-    return encode_delta(old, read_chunk(published_path(folder, version), offset))
+        return b""
+    return encode_delta(old, read_chunk(published_path(folder, version), offset)) or b""
 
 
 async def serve(folder: Path, socket: ZmqSocket) -> None:

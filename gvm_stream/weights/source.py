@@ -66,8 +66,9 @@ class CachedSource(WeightsSource):
         self._cache: HostCache | None = None
 
     def close(self) -> None:
-        for part in filter(None, (self._merger, self._cache)):
-            part.close()
+        for part in (self._merger, self._cache):
+            if part:
+                part.close()
         self._cache = None
 
     @asynccontextmanager

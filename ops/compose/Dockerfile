@@ -10,10 +10,11 @@ RUN apt-get update \
 RUN useradd --create-home --uid 1000 gvm && install -d -o gvm -g gvm /runs /home/gvm/.cache
 
 WORKDIR /app
-COPY pyproject.toml README.md ./
+COPY pyproject.toml README.md constraints-gpu.txt ./
 COPY gvm_stream gvm_stream
 COPY examples examples
-RUN pip install --no-cache-dir '.[reasoning-gym,vllm]'
+# Without nvcc, vLLM uses FlashInfer only if its kernels are there compiled.
+RUN pip install --no-cache-dir -c constraints-gpu.txt '.[reasoning-gym,vllm]' && vllm download-kernels
 
 USER gvm
 EXPOSE 5710 5711 9400

@@ -1,4 +1,4 @@
-# Only what belongs to the run reaches the allocator and the weights; Prometheus, in any namespace, reaches metrics.
+# Only what belongs to the run reaches its processes; Prometheus, in any namespace, reaches metrics.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -13,9 +13,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/part-of: gvm-stream
-      ports:
-        - {port: 5710}
-        - {port: 5711}
+      # On all ports: beside 5710 and 5711, NCCL and the ranks of a learner on several nodes take any that is free.
     - from:
         - namespaceSelector: {}
       ports:

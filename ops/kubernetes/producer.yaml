@@ -78,7 +78,7 @@ spec:
             - {name: secret, mountPath: /secret, readOnly: true}
             - {name: keys, mountPath: /keys, readOnly: true}
             - {name: cache, mountPath: /home/gvm/.cache}
-            - {name: tmp, mountPath: /tmp} # copies of the learner's weights, too
+            - {name: tmp, mountPath: /tmp} # fetched weights, too; a hostPath would share them on a node
             - {name: shared-memory, mountPath: /dev/shm}
       volumes:
         - name: run-file

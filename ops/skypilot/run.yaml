@@ -16,8 +16,10 @@ envs:
   LEARNER_GPUS: "4"
 
 setup: |
-  python3 -m venv ~/venv
-  ~/venv/bin/pip install --quiet '.[reasoning-gym,vllm]'
+  python3 -m pip install --quiet --target ~/uv uv
+  ~/uv/bin/uv venv --allow-existing --python 3.12 ~/venv # that of the image may be 3.10
+  ~/uv/bin/uv pip install --quiet --python ~/venv -c constraints-gpu.txt '.[reasoning-gym,vllm]'
+  ~/venv/bin/vllm download-kernels
 
 run: |
   export PATH=~/venv/bin:$PATH OMP_NUM_THREADS=1
@@ -27,10 +29,13 @@ run: |
   allocator=$!
   CUDA_VISIBLE_DEVICES=$(seq -s, 0 $((LEARNER_GPUS - 1))) torchrun --standalone --nproc-per-node="$LEARNER_GPUS" \
     --max-restarts=10 --shutdown-timeout=540 -m gvm_stream.learner "$RUN_FILE" --resume "$run_dir" &
+  learner=$!
   for gpu in $(seq "$LEARNER_GPUS" 7); do
-    CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" "$run_dir" &
+    CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" --restarts 10 "$run_dir" &
   done
   wait "$allocator"
   status=$?
+  timeout 120 tail --pid="$learner" -f /dev/null
+  jobs -p | xargs -r kill 2>/dev/null
   wait
   exit "$status"

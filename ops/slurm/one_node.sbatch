@@ -17,8 +17,8 @@ set -euo pipefail
 
 : "${RUN_FILE:?path of the configuration}"
 : "${LEARNER_GPUS:=4}"
+: "${PRODUCERS:=$((${SLURM_GPUS_ON_NODE:-8} - LEARNER_GPUS))}"
 export OMP_NUM_THREADS=1
-gpus=8
 
 gvm-stream doctor --config "$RUN_FILE"
 
@@ -30,17 +30,22 @@ allocator=$!
 learner_gpus=$(seq -s, 0 $((LEARNER_GPUS - 1)))
 CUDA_VISIBLE_DEVICES=$learner_gpus torchrun --standalone --nproc-per-node="$LEARNER_GPUS" --max-restarts=10 \
     --shutdown-timeout=540 -m gvm_stream.learner "$RUN_FILE" --resume &
-for ((gpu = LEARNER_GPUS; gpu < gpus; gpu++)); do
-    CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" &
+learner=$!
+for ((gpu = LEARNER_GPUS; gpu < LEARNER_GPUS + PRODUCERS; gpu++)); do
+    CUDA_VISIBLE_DEVICES=$gpu gvm-stream producer --config "$RUN_FILE" --name "gpu-$gpu" --restarts 10 &
 done
 
 status=0
 wait "$allocator" || status=$?
 if [[ $again ]]; then
     wait "$allocator" || true # the first wait ended with the signal
-    wait
+fi
+# After the end of a run the learner needs a moment; whatever is left then would wait for the allocator in vain.
+timeout 120 tail --pid="$learner" -f /dev/null || true
+jobs -p | xargs -r kill 2>/dev/null || true
+wait
+if [[ $again ]]; then
     scontrol requeue "$SLURM_JOB_ID"
     exit 0
 fi
-wait
 exit "$status"

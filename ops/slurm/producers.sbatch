@@ -20,4 +20,4 @@ set -euo pipefail
 export OMP_NUM_THREADS=1
 
 exec gvm-stream producer --config "$RUN_FILE" --name "array-$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID" \
-    "--stream.address=tcp://$ALLOCATOR:5710" "--stream.keys=$KEYS" --metrics.host=0.0.0.0
+    --restarts 10 "--stream.address=tcp://$ALLOCATOR:5710" "--stream.keys=$KEYS" --metrics.host=0.0.0.0

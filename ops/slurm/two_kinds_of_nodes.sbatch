@@ -24,6 +24,7 @@ set -euo pipefail
 
 : "${RUN_FILE:?path of the configuration}"
 : "${KEYS:?folder made by gvm-stream keys create}"
+: "${LEARNER_GPUS:=8}" "${PRODUCERS:=8}" # on each node of their part
 export OMP_NUM_THREADS=1
 
 # The batch script runs on the first node of the first part: allocator and rank 0 are here.
@@ -44,19 +45,25 @@ gvm-stream allocator --config "$RUN_FILE" --resume "${settings[@]}" &
 allocator=$!
 # srun takes the numbers of tasks, CPUs and GPUs neither from the job nor from the part of it.
 srun --het-group=0 --ntasks-per-node=1 --cpus-per-task=64 --gpus-per-node=8 \
-    torchrun --nnodes="$SLURM_JOB_NUM_NODES_HET_GROUP_0" --nproc-per-node=8 --max-restarts=10 --shutdown-timeout=540 \
-    --rdzv-backend=c10d --rdzv-endpoint="$here:29500" --rdzv-id="$SLURM_JOB_ID" \
+    torchrun --nnodes="$SLURM_JOB_NUM_NODES_HET_GROUP_0" --nproc-per-node="$LEARNER_GPUS" --max-restarts=10 \
+    --shutdown-timeout=540 --rdzv-backend=c10d --rdzv-endpoint="$here:29500" --rdzv-id="$SLURM_JOB_ID" \
     -m gvm_stream.learner "$RUN_FILE" --resume "${settings[@]}" &
-srun --het-group=1 --ntasks-per-node=8 --cpus-per-task=8 --gpus-per-task=1 --kill-on-bad-exit=0 \
-    gvm-stream producer --config "$RUN_FILE" "${settings[@]}" &
+learner=$!
+srun --het-group=1 --ntasks=$((PRODUCERS * ${SLURM_JOB_NUM_NODES_HET_GROUP_1:-1})) --ntasks-per-node="$PRODUCERS" \
+    --cpus-per-task=8 --gpus-per-task=1 --kill-on-bad-exit=0 \
+    gvm-stream producer --config "$RUN_FILE" --restarts 10 "${settings[@]}" &
 
 status=0
 wait "$allocator" || status=$?
 if [[ $again ]]; then
     wait "$allocator" || true # the first wait ended with the signal
-    wait
+fi
+# After the end of a run the learner needs a moment; whatever is left then would wait for the allocator in vain.
+timeout 120 tail --pid="$learner" -f /dev/null || true
+jobs -p | xargs -r kill 2>/dev/null || true
+wait
+if [[ $again ]]; then
     scontrol requeue "$SLURM_JOB_ID"
     exit 0
 fi
-wait
 exit "$status"

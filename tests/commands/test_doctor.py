@@ -99,6 +99,16 @@ def test_what_is_installed_is_what_is_required() -> None:
     assert "with CURVE" in finding.found
 
 
+@pytest.mark.parametrize(
+    ("name", "extras", "result"), [("torch", [], "fail"), ("vllm", ["vllm"], "fail"), ("vllm", [], "ok")]
+)
+def test_versions_are_checked_for_the_commands_and_the_extras_in_use(name, extras, result, monkeypatch) -> None:
+    installed = machine.version
+    monkeypatch.setattr(machine, "version", lambda package: "0.1" if package == name else installed(package))
+    finding = machine.packages(extras)
+    assert (finding.result, "(this is 0.1)" in finding.found) == (result, result == "fail")
+
+
 def test_a_port_in_use_fails(taken: int) -> None:
     finding = network.address("stream.address", f"tcp://127.0.0.1:{taken}")
     assert finding.result == "fail"

@@ -41,7 +41,7 @@ def checks(config: Config | None) -> Mapping[str, Check]:
     sets = (*config.data.train_sets.values(), *config.data.heldout_sets.values()) if config else ()
     runs_programs = config is not None and "code" in (*used_kinds(config.verifier), *(own.verifier for own in sets))
     table: dict[str, Check] = {
-        "packages": machine.packages,
+        "packages": lambda: machine.packages(_extras(config) if config else ()),
         "gpus": lambda: machine.gpus(devices),
         "shared memory": machine.shared_memory,
         "open files": machine.open_files,
@@ -77,6 +77,14 @@ def checks(config: Config | None) -> Mapping[str, Check]:
     if stream.nccl_address:
         table["nccl sender"] = lambda: network.address("stream.nccl_address", stream.nccl_address)
     return table
+
+
+def _extras(config: Config) -> list[str]:
+    """Return the extras that a configuration uses."""
+    engine = config.producer.engine
+    used = {"vllm": engine == "vllm", "vllm-server": engine == "vllm-server", "lora": config.learner.lora_rank}
+    used |= {"environments": config.environment.id, "reasoning-gym": config.data.source == "reasoning_gym"}
+    return [extra for extra, wanted in used.items() if wanted]
 
 
 def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:

@@ -34,22 +34,24 @@ TIME_ERROR = 5
 """Return value of adjtimex for a clock that is not synchronised."""
 
 
-def packages() -> Finding:
-    """Check that all packages that gvm-stream requires are installed, and list the versions of the important ones."""
+def packages(extras: Collection[str] = ()) -> Finding:
+    """Check the packages that the commands require and those of `extras`, and list the versions of the important
+    ones."""
     import zmq
 
     wrong = []
     for requirement in map(Requirement, requires("gvm-stream") or ()):
-        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+        needed = not requirement.marker or requirement.marker.evaluate({"extra": "run"})
+        if needed or any(requirement.marker.evaluate({"extra": extra}) for extra in extras if requirement.marker):
             try:
                 if not requirement.specifier.contains(version(requirement.name), prereleases=True):
-                    wrong.append(f"{requirement} (this is {version(requirement.name)})")
-            except PackageNotFoundError:
-                wrong.append(f"{requirement} (not installed)")
+                    wrong.append(f"{requirement.name}{requirement.specifier} (this is {version(requirement.name)})")
+            except PackageNotFoundError:  # for an extra, the check of its feature says so
+                wrong += [f"{requirement.name}{requirement.specifier} (not installed)"] * needed
     shown = [f"Python {platform.python_version()}", *_versions(), f"libzmq {zmq.zmq_version()}"]
     found = ", ".join(shown) + (" with CURVE" if zmq.has("curve") else " without CURVE")
     if wrong:
-        return Finding("fail", f"{found}; required: {'; '.join(wrong)}", install_advice("run"))
+        return Finding("fail", f"{found}; required: {'; '.join(wrong)}", install_advice(",".join(["run", *extras])))
     if not zmq.has("curve"):
         advice = "install the pyzmq wheel from PyPI: this one cannot encrypt, so no other host can join safely"
         return Finding("warn", found, advice)

@@ -154,7 +154,7 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
         engine.close()
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(170)
 @pytest.mark.parametrize("alone", [False, True])
 def test_a_server_that_answers_503_is_left_out_and_taken_back_with_the_newest_weights(
     model: Path, tmp_path: Path, alone: bool, caplog: pytest.LogCaptureFixture

@@ -27,9 +27,10 @@ def prepare(model: str = "") -> None:
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
     if version("torch").endswith("+cpu"):  # compiling small helpers takes 15 s there and makes nothing faster
         os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")
+        os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")  # it warns dozens of times of speed-ups for GPUs
     for name, value in (
         ("VLLM_NO_USAGE_STATS", "1"),
-        ("VLLM_LOGGING_LEVEL", "ERROR"),  # it prints dozens of warnings about speed-ups for other hardware
+        ("VLLM_LOGGING_LEVEL", "WARNING"),
         ("VLLM_CPU_OMP_THREADS_BIND", "nobind"),  # the learner may run on the same cores
     ):
         os.environ.setdefault(name, value)

@@ -90,7 +90,7 @@ class VllmServer:
                 if answer.status_code != httpx2.codes.OK:
                     await answer.aread()
                     kind = Unreachable if answer.status_code in AWAY else ModelError
-                    raise kind(f"the server {self.url} refuses a generation: {answer.text[:300]}")
+                    raise kind(f"the server {self.url} refuses a generation: {_said(answer)}")
                 async for line in answer.aiter_lines():
                     if line.startswith("data: {"):
                         yield chunk_of(json.loads(line.removeprefix("data: ")), self.url)
@@ -213,10 +213,13 @@ class VllmServer:
             raise ModelError(f"the server {self.url} has no route {name}: start it with VLLM_SERVER_DEV_MODE=1")
         if answer.status_code != httpx2.codes.OK:
             raise (Unreachable if answer.status_code in AWAY else ModelError)(
-                f"the server {self.url} answers {name} with status {answer.status_code}: "
-                f"{' '.join(answer.text.split())[:300]}"
+                f"the server {self.url} answers {name} with {_said(answer)}"
             )
         return answer
+
+
+def _said(answer: httpx2.Response) -> str:
+    return f"status {answer.status_code}: {' '.join(answer.text.split())[:300] or answer.reason_phrase}"
 
 
 @contextmanager
