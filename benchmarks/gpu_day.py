@@ -12,21 +12,22 @@ from pathlib import Path
 from typing import Any
 
 TARGETS = (
-    ("learner-0.5b", ("plain", "mfu"), ">=", 0.45),
-    ("learner-1.5b", ("plain", "mfu"), ">=", 0.45),
+    ("learner-0.5b", ("checkpointed", "mfu"), ">=", 0.34),
+    ("learner-1.5b", ("checkpointed", "mfu"), ">=", 0.34),
     ("producer", ("ratio",), ">=", 0.97),
     ("producer", ("update_stall_share",), "<=", 0.02),
     ("weights", ("nccl", "seconds"), "<=", 1.0),
 )
-"""(step, where its result has the figure, how it is compared, the value to reach)."""
+"""(step, where its result has the figure, how it is compared, the value to reach). The examples use checkpointing,
+whose second forward pass does not count as work: 0.34 is three quarters of 0.45."""
 
 
 def collect(folder: Path) -> dict[str, Any]:
     """Return what every step left in `folder`, and the figures that have a target."""
     steps = {path.stem: step(path) for path in sorted(folder.glob("*.status"))}
-    report = folder / "run" / "report.json"
-    if report.exists():
-        steps["training"]["result"] = json.loads(report.read_text())
+    for name, found in steps.items():
+        if (report := folder / name / "report.json").exists():
+            found["result"] = json.loads(report.read_text())
     targets = []
     for name, keys, sign, wanted in TARGETS:
         value: Any = steps.get(name, {}).get("result")
@@ -53,6 +54,8 @@ def main() -> None:
         value = "not measured" if target["value"] is None else f"{target['value']:.3g}"
         verdict = {True: "met", False: "missed", None: ""}[target["met"]]
         print(f"{target['figure']:<30}{value:>14}   wanted {target['wanted']:<8}{verdict}")
+    failed = [name for name, one in found["steps"].items() if one["status"]]
+    print(f"{len(found['steps'])} steps; failed: {', '.join(failed) or 'none'}")
     print(f"all results: {folder / 'gpu_day.json'}")
 
 

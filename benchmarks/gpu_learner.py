@@ -27,9 +27,10 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from benchmarks.report import finish, machine, parser, say
 from gvm_stream.estimators.losses import PolicyGradient, Responses
 from gvm_stream.learner.model import checkpoint_layers
+from gvm_stream.learner.passes import PassPlanner
 from gvm_stream.models.forward import response_logprobs, response_states
 from gvm_stream.models.grad_norm import cheaper, lm_head_grad_sq_norms
-from gvm_stream.models.packing import MicroBatch, pack, padding_share
+from gvm_stream.models.packing import MicroBatch, micro_batch, padding_share
 from gvm_stream.sample import Sample
 
 # vocabulary, hidden, layers, heads, key-value heads, MLP; but for the smallest those of Qwen2.5
@@ -40,7 +41,8 @@ SIZES = {
     "7b": (152_064, 3584, 28, 28, 4, 18_944),
 }
 PEAK_TFLOPS = {"H200": 989, "H100": 989, "A100": 312, "L40S": 362, "B200": 2250}
-"""Dense bfloat16, as NVIDIA states it; by part of the device's name."""
+PEAK_TFLOPS |= {"RTX 4090": 165, "RTX 3090": 71, "L40": 181, "L4": 121}
+"""Dense bfloat16, as NVIDIA states it; with sums in float32; by the first part of the device's name that fits."""
 
 
 def make_model(size: str, device: str) -> LlamaForCausalLM:
@@ -75,13 +77,17 @@ def make_rows(count: int, prompt: int, response: int, vocabulary: int) -> list[S
     return rows
 
 
+def passes_of(rows: list[Sample], max_tokens: int, device: str) -> list[MicroBatch]:
+    return [micro_batch(own, device) for (own,) in PassPlanner.on(device, max_tokens, 1).plan(rows)]
+
+
 def train_step(model: LlamaForCausalLM, optimizer: torch.optim.Optimizer, batch: list[MicroBatch], device: str) -> None:
     for m in batch:
         with torch.autocast(device, torch.bfloat16):
             logprobs = response_logprobs(model, m, 1.0)
         r = Responses.of(logprobs, m.logprobs, m.mask, m.advantages, torch.zeros_like(m.advantages))
         terms = PolicyGradient().terms(r) * m.loss_weights
-        terms[m.mask].sum().backward()  # type: ignore[no-untyped-call]
+        terms.expand(m.mask.shape).where(m.mask, 0.0).sum().backward()  # type: ignore[no-untyped-call]
     clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     optimizer.zero_grad()
@@ -135,7 +141,7 @@ def measure(
     model: LlamaForCausalLM, rows: list[Sample], micro_batch_tokens: int, device: str, steps: int
 ) -> dict[str, Any]:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, fused=True)
-    batch = pack(rows, micro_batch_tokens, device)
+    batch = passes_of(rows, micro_batch_tokens, device)
     if device == "cuda":
         torch.cuda.reset_peak_memory_stats()
     step = seconds(device, steps, lambda: train_step(model, optimizer, batch, device))
@@ -178,7 +184,7 @@ def main() -> None:
         "torch": torch.__version__,
         "size": options.size,
         "tokens": sum(r.length for r in rows),
-        "padding_share": padding_share(pack(rows, options.micro_batch_tokens)),
+        "padding_share": padding_share(passes_of(rows, options.micro_batch_tokens, device)),
         "energy_method": cheaper([r.logprobs.size for r in rows], *SIZES[options.size][:2]),
     }
     model = make_model(options.size, device)

@@ -35,6 +35,7 @@ from gvm_stream.wire.messages import WeightsInfo
 
 Way = Literal["file", "nccl"]
 MAX_LENGTH = 2048
+GPUS = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
 
 
 def published(model_path: Path, size: str, folder: Path, count: int) -> list[WeightsInfo]:
@@ -46,7 +47,7 @@ def published(model_path: Path, size: str, folder: Path, count: int) -> list[Wei
     for version in range(count):
         with torch.no_grad():
             for weight in model.parameters():
-                weight.mul_(1 + 0.02 * (version % 2))
+                weight.mul_(1.02 if version % 2 else 0.98)
         weights = {name: weight.detach() for name, weight in model.state_dict().items()}
         infos.append(publish(weights, folder, version, "", canary=canary_of(model, weights), keep=count))
         say(f"version {version} written: {infos[-1].size / 1e9:.2f} GB")
@@ -71,11 +72,9 @@ def measure(way: Way, model_path: Path, folder: Path, infos: Sequence[WeightsInf
 
     stream = StreamSection(nccl_address=free_address())
     section = msgspec.json.encode(stream).decode()
-    with visible("0"):
+    with visible(GPUS[0]):
         sender = (
-            sidecar("gvm_stream.weights.nccl_sender", str(folder), section, "cuda:0")
-            if way == "nccl"
-            else nullcontext()
+            sidecar("gvm_stream.weights.nccl_sender", str(folder), section, "cuda") if way == "nccl" else nullcontext()
         )
         sender.__enter__()
     try:
@@ -113,7 +112,9 @@ def main() -> None:
     arguments.add_argument("--updates", type=int, default=5, help="after the first, which also joins the group")
     options = arguments.parse_args()
     if "nccl" in options.ways:
-        os.environ.setdefault("CUDA_VISIBLE_DEVICES", "1")  # of this process: the sender has the first
+        if len(GPUS) < 2:
+            raise SystemExit(f"NCCL needs two GPUs, and CUDA_VISIBLE_DEVICES names {len(GPUS)}; there is --ways file")
+        os.environ["CUDA_VISIBLE_DEVICES"] = GPUS[1]  # of this process: the sender has the first
     environment.prepare()
     result: dict[str, Any] = {"size": options.size, "torch": torch.__version__} | machine()
     if torch.cuda.is_available():

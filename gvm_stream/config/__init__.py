@@ -459,7 +459,7 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 raise ValueError(f'producer.weights = "nccl" is for vLLM; producer.engine is "{producer.engine}"')
             if not self.stream.nccl_address:
                 raise ValueError('producer.weights = "nccl" needs stream.nccl_address, where the learner listens')
-        if self.stream.nccl_address and not self.learner.device.startswith("cuda"):
+        if self.stream.nccl_address and not _has_nccl(self.learner.device):
             raise ValueError(
                 f'stream.nccl_address = "{self.stream.nccl_address}" needs a GPU at the learner; learner.device is '
                 f'"{self.learner.device}"'
@@ -560,3 +560,7 @@ def derived(config: Config) -> Derived:
 def step_budget(allocation: AllocationSection) -> int:
     """Return the number of rollouts in one training batch."""
     return round(allocation.prompts_per_step * allocation.rollouts_per_prompt)
+
+
+def _has_nccl(device: str) -> bool:
+    return device.startswith("cuda")

@@ -252,7 +252,7 @@ def main() -> int:
     folder, section, device = sys.argv[1:]
     stream = msgspec.json.decode(section, type=StreamSection)
     host, _ = parse_address(stream.nccl_address, "stream.nccl_address")
-    sender = partial(NcclSender, Path(folder), host, torch.device(device), stream.progress_s)
+    sender = partial(NcclSender, Path(folder), host, torch.device(device), stream.progress_s, packed=device != "cpu")
     return run_sidecar(
         "nccl-sender", stream.nccl_address, "stream.nccl_address", stream, lambda socket: sender().serve(socket)
     )

@@ -1,0 +1,226 @@
+"""Wall time to a held-out accuracy: `gvm-stream run` beside TRL's GRPOTrainer, on the same cores, start-up included.
+
+Runs take turns, so each has the whole machine. Neither is charged for evaluations: TRL's clock stands while its weights
+are written and judged, and the weights that gvm-stream publishes are kept and judged after its run, by the same code.
+Both sample with transformers. `--tune` first runs every setting of either for a fixed time with another seed, and takes
+the one that gets furthest; without it, those that won before are used. A run that misses the target counts with its
+limit.
+
+    python -m benchmarks.time_to_accuracy --json [--tasks tiny smollm2] [--seeds 0,1,2] [--tune]
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from benchmarks.report import finish, free_address, machine, parser, say
+
+if TYPE_CHECKING:
+    from gvm_stream.config import Config
+
+EXAMPLES = Path(__file__).parents[1] / "examples"
+TUNING_SEED = 100
+Judge = Callable[[Path], float]
+
+
+class TrlSetting(NamedTuple):
+    group: int
+    rows: int
+    """Of an optimiser step."""
+    steps: int
+    """Of the optimiser, for each generation."""
+    lr: float
+    threads: int = 2
+
+
+class Task(NamedTuple):
+    file: str
+    target: float
+    interval: float
+    """Seconds between two points of a curve."""
+    tuning: float
+    """Seconds of a run that tries a setting."""
+    limit: float
+    trl: Sequence[TrlSetting]
+    """The best is the first."""
+    ours: Sequence[Sequence[str]]
+
+    def config(self, *overrides: str) -> Config:
+        from gvm_stream.config.file import load_config
+
+        return load_config(EXAMPLES / self.file, overrides)
+
+
+_SUMS = ("producer.engine=transformers", "producer.self_test=false", "learner.measure_every=0", "learner.threads=2")
+TASKS = {
+    "tiny": Task(
+        "arithmetic.toml",
+        target=0.55,
+        interval=2,
+        tuning=25,
+        limit=150,
+        trl=[
+            TrlSetting(4, 32, 16, 2e-4),
+            TrlSetting(4, 16, 16, 1e-4),
+            TrlSetting(2, 32, 16, 2e-4),
+            TrlSetting(4, 64, 8, 3e-4),
+            TrlSetting(8, 64, 4, 3e-4),
+        ],
+        ours=[(), ("learner.mini_batches=8", "learner.lr=1.2e-4"), ("learner.mini_batches=4", "learner.lr=2e-4")],
+    ),
+    "smollm2": Task(
+        "smollm2_sums.toml",
+        target=0.7,
+        interval=7,
+        tuning=36,
+        limit=150,
+        trl=[TrlSetting(4, 16, 4, 1e-5), TrlSetting(4, 8, 8, 5e-6), TrlSetting(4, 32, 2, 2e-5)],
+        ours=[
+            (*_SUMS, "learner.mini_batches=4", "learner.lr=1e-5"),
+            _SUMS,
+            (*_SUMS, "learner.mini_batches=2", "learner.lr=2e-5"),
+        ],
+    ),
+}
+
+
+def judge_of(task: Task, folder: Path) -> Judge:
+    """Return what finds the accuracy of a weights file: sampled twice for each prompt, or exact for the sums."""
+    from benchmarks.pretrained import right_answers
+    from gvm_stream.commands.eval import generate
+    from gvm_stream.data.prepare import prepare_prompts
+    from gvm_stream.models.files import small_files
+    from gvm_stream.models.tokens import end_token_ids, load_tokenizer
+    from gvm_stream.producers.main import prepare_engine
+
+    config = task.config("producer.engine=transformers", "producer.threads=2")
+    tokenizer = load_tokenizer(config.model.source)
+    end_tokens = end_token_ids(tokenizer, config.model.source)
+    prompts = prepare_prompts(config.data, tokenizer, end_tokens=end_tokens, verifier=config.verifier).heldout
+    if config.data.format == "raw":
+
+        def exact(weights: Path) -> float:
+            with tempfile.TemporaryDirectory(dir=folder) as model:
+                for file in small_files(config.model.source).glob("*.json"):
+                    Path(model, file.name).symlink_to(file)
+                Path(model, "model.safetensors").symlink_to(weights)
+                return float(right_answers(model, prompts).mean())
+
+        return exact
+    make, decode = prepare_engine(config, "judge")
+    engine = make()
+
+    def sampled(weights: Path) -> float:
+        engine.load_weights(weights, 0)
+        texts = [decode(done.tokens.tolist()) for done in generate(engine, config, prompts * 2)]
+        found = [text.rpartition("####")[1:] == ("####", p.answer) for text, p in zip(texts, prompts * 2, strict=True)]
+        return sum(found) / len(found)
+
+    return sampled
+
+
+def with_trl(name: str, setting: TrlSetting, seed: int, limit: float, judge: Judge, folder: Path) -> dict[float, float]:
+    """Return accuracies by seconds, until the target is passed twice. A run for tuning is judged at its end only."""
+    task, file, curve = TASKS[name], folder / "trl.safetensors", {}
+    command = [sys.executable, "-m", "benchmarks.trl_run", name, str(seed), str(file), json.dumps(setting)]
+    started, pipe = time.perf_counter(), subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, text=True) as process:
+        try:
+            for line in process.stdout or ():
+                seconds = time.perf_counter() - float(line) - started
+                if seed != TUNING_SEED or seconds > limit - task.interval / 2:
+                    curve[seconds] = judge(file)
+                if seconds > limit - task.interval / 2 or sum(value >= task.target for value in curve.values()) > 1:
+                    return curve
+                print(file=process.stdin, flush=True)
+                started = time.perf_counter() - seconds
+        finally:
+            process.kill()
+    raise SystemExit(f"{' '.join(command)} has ended by itself")
+
+
+def with_ours(
+    name: str, setting: Sequence[str], seed: int, limit: float, judge: Judge, folder: Path
+) -> dict[float, float]:
+    """Return accuracies by the seconds at which weights were published, until the target is passed twice."""
+    task, kept, curve = TASKS[name], {0.0: folder}, {}
+    with tempfile.TemporaryDirectory(dir=folder) as run:
+        given = [
+            *setting,
+            f"run.dir={run}/run",
+            f"run.seed={seed}",
+            "run.steps=100000",
+            f"stream.address={free_address()}",
+        ]
+        given += ["eval.prompts=1", "eval.samples=1", "eval.every_steps=0", "learner.checkpoint_every=100000"]
+        command = [sys.executable, "-m", "gvm_stream", "run", str(EXAMPLES / task.file), *(f"--{one}" for one in given)]
+        started = time.time()
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+            while time.time() - started < limit:
+                with suppress(subprocess.TimeoutExpired):
+                    raise SystemExit(f"{' '.join(command)} has ended with status {process.wait(0.5)}")
+                with suppress(ValueError, OSError):  # there are none yet, or not any more
+                    newest = max(Path(run, "run", "weights").glob("v*.safetensors"))
+                    if (seconds := newest.stat().st_mtime - started) > max(kept) + task.interval / 2:
+                        os.link(newest, link := Path(run, newest.name))
+                        kept[seconds] = link
+            process.terminate()
+        for seconds in [max(kept)] if seed == TUNING_SEED else sorted(kept)[1:]:
+            if sum(value >= task.target for value in curve.values()) < 2:
+                curve[seconds] = judge(kept[seconds])
+    return curve
+
+
+def measure(name: str, seeds: Sequence[int], folder: Path, *, tune: bool) -> dict[str, Any]:
+    from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
+    from gvm_stream.commands.compare.intervals import mean_interval
+
+    task = TASKS[name]
+    judge = judge_of(task, folder)
+    ways: dict[str, Any] = {"trl": (with_trl, task.trl, task.limit), "ours": (with_ours, task.ours, task.tuning * 1.2)}
+    result: dict[str, Any] = {"target": task.target}
+    for way, (run, settings, _) in ways.items():
+        reached = [max(run(name, one, TUNING_SEED, task.tuning, judge, folder).values()) for one in settings if tune]
+        result[way] = {"tuning": list(zip(settings, reached, strict=False)), "curves": {}}
+        result[way]["setting"] = settings[reached.index(max(reached)) if tune else 0]
+        say(f"{name}, {way}: {result[way]}")
+    curves: dict[str, dict[int, LearningCurve]] = {way: {} for way in ways}
+    for seed in seeds:
+        for way, (run, _, limit) in ways.items():
+            points = run(name, result[way]["setting"], seed, limit, judge, folder)
+            curves[way][seed] = LearningCurve(list(points), list(points.values()), [1] * len(points))
+            result[way]["curves"][seed] = [[round(x, 1), round(y, 3)] for x, y in points.items()]
+            say(f"{name}, {way}, seed {seed}: {result[way]['curves'][seed]}")
+    for way, of in curves.items():
+        costs = [curve.cost_to(task.target) for curve in of.values()]
+        seconds = [cost or curve.cost[0 if cost == 0 else -1] for cost, curve in zip(costs, of.values(), strict=True)]
+        result[way] |= {"seconds": mean_interval(seconds), "reached": sum(cost is not None for cost in costs)}
+    return result | {"times_faster": cost_ratio(curves["trl"], curves["ours"], task.target)}
+
+
+def main() -> None:
+    from gvm_stream.unmatched import hide_unmatched
+
+    hide_unmatched()
+    arguments = parser(__doc__)
+    arguments.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    arguments.add_argument("--seeds", default="0,1,2")
+    arguments.add_argument("--tune", action="store_true")
+    options = arguments.parse_args()
+    seeds = [int(seed) for seed in options.seeds.split(",")]
+    with tempfile.TemporaryDirectory() as folder:
+        tasks = {name: measure(name, seeds, Path(folder), tune=options.tune) for name in options.tasks}
+    finish({"benchmark": "time_to_accuracy", "machine": machine(), "tasks": tasks}, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,18 @@
+"""With this folder first on PYTHONPATH, a whole run sends its weights through `nccl_double`, on a machine without
+GPUs."""
+
+import sys
+
+from gvm_stream import config
+from gvm_stream.unmatched import hide_unmatched
+
+hide_unmatched()
+config._has_nccl = lambda device: True
+if {"producer", "gvm_stream.weights.nccl_sender"} & set(sys.orig_argv):
+    from gvm_stream.producers.engines.vllm import environment
+
+    environment.prepare()
+    from tests.support.nccl_double import PATCHES
+
+    for target, name, value in PATCHES:
+        setattr(target, name, value)
