@@ -71,7 +71,7 @@ class Feeder:
     orders: Iterator[m.WorkOrder]
     identity: bytes = b""
     slots: int = 0
-    in_hand: int = 0
+    in_flight: int = 0
     tokens: int = 0
     rollouts: int = 0
     loaded: dict[int, float] = field(default_factory=dict)
