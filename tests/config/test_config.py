@@ -129,7 +129,7 @@ def test_a_wrong_value_is_said_to_stand_where_it_does(file: Path) -> None:
         (minimal(allocation={"prior": [1]}), "allocation.prior = [1] in a.toml: expected `array` of length 2, got 1"),
         (
             minimal(learner={"device": "gpu"}),
-            "learner.device = \"gpu\" in a.toml: expected `str` matching regex '^(auto|cpu|cuda(:\\\\d+)?)$'",
+            'learner.device = "gpu" in a.toml: expected "auto" or "cpu" or "cuda" or "cuda:N"',
         ),
         (minimal(run=3), "run = 3 in a.toml: expected `object`, got `int`"),
         (minimal(learner={"lr": float("nan")}), "learner.lr = nan in a.toml: expected a finite number"),

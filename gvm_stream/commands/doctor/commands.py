@@ -82,7 +82,11 @@ def checks(config: Config | None) -> Mapping[str, Check]:
 def _extras(config: Config) -> list[str]:
     """Return the extras that a configuration uses."""
     engine = config.producer.engine
-    used = {"vllm": engine == "vllm", "vllm-server": engine == "vllm-server", "lora": config.learner.lora_rank}
+    used: dict[str, object] = {
+        "vllm": engine == "vllm",
+        "vllm-server": engine == "vllm-server",
+        "lora": config.learner.lora_rank,
+    }
     used |= {"environments": config.environment.id, "reasoning-gym": config.data.source == "reasoning_gym"}
     return [extra for extra, wanted in used.items() if wanted]
 
