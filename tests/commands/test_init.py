@@ -146,7 +146,7 @@ def test_long_texts_need_a_verifier_that_the_user_names():
 @pytest.mark.parametrize(("gpus", "devices"), [(0, ("cpu", "cpu")), (1, ("cuda", "cuda")), (2, ("cuda", "cuda"))])
 def test_producer_and_learner_use_gpus_if_there_are_any_and_run_divides_them(monkeypatch, gpus, devices):
     monkeypatch.setattr("gvm_stream.config.available_device", lambda: devices[0])
-    draft = Draft("run.toml", ["model.path=m", "data.train=d"])
+    draft = Draft("run.toml", [f"model.path={MODEL}", "data.train=d"])
     decide_machine(draft, 500_000_000, gpus)
     config = draft.config()
     assert draft.text().count('device = "auto"') == 2

@@ -17,14 +17,31 @@ from gvm_stream.estimators.losses import Responses
 from gvm_stream.producers.engines.base import own_engine
 from gvm_stream.user_code import import_class
 from gvm_stream.verify.verdict import Verifier, VerifyItem
+from gvm_stream.wire.samples import decode_group
 from tests.support import ROOT
+from tests.support import training as small
+from msgspec.structs import replace
 
 DOCS = (ROOT / "docs" / "extending.md").read_text()
 
 
+def blocks(language):
+    return re.findall(rf"```{language}\n(.*?)```", DOCS, re.DOTALL)
+
+
+def test_the_method_drops_what_is_truncated() -> None:
+    exec(blocks("python")[1], found := {})
+    group = decode_group(small.good_and_bad(small.make_model()))
+    complete, other = group.samples
+    mixed = replace(group, samples=(complete, replace(other, truncated=True)))
+    config = parse_config({"model": {"path": "-"}, "data": {"train": "-"}}, "extending.md")
+    (kept,) = found["CompleteOnly"](config, None, None).augment_batch([mixed], 0)
+    assert [sample is complete for sample in kept.samples] == [True]
+
+
 def test_the_classes_work_as_written(tmp_path, monkeypatch) -> None:
-    (python,), (toml,) = (re.findall(rf"```{language}\n(.*?)```", DOCS, re.DOTALL) for language in ("python", "toml"))
-    (tmp_path / "mine_of_docs.py").write_text(python)
+    (toml,) = blocks("toml")
+    (tmp_path / "mine_of_docs.py").write_text(blocks("python")[0])
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     raw = tomllib.loads(toml.replace("mine.py", "mine_of_docs.py"))

@@ -14,7 +14,10 @@ from tests.support.matrix.short_life import live_shortly, short_config
 from tests.support.matrix.tables import PAGE, with_tables
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:torch.distributed is disabled, unavailable or uninitialized", "ignore:Found unexpected adapter keys"
+    "ignore:torch.distributed is disabled, unavailable or uninitialized",
+    "ignore:Found unexpected adapter keys",
+    "ignore:`torch.jit.script_method` is deprecated",  # this and the next come from torch's compiler
+    "ignore:The .grad attribute of a Tensor that is not a leaf",
 )
 LIVING, REFUSED = table()
 AT_ONCE = 2

@@ -40,6 +40,7 @@ DID_NOT_HAPPEN = {
     "gvm_unscorable": "a verifier fails",
     "gvm_verifier_killed": "a verifier fails",
     "gvm_verifier_waiting": "verification is slow",
+    "gvm_weights_fetched_bytes": "a producer is on another host",
 }
 """What is still at its start in a healthy run on a CPU, and what would change it."""
 

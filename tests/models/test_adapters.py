@@ -88,9 +88,9 @@ def test_small_steps_move_an_adapter_beside_bfloat16_also_after_a_resume(tmp_pat
 def test_publishing_holds_one_merged_tensor_at_a_time(tmp_path, monkeypatch):
     sums, alive, merge = [], [], adapters._merged
 
-    def watched(layer):
+    def watched(*arguments):
         alive.append(sum(one() is not None for one in sums))
-        sums.append(weakref.ref(found := merge(layer)))
+        sums.append(weakref.ref(found := merge(*arguments)))
         return found
 
     monkeypatch.setattr(adapters, "_merged", watched)

@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import torch
+from msgspec.structs import replace
 
 from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.commands.preflight import preflight
@@ -34,7 +35,10 @@ def short_config(row: Row, folder: Path, *overrides: str) -> Config:
 
 def train(config: Config, **script) -> ScriptedFeed:
     """Run a learner from its newest checkpoint, to the end or until the script kills it."""
-    feed = ScriptedFeed([small.good_and_bad(small.make_model(), step) for step in range(STEPS)], **script)
+    groups = [small.good_and_bad(small.make_model(), step) for step in range(STEPS)]
+    if config.run.methods:  # ReMax, whose greedy responses were wrong
+        groups = [replace(g, rollouts=tuple(replace(r, answers=(0.0,)) for r in g.rollouts)) for g in groups]
+    feed = ScriptedFeed(groups, **script)
     torch.set_num_threads(1)
     torch.manual_seed(0)
     checkpoints = complete_checkpoints(Path(config.run.dir) / "checkpoints")
