@@ -25,7 +25,7 @@ from gvm_stream.wire.messages import Canary
 
 log = logging.getLogger(__name__)
 
-HAND_OVER_S = 0.02
+HAND_OVER_S = 0.05
 """Minimum time in seconds between two events with completions while the engine works. Every event wakes trio, the
 verifier and the allocator, and takes the interpreter lock from this thread, which would slow down a small model with
 steps of 5 ms."""

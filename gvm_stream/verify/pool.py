@@ -11,7 +11,6 @@ end does not delay other items. There are never more slow processes than workers
 from __future__ import annotations
 
 import contextlib
-import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -150,6 +149,8 @@ class VerifierPool:
         await self._slots.acquire()
         with ExitStack() as slot:
             slot.callback(self._slots.release)
+            if not call.queue:
+                return
             worker = await self._worker()
             turn = _Turn(call, worker, self._take(call, self._settings.recycle_after - worker.judged), slot)
             keep = False
@@ -203,8 +204,8 @@ class VerifierPool:
 
     def _take(self, call: _Call, max_items: int) -> deque[int]:
         """Take the next items from the queue: few if they take long, so that all workers are busy until the end."""
-        share = math.ceil(len(call.queue) / (2 * self._settings.workers))
-        size = min(share, 1 if self._keeps_slow else max_items, max(1, min(CHUNK, int(CHUNK_S / self._mean_s))))
+        in_time = max(1, min(CHUNK, int(CHUNK_S / self._mean_s)))
+        size = min(len(call.queue), 1 if self._keeps_slow else max_items, in_time)
         self.stats.waiting -= size
         self.stats.running += size
         return deque(call.queue.popleft() for _ in range(size))

@@ -39,6 +39,8 @@ from gvm_stream.verify.verdict import VerifyItem
 
 REAP_S = 0.5
 """Longest time for which a worker that has ended stays a zombie, in seconds."""
+TIMER_S = 0.005
+"""Items that begin within this many seconds share a timer, whose thread costs more than a simple verdict."""
 _WARM_UP = (("\\frac{1}{2}", "so $\\boxed{0.5}$"), ("x^2+1", "\\boxed{1+x^2}"), ("(1, 2]", "the answer is $[1, 2)$"))
 
 
@@ -117,14 +119,16 @@ def judge_for(settings: VerifierSection, connection: socket.socket) -> None:
         stream.write(frame(os.getpid()))
         stream.flush()
         while (content := read_frame(stream)) is not None:
+            armed_at = -math.inf
             for item in msgspec.msgpack.decode(content, type=list[VerifyItem]):
-                if not has_functions:  # processes that they start and keep would inherit the limit
-                    _limit_cpu(settings.timeout_s)
-                faulthandler.dump_traceback_later(settings.timeout_s, exit=True, file=nowhere)
-                verdict = rules.judge(settings, item)
-                faulthandler.cancel_dump_traceback_later()
-                stream.write(frame(verdict))
+                if time.monotonic() - armed_at > TIMER_S:
+                    if not has_functions:  # processes that they start and keep would inherit the limit
+                        _limit_cpu(settings.timeout_s)
+                    armed_at = time.monotonic()
+                    faulthandler.dump_traceback_later(settings.timeout_s + TIMER_S, exit=True, file=nowhere)
+                stream.write(frame(rules.judge(settings, item)))
                 stream.flush()
+            faulthandler.cancel_dump_traceback_later()
 
 
 def _limit_memory(mib: int) -> None:

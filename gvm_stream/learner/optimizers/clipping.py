@@ -18,6 +18,6 @@ def clip_gradient(parameters: Iterable[nn.Parameter], max_norm: float) -> float:
     if isinstance(total, DTensor):  # the norm over all ranks
         total = total.full_tensor()
     norm = float(total)
-    if math.isfinite(norm):
+    if max_norm < norm + 1e-6 < math.inf:  # below, torch would multiply every gradient by 1
         clip_grads_with_norm_(parameters, max_norm, total)
     return norm

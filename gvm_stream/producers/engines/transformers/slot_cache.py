@@ -11,6 +11,10 @@ from torch import Tensor
 from transformers import Cache
 
 
+class Filled(Exception):
+    """Ends a prefill at the keys and values of the last layer, since nothing that comes after them is used."""
+
+
 class SlotCache(Cache):
     """A cache with `slots` rows of `length` positions in every layer, for models that use the standard cache interface.
 
@@ -26,9 +30,15 @@ class SlotCache(Cache):
         self._targets = torch.empty(0, dtype=torch.int64)
         self._view: tuple[int, int] | None = None
         self._past = 0
+        self._updates = 0
+        """Number of calls of `update` in the running pass."""
+        self._needed: int | None = None
+        """Their number in a whole pass, which the first pass shows."""
 
     def expect_prefill(self, rows: Tensor, width: int) -> None:
-        """Prepare for a pass over positions 0 .. width - 1 of `rows` (int64 [B]) that attends to nothing older."""
+        """Prepare for a pass over positions 0 .. width - 1 of `rows` (int64 [B]) that attends to nothing older.
+        Every such pass but the first ends with `Filled`."""
+        self._needed, self._updates = self._needed or self._updates or None, 0
         positions = torch.arange(width, device=rows.device)
         self._targets = (rows[:, None] * self._length + positions).flatten()
         self._view, self._past = None, 0
@@ -50,6 +60,9 @@ class SlotCache(Cache):
         keys.flatten(0, 1).index_copy_(0, self._targets, key_states.transpose(1, 2).flatten(0, 1))
         values.flatten(0, 1).index_copy_(0, self._targets, value_states.transpose(1, 2).flatten(0, 1))
         if self._view is None:
+            self._updates += 1
+            if self._updates == self._needed:
+                raise Filled
             return key_states, value_states
         rows, width = self._view
         return keys[:rows, :width].transpose(1, 2), values[:rows, :width].transpose(1, 2)

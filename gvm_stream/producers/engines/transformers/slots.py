@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +16,7 @@ from transformers import PreTrainedModel
 from transformers.utils.generic import ModelOutput
 
 from gvm_stream.producers.engines.transformers.row_table import RowTable
-from gvm_stream.producers.engines.transformers.slot_cache import SlotCache
+from gvm_stream.producers.engines.transformers.slot_cache import Filled, SlotCache
 
 FILL_TOKENS = 8192
 """Maximum number of tokens, including padding, in one pass over prompts."""
@@ -97,12 +98,13 @@ class SlotRunner:
                 # The padding repeats the row's last token, so no other token's values, finite or not, reach its cache.
                 inside = torch.minimum(positions, self._rows.length[chunk, None] - 1)
                 self._cache.expect_prefill(chunk, width)
-                self._forward(
-                    self._model.base_model,
-                    self._rows.tokens[chunk, :longest].gather(1, inside),
-                    positions.expand(len(chunk), width),
-                    self._mask(positions, width)[None, None],
-                )
+                with suppress(Filled):
+                    self._forward(
+                        self._model.base_model,
+                        self._rows.tokens[chunk, :longest].gather(1, inside),
+                        positions.expand(len(chunk), width),
+                        self._mask(positions, width)[None, None],
+                    )
 
     def _mask(self, positions: Tensor, width: int) -> Tensor:
         """Return the additive mask [..., width] of queries at `positions` [...]: 0 up to each, -inf after it."""
