@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 TUNING_SEED = 100
+WARM_UP = (
+    "from gvm_stream.unmatched import hide_unmatched; hide_unmatched(); "
+    "import gvm_stream.learner.main, gvm_stream.producers.main; from trl import GRPOTrainer"
+)
+"""No run is charged for compiling its libraries to bytecode."""
 Judge = Callable[[Path], float]
 
 
@@ -71,11 +76,12 @@ TASKS = {
         trl=[
             TrlSetting(4, 32, 16, 2e-4),
             TrlSetting(4, 16, 16, 1e-4),
-            TrlSetting(2, 32, 16, 2e-4),
+            TrlSetting(4, 32, 32, 2e-4),
+            TrlSetting(4, 32, 16, 4e-4),
             TrlSetting(4, 64, 8, 3e-4),
             TrlSetting(8, 64, 4, 3e-4),
         ],
-        ours=[(), ("learner.mini_batches=8", "learner.lr=1.2e-4"), ("learner.mini_batches=4", "learner.lr=2e-4")],
+        ours=[("learner.mini_batches=8", "learner.lr=1.2e-4"), (), ("learner.mini_batches=4", "learner.lr=2e-4")],
     ),
     "smollm2": Task(
         "smollm2_sums.toml",
@@ -216,6 +222,8 @@ def main() -> None:
     arguments.add_argument("--seeds", default="0,1,2")
     arguments.add_argument("--tune", action="store_true")
     options = arguments.parse_args()
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    subprocess.run([sys.executable, "-c", WARM_UP], check=True)
     seeds = [int(seed) for seed in options.seeds.split(",")]
     with tempfile.TemporaryDirectory() as folder:
         tasks = {name: measure(name, seeds, Path(folder), tune=options.tune) for name in options.tasks}

@@ -57,6 +57,22 @@ def test_run_starts_the_ranks_and_outlives_a_rank_and_their_launcher(tmp_path):
     assert report(tmp_path)["ledger_conserved"]
 
 
+def test_a_producer_is_started_again_as_often_as_it_is_told(tmp_path):
+    given = overrides(tmp_path, allocation__prompts_per_step="8", run__steps="100000", eval__prompts="8")
+    common = [str(CONFIG), *given]
+    with (
+        started(["allocator", *common], tmp_path / "allocator"),
+        started(["learner", *common], tmp_path / "learner"),
+        started(["producer", *common, "--restarts=1"], tmp_path / "producer") as producer,
+    ):
+        for _ in range(2):
+            step = wait_for_status(given, lambda status: True).step
+            wait_for_status(given, lambda status, step=step: status.step >= step + 8)
+            kill(find(producer.pid, "producer"))
+        assert producer.wait(TIMEOUT_S) == 128 + signal.SIGKILL
+    assert (tmp_path / "producer").read_text().count("is started again") == 1
+
+
 def test_an_error_of_the_ranks_is_not_tried_again_and_their_arguments_stay_text(tmp_path):
     folder = tmp_path / "a$$b${local_rank}"
     (folder / "run" / "checkpoints").mkdir(parents=True)

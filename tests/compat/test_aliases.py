@@ -99,3 +99,7 @@ def test_the_released_batch_of_the_learner_works():
     assert padding_share(plan.rows, [batch]) == pytest.approx(2 / 12)
     assert (response_logprobs(model, batch, 1.0) < 0).tolist() == batch.mask.tolist()
     assert (response_energies(model, batch, response_states(model, batch), 1.0, seed=0) > 0).all()
+    from gvm_stream.learner.distributed import Ranks, balance
+
+    shares = [balance(plan.rows, Ranks(rank, 2)) for rank in range(2)]
+    assert [[row.work for row in share] for share in shares] == [[1], [-5]]

@@ -23,6 +23,9 @@ def misbehave(answer: str, response: str) -> float:
         case "sleep then touch":
             time.sleep(0.7)
             Path(answer).touch()
+        case "sleep":
+            time.sleep(float(answer))
+            return 1.0
         case "allocate":
             return float(len(bytearray(int(answer) << 20)))
         case "process id":

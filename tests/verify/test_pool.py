@@ -3,6 +3,7 @@ from __future__ import annotations
 import os
 import select
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,8 +16,10 @@ import msgspec
 import pytest
 
 from gvm_stream.config import VerifierSection
+from gvm_stream.verify.frames import frame, read_frame
 from gvm_stream.verify.pool import CHUNK, CRASHED, TIMEOUT, VerifierPool
 from gvm_stream.verify.verdict import VerdictUnscorable, VerifyItem
+from tests.support import ROOT
 from tests.support.verifier_pool import FAULTS, ask, descendants, rewards
 
 EXACT = VerifierSection(kind="exact", answer_marker="####", workers=2)
@@ -127,6 +130,23 @@ def test_a_worker_that_dies_costs_only_the_item_it_dies_of(backend: Backend) -> 
             assert pool.stats.killed == 4  # each is tried twice
 
     anyio.run(main, backend=backend)
+
+
+def test_items_that_are_sent_together_have_the_whole_time_each() -> None:
+    ours, workers = socket.socketpair()
+    code = (
+        "import socket, sys\n"
+        "from gvm_stream.verify.worker import judge_for\n"
+        "from tests.verify.test_pool import with_limit\n"
+        "judge_for(with_limit(2), socket.socket(fileno=int(sys.argv[1])))"
+    )
+    command = [sys.executable, "-c", code, str(workers.fileno())]
+    with ours, ours.makefile("rwb") as stream, subprocess.Popen(command, cwd=ROOT, pass_fds=[workers.fileno()]):
+        workers.close()
+        stream.write(frame([ask("1"), *[ask("sleep", "0.8")] * 3, ask("1"), ask("hang"), ask("1")]))
+        stream.flush()
+        _process_id, *verdicts = iter(lambda: read_frame(stream), None)
+    assert len(verdicts) == 5
 
 
 def test_a_worker_killed_once_by_someone_else_costs_nothing(tmp_path: Path) -> None:

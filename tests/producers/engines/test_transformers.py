@@ -333,3 +333,11 @@ def test_the_generation_config_of_the_checkpoint_does_not_touch_sampling(llama: 
     requests = requests_for(random_prompts(4))
     plain, configured = run(engine_for(llama), requests), run(engine_for(configured_model), requests)
     assert all(plain[i].tokens.tolist() == configured[i].tokens.tolist() for i in plain)
+
+
+def test_a_prefill_ends_with_the_keys_and_values_of_the_last_layer(llama: Path) -> None:
+    engine, widths = engine_for(llama), []
+    engine._model.model.layers[-1].mlp.register_forward_pre_hook(lambda _, inputs: widths.append(inputs[0].shape[1]))
+    (request,) = requests_for([prompt(5, 6, 7, 8)], max_tokens=3)
+    assert_logprobs(llama, request, run(engine, [request])[request.id])
+    assert widths == [1, 1, 1]
