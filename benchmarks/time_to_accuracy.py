@@ -54,7 +54,8 @@ class Task(NamedTuple):
     """Seconds between two points of a curve."""
     tuning: float
     """Seconds of a run that tries a setting."""
-    limit: float
+    limits: tuple[float, float]
+    """Seconds of a run of TRL, which ends earlier at the target, and of one of gvm-stream."""
     trl: Sequence[TrlSetting]
     """The best is the first."""
     ours: Sequence[Sequence[str]]
@@ -65,35 +66,41 @@ class Task(NamedTuple):
         return load_config(EXAMPLES / self.file, overrides)
 
 
-_SUMS = ("producer.engine=transformers", "producer.self_test=false", "learner.measure_every=0", "learner.threads=2")
+_SUMS = (
+    "producer.engine=transformers",
+    "producer.self_test=false",
+    "producer.threads=2",
+    "learner.threads=2",
+    "learner.measure_every=0",
+)
 TASKS = {
     "tiny": Task(
         "arithmetic.toml",
         target=0.55,
         interval=2,
         tuning=25,
-        limit=150,
+        limits=(150, 20),
         trl=[
+            TrlSetting(8, 64, 4, 3e-4),
             TrlSetting(4, 32, 16, 2e-4),
             TrlSetting(4, 16, 16, 1e-4),
             TrlSetting(4, 32, 32, 2e-4),
             TrlSetting(4, 32, 16, 4e-4),
             TrlSetting(4, 64, 8, 3e-4),
-            TrlSetting(8, 64, 4, 3e-4),
         ],
-        ours=[("learner.mini_batches=8", "learner.lr=1.2e-4"), (), ("learner.mini_batches=4", "learner.lr=2e-4")],
+        ours=[("learner.mini_batches=4", "learner.lr=2e-4"), ("learner.mini_batches=8", "learner.lr=1.2e-4"), ()],
     ),
     "smollm2": Task(
         "smollm2_sums.toml",
-        target=0.7,
+        target=0.8,
         interval=7,
         tuning=36,
-        limit=150,
-        trl=[TrlSetting(4, 16, 4, 1e-5), TrlSetting(4, 8, 8, 5e-6), TrlSetting(4, 32, 2, 2e-5)],
+        limits=(120, 60),
+        trl=[TrlSetting(4, 32, 2, 2e-5), TrlSetting(4, 16, 4, 1e-5), TrlSetting(4, 64, 1, 4e-5)],
         ours=[
-            (*_SUMS, "learner.mini_batches=4", "learner.lr=1e-5"),
-            _SUMS,
             (*_SUMS, "learner.mini_batches=2", "learner.lr=2e-5"),
+            (*_SUMS, "learner.mini_batches=4", "learner.lr=1e-5"),
+            (*_SUMS, "learner.mini_batches=1", "learner.lr=4e-5"),
         ],
     ),
 }
@@ -192,7 +199,7 @@ def measure(name: str, seeds: Sequence[int], folder: Path, *, tune: bool) -> dic
 
     task = TASKS[name]
     judge = judge_of(task, folder)
-    ways: dict[str, Any] = {"trl": (with_trl, task.trl, task.limit), "ours": (with_ours, task.ours, task.tuning * 1.2)}
+    ways: dict[str, Any] = {"trl": (with_trl, task.trl, task.limits[0]), "ours": (with_ours, task.ours, task.limits[1])}
     result: dict[str, Any] = {"target": task.target}
     for way, (run, settings, _) in ways.items():
         reached = [max(run(name, one, TUNING_SEED, task.tuning, judge, folder).values()) for one in settings if tune]

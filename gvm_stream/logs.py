@@ -25,7 +25,8 @@ BURST = 10
 """Number of lines from one place in the code that are written within `WINDOW_S` seconds. More are only counted."""
 WINDOW_S = 10.0
 NOISY = (
-    "datasets", "filelock", "fsspec", "httpcore", "httpx", "huggingface_hub", "matplotlib", "transformers", "urllib3",
+    "datasets", "filelock", "fsspec", "httpcore", "httpcore2", "httpx", "httpx2", "huggingface_hub", "matplotlib",
+    "transformers", "urllib3",
 )  # fmt: skip
 """Libraries whose messages below a warning are written at level DEBUG only."""
 

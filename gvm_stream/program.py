@@ -20,6 +20,7 @@ def run_program(main: Callable[[], int]) -> int:
     """
     _replace_closed_streams()
     gc.set_threshold(10_000)
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch takes huge pages, which a new tensor gets faster
     statuses: list[int] = []
     atexit.register(_end, statuses)  # runs last, because functions that are registered later run earlier
     statuses.append(main())

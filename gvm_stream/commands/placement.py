@@ -1,4 +1,4 @@
-"""Decides which GPUs of this machine each process of a run gets, and which part of a shared GPU an engine may fill."""
+"""Divides this machine among the processes of a run: its GPUs, the memory of a shared GPU, and its cores."""
 
 from __future__ import annotations
 
@@ -135,6 +135,13 @@ def learner_ranks(config: Config, gpus: Sequence[Gpu]) -> int:
             "lora_rank and offload_state. To try all the same, set learner.ranks"
         )
     return next(ranks for ranks, need in enumerate(needs, 1) if need <= USABLE * smallest)
+
+
+def openmp_environment(config: Config) -> dict[str, str]:
+    """Return the variable that keeps idle threads from spinning, if the processes have more threads than cores."""
+    threads = config.learner.threads * (config.learner.ranks or 1) + config.producer.threads * config.run.producers
+    crowded = threads > len(os.sched_getaffinity(0)) and "OMP_WAIT_POLICY" not in os.environ
+    return {"OMP_WAIT_POLICY": "PASSIVE"} if crowded else {}
 
 
 def _reduces_if_room(config: Config) -> bool:

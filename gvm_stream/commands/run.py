@@ -27,7 +27,7 @@ import zmq
 
 from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, way_on
 from gvm_stream.commands.arguments import require_access
-from gvm_stream.commands.placement import Placement, described, place, visible_gpus
+from gvm_stream.commands.placement import Placement, described, openmp_environment, place, visible_gpus
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.progress import Progress
 from gvm_stream.config import Config, StreamSection
@@ -154,7 +154,9 @@ class Supervisor:
     def _child(self, name: str, arguments: list[str]) -> Child:
         placement = self._placements.get(name, Placement(()))
         log_path = self._folder / "logs" / f"{name}.log"
-        return Child(name, [*arguments, *placement.overrides], log_path, placement.environment)
+        return Child(
+            name, [*arguments, *placement.overrides], log_path, placement.environment | openmp_environment(self._config)
+        )
 
     async def _watch_allocator(self) -> int:
         """Wait until the allocator ends for good, restart it if it was killed, and return its last exit status."""

@@ -9,7 +9,7 @@ import torch
 from transformers import Qwen2Config, Qwen2ForCausalLM
 
 from gvm_stream.commands import placement
-from gvm_stream.commands.placement import Gpu, Placement, described, place, visible_gpus
+from gvm_stream.commands.placement import Gpu, Placement, described, openmp_environment, place, visible_gpus
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
@@ -196,3 +196,19 @@ def test_a_teacher_beside_the_learner_takes_four_bytes_a_parameter_and_one_on_a_
 
     elsewhere = state("--learner.teacher=http://127.0.0.1:8000")
     assert state() - elsewhere == 4 * shape_of(str(EXAMPLES / "arithmetic" / "teacher")).parameters
+
+
+@pytest.mark.parametrize(
+    ("given", "own", "passive"),
+    [
+        ((), False, False),
+        (("learner.threads=4",), False, True),
+        (("run.producers=4",), False, True),
+        (("run.producers=4",), True, False),
+    ],
+)
+def test_idle_threads_do_not_spin_if_there_are_more_threads_than_cores(monkeypatch, given, own, passive):
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: {0, 1, 2, 3})
+    monkeypatch.setattr("os.environ", {"OMP_WAIT_POLICY": "ACTIVE"} if own else {})
+    config = load_config(ROOT / "examples" / "arithmetic.toml", given)
+    assert openmp_environment(config) == ({"OMP_WAIT_POLICY": "PASSIVE"} if passive else {})

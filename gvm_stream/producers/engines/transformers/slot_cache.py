@@ -6,6 +6,9 @@ of earlier requests, which the attention mask hides.
 
 from __future__ import annotations
 
+import math
+import mmap
+
 import torch
 from torch import Tensor
 from transformers import Cache
@@ -89,5 +92,10 @@ class SlotCache(Cache):
         return self._length
 
     def _allocate(self, states: Tensor) -> Tensor:
-        _, heads, _, size = states.shape
-        return states.new_zeros(self._slots, self._length, heads, size)
+        """Return zeros. On a CPU they take memory only where they are written to, which is far less if responses are
+        short."""
+        shape = (self._slots, self._length, states.shape[1], states.shape[3])
+        if not states.is_cpu:
+            return states.new_zeros(shape)
+        pages = mmap.mmap(-1, math.prod(shape) * states.itemsize, access=mmap.ACCESS_COPY)
+        return torch.frombuffer(pages, dtype=states.dtype).view(shape)
