@@ -93,4 +93,5 @@ def keep_running(arguments: Sequence[str], restarts: int) -> int:
         if status in (0, ConfigError.exit_status) or not restarts:
             return status if status >= 0 else 128 - status
         restarts -= 1
-        log.warning("the process ended with status %d and is started again; %d restarts are left", status, restarts)
+        how = f"status {status}" if status > 0 else f"killed by signal {-status}"
+        log.warning("the process ended (%s) and is started again; restarts left: %d", how, restarts)

@@ -28,6 +28,7 @@ from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.verify.pool import VerifierPool
+from gvm_stream.weights.host_cache import check_root
 from gvm_stream.weights.source import weights_source
 from gvm_stream.wire.link import open_link
 
@@ -35,6 +36,7 @@ log = logging.getLogger(__name__)
 
 
 def main(config: Config, name: str = "") -> None:
+    check_root(config.producer.weights_cache)
     run_process(partial(produce, config, name or f"{socket.gethostname()}-{os.getpid()}"))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -19,7 +20,8 @@ from gvm_stream.wire import messages as m
 log = logging.getLogger(__name__)
 
 LOAD_ATTEMPTS = 5
-"""Number of failed weight updates in a row after which the producer gives up."""
+"""Number of failed weight updates in a row after which the producer gives up. Those within one heartbeat count once,
+or a fast learner would make a short fault the last."""
 TOLERANCE = {"float32": 1e-3, "bfloat16": 0.1}
 """Largest accepted mean difference of the canary's log-probs in nats, by `model.dtype`. It is above the difference
 between two correct programs and below the difference that one wrong tensor makes."""
@@ -78,7 +80,7 @@ class WeightUpdates:
 
     async def run(self) -> None:
         """Load new weights whenever there are some. Raise `ModelError` after `LOAD_ATTEMPTS` failures in a row."""
-        failures = 0
+        failures, counted_at = 0, -math.inf
         while True:
             wanted = self.wanted
             if wanted is None or (wanted.version == self.version and not self._again):
@@ -90,7 +92,8 @@ class WeightUpdates:
                 failures = 0
                 await self._take_up(wanted.version)
                 continue
-            failures += 1
+            if trio.current_time() >= counted_at + self._config.stream.heartbeat_s:
+                failures, counted_at = failures + 1, trio.current_time()
             log.warning("%s", problem)
             if failures >= LOAD_ATTEMPTS:
                 raise ModelError(f"weights could not be updated {failures} times in a row: {problem}")
@@ -122,14 +125,15 @@ class WeightUpdates:
     async def _load(self, info: m.WeightsInfo) -> str:
         """Load these weights and return what went wrong, or an empty string."""
         started = trio.current_time()
+        kept = f"version {self.version} stays in force: " if self.version >= 0 else ""
         try:
             async with self._weights.local(info) as path:
                 self._engine.load_weights(path, info.version, info.canary)
                 outcome = await self._loaded_or_not(info.version)
         except WeightsError as error:
-            return f"version {self.version} stays in force: {error}"
+            return f"{kept}{error}"
         if isinstance(outcome, WeightsFailed):
-            return f"version {self.version} stays in force: {outcome.reason}"
+            return kept + outcome.reason
         self._metrics.observe("gvm_weight_update_seconds", trio.current_time() - started)
         self._metrics.observe("gvm_weight_stall_seconds", outcome.seconds)
         if outcome.difference is None:

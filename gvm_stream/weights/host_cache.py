@@ -17,7 +17,7 @@ from pathlib import Path
 import trio
 import xxhash
 
-from gvm_stream.errors import WeightsError
+from gvm_stream.errors import ConfigError, WeightsError
 from gvm_stream.weights.fetch import Base
 from gvm_stream.weights.files import published_path
 from gvm_stream.wire.messages import WeightsInfo
@@ -39,6 +39,10 @@ class HostCache:
     def close(self) -> None:
         self._stack.close()
         _delete_unless_held(self.folder)
+
+    def exists(self) -> bool:
+        """Return False if the folder that was joined has been deleted."""
+        return self.folder.exists() and os.path.samestat(self._joined, self.folder.stat())
 
     def path(self, info: WeightsInfo) -> Path:
         return published_path(self.folder, info.version)
@@ -78,11 +82,22 @@ class HostCache:
             descriptor = self._stack.enter_context(_opened(self.folder))
         except FileNotFoundError:
             return False
-        if os.fstat(descriptor).st_uid != os.getuid():
+        self._joined = os.fstat(descriptor)
+        if self._joined.st_uid != os.getuid():
             self._stack.close()
             raise PermissionError(f"{self.folder} belongs to another user")
         fcntl.flock(descriptor, fcntl.LOCK_SH)
-        return self.folder.exists() and os.path.samestat(os.fstat(descriptor), self.folder.stat())
+        return self.exists()
+
+
+def check_root(root: str) -> None:
+    """Raise ConfigError if `producer.weights_cache` is set, and no folder can be made there."""
+    folder = Path(root).expanduser().absolute()
+    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+    if root and not (existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)):
+        raise ConfigError(
+            f'producer.weights_cache = "{root}": expected a folder that can be written, and {existing} is none'
+        )
 
 
 def run_of(info: WeightsInfo) -> str:

@@ -3,11 +3,14 @@ ends when its standard input is closed."""
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 
@@ -21,25 +24,43 @@ from gvm_stream.process import run_process
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
+log = logging.getLogger(__name__)
+
 READY = "ready"
+RESTART_S = 1.0
+"""Seconds between the end of such a process and its next start."""
 
 
 @contextmanager
 def sidecar(module: str, *arguments: str) -> Iterator[None]:
-    """Run `python -m MODULE ARGUMENTS` for as long as the `with` block runs. Raise `StreamError` with the error message
-    of the process if it cannot start."""
-    command = [sys.executable, "-m", module, *arguments]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    """Run `python -m MODULE ARGUMENTS` for as long as the `with` block runs, and start it again if it ends. Raise
+    `StreamError` with the error message of the process if it cannot start the first time."""
+    command, closed = [sys.executable, "-m", module, *arguments], threading.Event()
+    lifeline, held = os.pipe()
+
+    def start() -> subprocess.Popen[str]:
+        process = subprocess.Popen(command, stdin=lifeline, stdout=subprocess.PIPE, text=True)
         assert process.stdout is not None
-        assert process.stdin is not None
-        first = process.stdout.readline().strip()
-        if first != READY:
+        if (first := process.stdout.readline().strip()) != READY:
+            process.communicate()
             raise StreamError(first or f"{module} ended at once")
+        return process
+
+    def keep(process: subprocess.Popen[str]) -> None:
+        process.communicate()
+        while not closed.wait(RESTART_S):
+            log.warning("%s has ended and is started again", module)
+            try:
+                start().communicate()
+            except (StreamError, OSError) as error:
+                log.error("%s", error)
+
+    with open(lifeline, "rb"), ThreadPoolExecutor(1, "sidecar") as thread, open(held, "wb"):
         try:
+            thread.submit(keep, start())
             yield
         finally:
-            process.stdin.close()
-            process.wait()
+            closed.set()
 
 
 def run_sidecar(

@@ -31,7 +31,13 @@ class WeightsSource:
         """Yield the path of a local file with these weights, which has been checked and exists while the block runs.
         Raise WeightsError if the weights cannot be read or fetched, or do not match `info`."""
         path = Path(info.path)
-        if not info.address or await trio.Path(path).exists():
+        visible = await trio.Path(path).exists()
+        if not visible and not info.address and not await trio.Path(path.parent).exists():
+            raise WeightsError(
+                f"weights of version {info.version} at {path} cannot be read: No such file or directory; if this host "
+                "does not see the learner's files, give the learner a stream.weights_address"
+            )
+        if visible or not info.address:
             await trio.to_thread.run_sync(verify_weights, info, path)
             yield path
             return
@@ -93,7 +99,7 @@ class CachedSource(WeightsSource):
             yield path
 
     def _cache_for(self, info: WeightsInfo) -> HostCache:
-        if self._cache and self._cache.run != run_of(info):  # the learner has moved
+        if self._cache and (self._cache.run != run_of(info) or not self._cache.exists()):  # of a learner that moved
             self._cache.close()
             self._cache = None
         self._cache = self._cache or HostCache(self._root, info)

@@ -65,6 +65,7 @@ def warnings(*overrides: str) -> list[str]:
         ("learner.loss_options.high=3", "", "learner.loss_options.weights=mask"),
         ("learner.loss_options.cap=3", "learner.loss_options.weights=none", ""),
         ("eval.curve_samples=2", "eval.every_steps=0", ""),
+        ("producer.weights_cache=cache", "", "stream.weights_address=tcp://127.0.0.1:5999"),
         ("metrics.host=localhost", "metrics.port=0", ""),
         ("stream.allow_plaintext=true", "stream.keys=k", ""),
     ],

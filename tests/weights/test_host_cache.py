@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -13,20 +15,23 @@ import trio
 from msgspec.structs import replace
 
 from benchmarks import weights as benchmark
+from gvm_stream.commands.doctor.machine import weights_cache
 from gvm_stream.config import StreamSection
 from gvm_stream.config.file import load_config
-from gvm_stream.errors import WeightsError
+from gvm_stream.errors import ConfigError, WeightsError
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.producers.main import main as run_producer
 from gvm_stream.weights.files import checksum, published_path
 from gvm_stream.weights.host_cache import HostCache
 from gvm_stream.weights.merger import Merger
+from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.weights.source import CachedSource
 from gvm_stream.wire.messages import WeightsInfo
 from tests.support.families import save_family
 from tests.support.scripted_feed import ScriptedFeed
-from tests.support.stream_processes import CONFIG, free_address
+from tests.support.stream_processes import CONFIG, descendants, free_address, kill
 from tests.support.weight_servers import CONTENT, SIZE, served
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(300)]
@@ -102,6 +107,39 @@ async def test_a_damaged_copy_is_replaced_by_the_whole_file(infos, host, version
             file.write(b"damage")
         await take(source, infos[version])
     assert host.forms[1:] == forms
+
+
+async def test_a_cache_that_is_deleted_is_made_again_and_shared(infos, host):
+    with host.source() as one, host.source() as two:
+        for info in infos[:2]:
+            await take(one, info)
+            await take(two, info)
+            shutil.rmtree(host.root)
+    assert host.forms == ["whole", "whole"]
+
+
+async def test_a_host_without_the_files_and_without_a_server_is_told_the_key(infos, host):
+    with host.source() as source, pytest.raises(WeightsError, match=r"give the learner a stream\.weights_address"):
+        await take(source, replace(infos[0], address=""))
+
+
+async def test_a_server_that_is_killed_comes_back_and_ends_with_the_learner(infos, host, tmp_path):
+    info, others = replace(infos[0], address=free_address()), set(descendants(os.getpid()))
+    section = msgspec.json.encode(StreamSection(weights_address=info.address)).decode()
+    with sidecar("gvm_stream.weights.server", str(tmp_path / "learner"), section), host.source() as source:
+        (server,) = set(descendants(os.getpid())) - others
+        kill(server)
+        await take(source, info)
+    assert set(descendants(os.getpid())) == others
+
+
+@pytest.mark.parametrize("below", ["", "/cache"])
+def test_a_cache_that_is_no_folder_is_refused_before_the_producer_starts(tmp_path, below):
+    (file := tmp_path / "file").touch()
+    with pytest.raises(ConfigError, match=f'producer.weights_cache = "{file}{below}": expected a folder'):
+        run_producer(load_config(CONFIG, [f"producer.weights_cache={file}{below}"]))
+    assert weights_cache(f"{file}{below}").result == "fail"
+    assert weights_cache(f"{tmp_path}/new{below}").result == "ok"
 
 
 async def test_a_host_whose_version_the_learner_has_deleted_gets_all_bytes(infos, host, tmp_path):

@@ -74,6 +74,8 @@ def checks(config: Config | None) -> Mapping[str, Check]:
         table[key.rpartition(".")[2]] = partial(content.model, source, key)
     if stream.weights_address:
         table["weights"] = lambda: network.address("stream.weights_address", stream.weights_address)
+    if config.producer.weights_cache:
+        table["weights cache"] = lambda: machine.weights_cache(config.producer.weights_cache)
     if stream.nccl_address:
         table["nccl sender"] = lambda: network.address("stream.nccl_address", stream.nccl_address)
     return table
