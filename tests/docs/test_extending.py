@@ -8,6 +8,7 @@ import tomllib
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 
 from gvm_stream import methods
 from gvm_stream.allocator import OnlineAllocator, Settings
@@ -20,7 +21,6 @@ from gvm_stream.verify.verdict import Verifier, VerifyItem
 from gvm_stream.wire.samples import decode_group
 from tests.support import ROOT
 from tests.support import training as small
-from msgspec.structs import replace
 
 DOCS = (ROOT / "docs" / "extending.md").read_text()
 
