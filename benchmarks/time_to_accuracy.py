@@ -98,8 +98,8 @@ TASKS = {
         limits=(120, 60),
         trl=[TrlSetting(4, 32, 2, 2e-5), TrlSetting(4, 16, 4, 1e-5), TrlSetting(4, 64, 1, 4e-5)],
         ours=[
-            (*_SUMS, "learner.mini_batches=2", "learner.lr=2e-5"),
             (*_SUMS, "learner.mini_batches=4", "learner.lr=1e-5"),
+            (*_SUMS, "learner.mini_batches=2", "learner.lr=2e-5"),
             (*_SUMS, "learner.mini_batches=1", "learner.lr=4e-5"),
         ],
     ),
