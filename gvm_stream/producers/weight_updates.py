@@ -125,7 +125,7 @@ class WeightUpdates:
     async def _load(self, info: m.WeightsInfo) -> str:
         """Load these weights and return what went wrong, or an empty string."""
         started = trio.current_time()
-        kept = f"version {self.version} stays in force: " if self.version >= 0 else ""
+        kept = f"version {self.version} stays in force: " if self.version >= 0 else "no version is in force: "
         try:
             async with self._weights.local(info) as path:
                 self._engine.load_weights(path, info.version, info.canary)

@@ -241,6 +241,21 @@ async def test_newer_weights_end_the_wait_after_a_failed_load(tmp_path: Path) ->
         stage.allocator.say(m.Stop(reason="s", final=True))
 
 
+async def test_many_versions_that_fail_within_a_heartbeat_do_not_end_the_producer(tmp_path: Path) -> None:
+    good = 2 * LOAD_ATTEMPTS
+    async with staged(tmp_path, heartbeat_s=1000) as stage:
+        await stage.join(stage.weights(0))
+        await stage.asked(version=0)
+        stage.engine.unloadable = set(range(1, good))
+        for version in range(1, good):
+            stage.allocator.say(m.NewWeights(weights=stage.weights(version)))
+            stage.allocator.say(m.Work(orders=(order(version, "4", "4"),)))
+            await stage.rollouts(1)
+        stage.allocator.say(m.NewWeights(weights=stage.weights(good)))
+        assert await stage.allocator.receive() == m.Loaded(version=good)
+        stage.allocator.say(m.Stop(reason="s", final=True))
+
+
 @pytest.mark.parametrize("cause", ["file", "engine"])
 async def test_loads_that_keep_failing_end_the_producer_with_the_reason(tmp_path: Path, cause: str) -> None:
     async with staged(tmp_path, heartbeat_s=0.02) as stage:

@@ -48,9 +48,7 @@ def live(row: Row, folder: Path) -> None:
         with processes(row, file, "resumed", end) as forks:
             wait_until(lambda: all(fork.poll() == 0 for fork in forks), forks)
         logs = "".join(log.read_text() for log in folder.glob("*-*.log"))
-        assert not [
-            sign for sign in ("quarantined", "stays in force", "message refused", "are fetched") if sign in logs
-        ]
+        assert not [sign for sign in ("quarantined", " in force: ", "message refused", "are fetched") if sign in logs]
         content = report(folder)
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)

@@ -47,7 +47,7 @@ class SlotRunner:
         self._dtype = model.dtype
         self._cache = SlotCache(*rows.tokens.shape)
         self._positions = torch.arange(rows.tokens.shape[1], device=rows.tokens.device)
-        # One token allocates the cache with the shapes of the model, so a lack of memory shows at the start.
+        # One token allocates the cache with the shapes of the model, so a GPU's lack of memory shows at the start.
         row = rows.index([0])
         self._cache.expect_prefill(row, 1)
         self._forward(model.base_model, row[None], row[None], self._mask(row, 1)[None, None])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -17,8 +16,6 @@ import numpy as np
 from gvm_stream.errors import ModelError
 from gvm_stream.producers.engines.base import EngineLoad, Float32, Int32, Request
 from gvm_stream.wire.weight_messages import CallName
-
-logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
 
 ANSWER_S = 30.0
 """Longest wait in seconds for the answer to a quick request. A server that takes longer counts as dead."""
