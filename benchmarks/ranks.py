@@ -2,6 +2,7 @@
 
 The run is the arithmetic example's, with the real processes. Ranks 0 and 1 take turns, and die at a random moment of a
 batch. `run` and `learner` are gvm-stream's own commands; `torchrun` has `--max-restarts`, as in the deployment files.
+`rollouts_lost` are those that the batches were to have and the learner has not settled.
 
     python -m benchmarks.ranks --json [--kills 10] [--ways run learner torchrun]
 """
@@ -19,6 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.report import finish, machine, parser, say
+from gvm_stream.config import step_budget
+from gvm_stream.config.file import load_config
 from tests.support import stream_processes as processes
 
 WAYS = ("run", "learner", "torchrun")
@@ -66,11 +69,13 @@ def trials(way: str, kills: int, folder: Path) -> dict[str, Any]:
     report = processes.report(folder)
     processes.assert_account_sums(report)
     assert [row["step"] for row in report["history"]["steps"]] == list(range(report["steps"]))
+    assert report["faults"]["lost_batches"] == report["tokens"]["stale"] == 0
+    planned = report["steps"] * step_budget(load_config(processes.CONFIG, [one[2:] for one in given]).allocation)
     return {
         "came_back": len(seconds),
         "seconds": seconds,
         "batches": report["steps"],
-        "rollouts_lost": report["attempts"].get("lost", 0) + report["faults"].get("lost_batches", 0),
+        "rollouts_lost": planned - report["history"]["steps"][-1]["rollouts"],
         "outcome": report["outcome"],
     }
 
