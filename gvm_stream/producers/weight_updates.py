@@ -92,6 +92,7 @@ class WeightUpdates:
                 failures = 0
                 await self._take_up(wanted.version)
                 continue
+            self._again = True  # also if it is the version in force, which the engine has asked for
             if trio.current_time() >= counted_at + self._config.stream.heartbeat_s:
                 failures, counted_at = failures + 1, trio.current_time()
             log.warning("%s", problem)

@@ -256,6 +256,26 @@ async def test_many_versions_that_fail_within_a_heartbeat_do_not_end_the_produce
         stage.allocator.say(m.Stop(reason="s", final=True))
 
 
+async def test_weights_that_the_engine_asks_for_are_fetched_again_after_a_fault(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with staged(tmp_path, max_tokens=FOR_EVER, heartbeat_s=1000) as stage:
+        await stage.join(stage.weights(0))
+        await stage.asked(version=0)
+        stage.weights(0, there=False)
+        stage.engine.wants_weights = True
+        stage.allocator.say(m.Work(orders=(order(1, ENDLESS),)))
+        while "cannot be read" not in caplog.text:  # noqa: ASYNC110 (the log has no event to wait for)
+            await trio.sleep(0.01)
+        stage.engine.wants_weights = False
+        stage.allocator.say(m.NewWeights(weights=stage.weights(0)))  # ends the wait before the next attempt
+        while await stage.allocator.receive() != m.Loaded(version=0):
+            pass
+        stage.allocator.say(m.Stop(reason="s", final=True))
+        await stage.rollouts(1)
+    assert len(stage.engine.loaded) == 2
+
+
 @pytest.mark.parametrize("cause", ["file", "engine"])
 async def test_loads_that_keep_failing_end_the_producer_with_the_reason(tmp_path: Path, cause: str) -> None:
     async with staged(tmp_path, heartbeat_s=0.02) as stage:

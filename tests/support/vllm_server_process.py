@@ -109,6 +109,10 @@ class Relay:
         self.lead_to(url)
         self.unavailable = False
         """Set: new connections are answered with 503, as by a proxy without a server."""
+        self.silent = False
+        """Set: nothing is passed on and no connection is closed, as when the server's host has vanished. Connections
+        that have missed something stay silent for good."""
+        self.missed = threading.Event()
         self._ends: list[socket.socket] = []
         self.url = f"http://127.0.0.1:{self._server.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -142,11 +146,14 @@ class Relay:
                 for source, target in (ends, ends[::-1]):
                     threading.Thread(target=self._copy, args=(source, target), daemon=True).start()
 
-    @staticmethod
-    def _copy(source: socket.socket, target: socket.socket) -> None:
-        with suppress(OSError):
+    def _copy(self, source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):  # a server that is killed with unread data resets the connection
             while data := source.recv(1 << 16):
+                if self.silent:
+                    self.missed.set()
+                    return
                 target.sendall(data)
+        with suppress(OSError):
             target.shutdown(socket.SHUT_WR)
 
 

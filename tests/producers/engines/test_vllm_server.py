@@ -187,6 +187,62 @@ def test_a_server_that_answers_503_is_left_out_and_taken_back_with_the_newest_we
         proxy.cut()
 
 
+@pytest.mark.timeout(170)
+def test_a_request_whose_connection_has_fallen_silent_ends_when_it_is_aborted(
+    model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The allocator aborts work without progress, and gives its producer nothing more until that is returned."""
+    monkeypatch.setattr(server_engine, "ABORT_S", 1.0)
+    monkeypatch.setattr(server_engine, "LOOK_S", 1000.0)  # the fault is over before the next look
+    proxy = Relay(shared_server(model).url)
+    engine = engine_for(model, proxy.url)
+    try:
+        engine.submit(requests_for(random_prompts(1), max_tokens=3000)[0])
+        while not engine.progress()[0]:
+            engine.step()
+        proxy.silent = True
+        assert proxy.missed.wait(60)
+        proxy.silent = False
+        engine.abort([0])
+        (done,) = run(engine, []).values()
+        assert done.finish == "error"
+        assert f"the server {proxy.url} has not ended it 1 s after its abort" in done.error
+        assert run(engine, requests_for(random_prompts(1)))[0].finish == "length"
+    finally:
+        engine.close()
+        proxy.cut()
+
+
+@pytest.mark.timeout(170)
+def test_the_only_server_is_waited_for_and_taken_back_when_it_falls_silent_in_an_update(
+    model: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    proxy = Relay(shared_server(model).url)
+    engine = engine_for(model, proxy.url, progress_s=4)
+    (replica,) = engine._replicas
+    post = replica.server._post
+
+    async def vanish_in_the_update(route, *arguments):
+        proxy.silent |= route == "update_weights"
+        return await post(route, *arguments)
+
+    try:
+        with monkeypatch.context() as patched:
+            patched.setattr(server_client, "ANSWER_S", 3.0)
+            patched.setattr(replica.server, "_post", vanish_in_the_update)
+            engine.load_weights(model / "model.safetensors", 1)  # which may take ten minutes if the server answers
+        assert f"the server {proxy.url} is not to be reached" in caplog.text
+        engine.step()  # the time in the update does not count as waiting for a server
+        proxy.silent = False
+        while not engine.wants_weights:
+            time.sleep(0.05)
+        engine.load_weights(model / "model.safetensors", 1)
+        assert run(engine, requests_for(random_prompts(1)))[0].spans == ((1, 0, 12),)
+    finally:
+        engine.close()
+        proxy.cut()
+
+
 def test_a_step_ends_although_the_server_is_faster_than_this_thread(
     model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

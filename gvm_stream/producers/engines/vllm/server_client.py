@@ -12,6 +12,7 @@ from typing import Any
 import httpx2
 import msgspec
 import numpy as np
+import trio
 
 from gvm_stream.errors import ModelError
 from gvm_stream.producers.engines.base import EngineLoad, Float32, Int32, Request
@@ -54,6 +55,14 @@ class VllmServer:
         self._ranks = 1
         """Number of data-parallel copies of the model behind the URL."""
         self._takes_seeds = False
+        self._open: set[trio.CancelScope] = set()
+        """Requests that wait for their answer, other than generations."""
+
+    def hang_up(self) -> None:
+        """Make the requests that wait for an answer raise `Unreachable`. A host that has vanished closes no
+        connection, and a slow request would wait for `WORK_S`."""
+        for scope in self._open:
+            scope.cancel()
 
     async def generate(
         self, key: str, request: Request, end_tokens: list[int], salt: str, seed: int
@@ -186,8 +195,8 @@ class VllmServer:
         with suppress(ModelError):
             await self._post("finish_weight_update", {})
 
-    async def _post(self, route: str, body: dict[str, Any], wait_s: float = ANSWER_S) -> httpx2.Response:
-        return await self._ask("POST", route, body, wait_s)
+    async def _post(self, route: str, body: dict[str, Any], wait_s: float | None = None) -> httpx2.Response:
+        return await self._ask("POST", route, body, wait_s or ANSWER_S)
 
     async def _ask(
         self,
@@ -197,7 +206,7 @@ class VllmServer:
         wait_s: float,
         headers: Mapping[str, str] = MappingProxyType({}),
     ) -> httpx2.Response:
-        with _reaching(self.url):
+        with _reaching(self.url), self._until_hung_up():
             answer = await self._client.request(
                 method, f"{self.url}/{route}", json=body, timeout=wait_s, headers={"connection": "close", **headers}
             )  # a server closes the connection after an error, and a reused one could fail the next request
@@ -213,6 +222,17 @@ class VllmServer:
                 f"the server {self.url} answers {name} with {_said(answer)}"
             )
         return answer
+
+    @contextmanager
+    def _until_hung_up(self) -> Iterator[None]:
+        with trio.CancelScope() as scope:
+            self._open.add(scope)
+            try:
+                yield
+            finally:
+                self._open.remove(scope)
+        if scope.cancelled_caught:
+            raise Unreachable(f"the server {self.url} is not to be reached: it has stopped answering")
 
 
 def _said(answer: httpx2.Response) -> str:

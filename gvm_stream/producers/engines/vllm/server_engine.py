@@ -48,6 +48,8 @@ LOOK_S = 1.0
 """Time in seconds between two requests for the load of the servers."""
 ABORT_AGAIN_S = 0.2
 """Seconds after which an abort is repeated, because a server ignores one that arrives before its request."""
+ABORT_S = 30.0
+"""Seconds after which an aborted request is ended without its server, because its connection may be dead."""
 KEPT_S = 2.0
 """Seconds for which an idle connection is kept. A server closes it after five, which could fail the next request."""
 GIVE_UP_S = 10.0
@@ -224,7 +226,10 @@ class VllmServerEngine(QueuedEngine):
                 replica.tried_at = time.monotonic()
             raise WeightsError(str(errors[0])) from errors[0]
         for replica, error in zip(replicas, errors, strict=True):
-            if error:
+            if error and replica in well:
+                replica.leave_out(error)
+                replica.lost_at = time.monotonic()  # it could not have been taken back during the update
+            elif error:
                 replica.leave_out(error)
                 replica.tried_at = time.monotonic()
             elif replica not in well:
@@ -419,10 +424,16 @@ class VllmServerEngine(QueuedEngine):
             self._news.put(RequestFailed(sent.key, error))
 
     async def _abort(self, sent: Sent) -> None:
-        while sent.key in self._sent:
-            with suppress(ModelError):  # `_look` finds out whether the server is lost
-                await sent.replica.server.abort([sent.key])
-            await trio.sleep(ABORT_AGAIN_S)
+        server = sent.replica.server
+        with trio.move_on_after(ABORT_S):
+            while sent.key in self._sent:
+                with suppress(ModelError):  # `_look` finds out whether the server is lost
+                    await server.abort([sent.key])
+                await trio.sleep(ABORT_AGAIN_S)
+            return
+        sent.connection.cancel()
+        error = ModelError(f"the server {server.url} has not ended it {ABORT_S:g} s after its abort")
+        self._news.put(RequestFailed(sent.key, error))
 
     async def _look(self, replica: Replica) -> None:
         """Ask a server for its load again and again."""
@@ -432,6 +443,7 @@ class VllmServerEngine(QueuedEngine):
             except ModelError as error:
                 replica.leave_out(error)
                 replica.silent = True
+                replica.server.hang_up()
             else:
                 more = max(0, load.preemptions - replica.load.preemptions)  # a new server counts from 0
                 ours = min(more, replica.put_back)
