@@ -28,7 +28,7 @@ REMAX, PLUGINS = ROOT / "examples" / "own_remax.py", ROOT / "tests" / "support" 
 def test_classes_of_the_user_train_in_bfloat16_and_survive_a_killed_allocator(tmp_path):
     given = overrides(
         tmp_path,
-        run__steps="6",
+        run__steps="20",
         run__methods=json.dumps([f"{REMAX}:GreedyResponse"]),
         model__dtype="bfloat16",
         learner__advantage=f"{REMAX}:Remax",

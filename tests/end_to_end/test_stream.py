@@ -23,6 +23,7 @@ from tests.support.stream_processes import (
     find,
     gone_within,
     kill,
+    kill_with_work,
     overrides,
     report,
     started,
@@ -37,7 +38,9 @@ def test_accuracy_rises_and_nothing_is_lost_when_any_process_is_killed(tmp_path:
     given = overrides(tmp_path, run__steps="40", eval__prompts="300", eval__samples="3", learner__checkpoint_every="4")
     output = tmp_path / "out.txt"
     with started(["run", str(CONFIG), "--plain", *given], output) as supervisor:
-        for victim, step in (("producer", 6), ("learner", 14), ("allocator", 22)):
+        wait_for_status(given, lambda status: status.step >= 6)
+        kill_with_work(given, find(supervisor.pid, "producer"))
+        for victim, step in (("learner", 14), ("allocator", 22)):
             wait_for_status(given, lambda status, step=step: status.step >= step)  # type: ignore[misc]
             os.kill(find(supervisor.pid, victim), signal.SIGKILL)
         assert supervisor.wait(TIMEOUT_S) == 0, output.read_text()

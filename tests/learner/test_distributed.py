@@ -270,7 +270,7 @@ def test_a_learner_that_loses_a_rank_ends_with_a_sentence_and_leaves_nothing(tmp
 def test_a_learner_on_two_ranks_is_interrupted_and_resumed(tmp_path: Path) -> None:
     given = overrides(
         tmp_path,
-        run__steps="12",
+        run__steps="24",
         learner__checkpoint_every="4",
         allocation__prompts_per_step="8",
         allocation__rollouts_per_prompt="4",
@@ -296,7 +296,7 @@ def test_a_learner_on_two_ranks_is_interrupted_and_resumed(tmp_path: Path) -> No
     assert f"continuing from {newest.path}" in (tmp_path / "again.txt").read_text()
     content = report(tmp_path)
     assert content["outcome"] == "finished"
-    assert [row["step"] for row in content["history"]["steps"]] == list(range(12))
+    assert [row["step"] for row in content["history"]["steps"]] == list(range(24))
     assert_account_sums(content)
 
 

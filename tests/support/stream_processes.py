@@ -136,6 +136,22 @@ def wait_for_status(given: list[str], enough: Callable[[Status], bool]) -> Statu
     return trio.run(watch)
 
 
+def kill_with_work(given: list[str], producer: int) -> None:
+    """Kill the only producer while it holds work. It is idle much of the time, so it is stopped first, until the
+    allocator has read what it had sent and still counts on it."""
+    os.kill(producer, signal.SIGSTOP)
+    running: list[int] = []
+
+    def stuck(status: Status) -> bool:
+        running.append(status.running)
+        return status.expired > 0 or (status.running > 0 and running[-5:] == [status.running] * 5)
+
+    try:
+        wait_for_status(given, stuck)
+    finally:
+        kill(producer)
+
+
 def report(folder: Path) -> dict[str, Any]:
     content: dict[str, Any] = json.loads((folder / "run" / "report.json").read_text())
     return content
