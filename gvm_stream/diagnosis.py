@@ -26,28 +26,32 @@ COPIES = (
 )
 
 
-def diagnosis(batches: Sequence[StepStats], max_tokens: int) -> str:
+def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wrong") -> str:
     """Return what is likely wrong, and which key to change, as a sentence without its full stop. Return an empty text
-    if the last of `batches` have no such fault. `max_tokens` is the length cap."""
+    if the last of `batches` have no such fault. `max_tokens` is the length cap, and `overlong` is
+    `verifier.overlong.mode`: where responses that end at the cap are scored, and some are accepted, it is no fault."""
     last = batches[-SEVERAL:]
     if len(last) < SEVERAL or not all(stats.groups and stats.response_tokens for stats in last):
         return ""
     if all(stats.copies for stats in last):
         return COPIES
-    if all(stats.cut_share >= TRUNCATED_SHARE for stats in last):
+    unsolved = all(stats.unsolved_groups == stats.groups for stats in last)
+    if (overlong != "score" or unsolved) and all(stats.cut_share >= TRUNCATED_SHARE for stats in last):
         return _all_truncated(max_tokens)
     if not all(stats.reward_mean in (0, 1) or stats.zero_signal_groups == stats.groups for stats in last):
         return ""
-    if all(stats.unsolved_groups == stats.groups for stats in last):
+    if unsolved:
         return NONE_ACCEPTED
     return "" if any(stats.unsolved_groups for stats in last) else ALL_ACCEPTED
 
 
-def evaluation_diagnosis(rewards: Sequence[float], accuracy: float, truncated: int, max_tokens: int) -> str:
+def evaluation_diagnosis(
+    rewards: Sequence[float], accuracy: float, truncated: int, max_tokens: int, overlong: str = "wrong"
+) -> str:
     """Return the same for the responses of an evaluation."""
     if len(rewards) < MIN_RESPONSES:
         return ""
-    if truncated >= TRUNCATED_SHARE * len(rewards):
+    if (overlong != "score" or not accuracy) and truncated >= TRUNCATED_SHARE * len(rewards):
         return _all_truncated(max_tokens)
     if len(set(rewards)) > 1:  # there is something to learn from
         return ""

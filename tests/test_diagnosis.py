@@ -51,6 +51,14 @@ def test_nothing_is_said_of_other_batches(batches):
     assert diagnosis(batches, 512) == ""
 
 
+def test_responses_that_are_scored_at_the_cap_are_a_fault_only_if_none_is_accepted():
+    n, unsolved = MIN_RESPONSES, msgspec.structs.replace(WRONG, cut_share=1.0)
+    assert diagnosis([CUT] * SEVERAL, 3, "score") == ""
+    assert evaluation_diagnosis([0.0, 1.0] * n, 0.5, 2 * n, 3, "score") == ""
+    assert "cut off" in diagnosis([unsolved] * SEVERAL, 3, "score")
+    assert "cut off" in evaluation_diagnosis([0.0] * n, 0.0, n, 3, "score")
+
+
 def test_it_is_new_once_and_goes_with_the_fault():
     record, new = Record(), []
     for stats in [WRONG] * 5 + [HEALTHY] + [WRONG] * 5:

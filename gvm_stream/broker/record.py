@@ -154,19 +154,22 @@ class Record(msgspec.Struct):
         self.collapsed = trend is not None and trend.collapsed
         return trend if self.collapsed else None
 
-    def diagnose(self, max_tokens: int, of_rewards: str = "") -> str:
+    def diagnose(self, max_tokens: int, of_rewards: str = "", overlong: str = "wrong") -> str:
         """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
-        empty text otherwise. `max_tokens` is the length cap, and `of_rewards` a problem with the rewards."""
-        found = _both(of_rewards, diagnosis([row.stats for row in self.steps[-SEVERAL:]], max_tokens))
+        empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `diagnosis`."""
+        found = _both(of_rewards, diagnosis([row.stats for row in self.steps[-SEVERAL:]], max_tokens, overlong))
         if len(self.steps) >= SEVERAL or found:  # until then, the first evaluation says more
             self.diagnosis = found
         return self._news()
 
-    def diagnose_evaluation(self, result: EvalRound, max_tokens: int, of_rewards: str = "") -> str:
+    def diagnose_evaluation(
+        self, result: EvalRound, max_tokens: int, of_rewards: str = "", overlong: str = "wrong"
+    ) -> str:
         """Do the same with the responses of the evaluation before training."""
         if result.step == 0:
             self.diagnosis = _both(
-                of_rewards, evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, max_tokens)
+                of_rewards,
+                evaluation_diagnosis(result.rewards, result.accuracy, result.truncated, max_tokens, overlong),
             )
         return self._news()
 

@@ -225,7 +225,10 @@ class RunState:
         if collapse is not None and not again:
             fall = f"from {collapse.first:.2g} to {collapse.last:.2g} nats per token"
             log.warning("the policy's entropy has collapsed, %s. %s %s", fall, MEANING, ADVICE)
-        problem = self.record.diagnose(self._config.sampling.max_tokens, self.record.rewards.problem(self._config))
+        config = self._config
+        problem = self.record.diagnose(
+            config.sampling.max_tokens, self.record.rewards.problem(config), config.verifier.overlong.mode
+        )
         if problem and not again:
             log.warning("likely wrong: %s", problem)
         self._evaluate_if_due(allocator.committed_steps, done.version)
@@ -347,7 +350,10 @@ class RunState:
             if finished is not None:
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
-                    finished, self._config.eval_sampling.max_tokens, self.record.rewards.problem(self._config)
+                    finished,
+                    self._config.eval_sampling.max_tokens,
+                    self.record.rewards.problem(self._config),
+                    self._config.verifier.overlong.mode,
                 )
         else:
             tell_result = self.allocator.take(rollout_id, attempt, outcome)

@@ -264,7 +264,9 @@ class Learner:
         if self._trainer.skipped_in_a_row >= self._config.learner.max_skipped:
             self._save()
             self._saver.wait()
-            likely = diagnosis(tuple(self._recent), self._config.sampling.max_tokens)
+            likely = diagnosis(
+                tuple(self._recent), self._config.sampling.max_tokens, self._config.verifier.overlong.mode
+            )
             raise TrainingError(
                 f"{self._trainer.skipped_in_a_row} batches in a row gave no usable gradient, the last because of "
                 f"{result.reason}" + (f"; {likely}" if likely else "")
