@@ -112,7 +112,7 @@ class Relay:
         self.silent = False
         """Set: nothing is passed on and no connection is closed, as when the server's host has vanished. Connections
         that have missed something stay silent for good."""
-        self.missed = threading.Event()
+        self._dropped: set[socket.socket] = set()
         self._ends: list[socket.socket] = []
         self.url = f"http://127.0.0.1:{self._server.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -120,6 +120,10 @@ class Relay:
     def lead_to(self, url: str) -> None:
         host, port = url.removeprefix("http://").split(":")
         self._target = (host, int(port))
+
+    def drop_connections(self) -> None:
+        """The open connections fall silent without being closed; new ones work."""
+        self._dropped = set(self._ends)
 
     def cut(self) -> None:
         for end in (self._server, *self._ends):
@@ -149,8 +153,7 @@ class Relay:
     def _copy(self, source: socket.socket, target: socket.socket) -> None:
         with suppress(OSError):  # a server that is killed with unread data resets the connection
             while data := source.recv(1 << 16):
-                if self.silent:
-                    self.missed.set()
+                if self.silent or source in self._dropped:
                     return
                 target.sendall(data)
         with suppress(OSError):

@@ -193,16 +193,14 @@ def test_a_request_whose_connection_has_fallen_silent_ends_when_it_is_aborted(
 ) -> None:
     """The allocator aborts work without progress, and gives its producer nothing more until that is returned."""
     monkeypatch.setattr(server_engine, "ABORT_S", 1.0)
-    monkeypatch.setattr(server_engine, "LOOK_S", 1000.0)  # the fault is over before the next look
+    monkeypatch.setattr(server_engine, "LOOK_S", 1000.0)  # no look finds the fault
     proxy = Relay(shared_server(model).url)
     engine = engine_for(model, proxy.url)
     try:
         engine.submit(requests_for(random_prompts(1), max_tokens=3000)[0])
         while not engine.progress()[0]:
             engine.step()
-        proxy.silent = True
-        assert proxy.missed.wait(60)
-        proxy.silent = False
+        proxy.drop_connections()
         engine.abort([0])
         (done,) = run(engine, []).values()
         assert done.finish == "error"
