@@ -2,11 +2,14 @@
 
 import sys
 
-from gvm_stream.installed import install_advice, missing
+from gvm_stream.installed import install_advice, missing, unsupported_system
 from gvm_stream.program import run_program
 
 
 def main() -> int:
+    if problem := unsupported_system():
+        print(f"error: {problem}", file=sys.stderr)
+        return 2
     if names := missing():
         print(
             f"gvm-stream: {', '.join(names)} not installed. The allocator library works without, the commands need "

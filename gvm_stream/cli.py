@@ -8,6 +8,7 @@ import errno
 import logging
 import os
 import select
+import signal
 import sys
 from collections.abc import Sequence
 from importlib.metadata import version
@@ -82,7 +83,12 @@ def _run_command(arguments: Sequence[str] | None) -> int:
         if unknown:
             raise ConfigError(f"unknown argument {unknown[0]!r}; {OVERRIDES}")
         return int(options.command(options, overrides))
-    except GvmStreamError as error:
+    except Exception as error:
+        from gvm_stream.attempts import report_failure
+
+        report_failure(error)
+        if not isinstance(error, GvmStreamError):
+            raise
         sys.stderr.write(f"error: {error}\n")
         return error.exit_status
     except KeyboardInterrupt:
@@ -118,6 +124,7 @@ def _parser() -> argparse.ArgumentParser:
         if name == "producer":
             verb.add_argument("--name", default="", help="name of this producer (default: host and process id)")
             verb.add_argument("--restarts", type=int, default=0, metavar="N", help="start it again if it dies, N times")
+            verb.add_argument("--parent", type=int, help=argparse.SUPPRESS)
         else:
             verb.add_argument("--resume", action="store_true", help="continue from the newest checkpoint in run.dir")
         if name == "allocator":
@@ -242,6 +249,10 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
+    if options.parent:
+        from gvm_stream.system import end_with_parent
+
+        end_with_parent(signal.SIGTERM, options.parent)
     config = _load(config_path(options), overrides)
     _logging(options.name or "producer", "producer", config)
     if options.restarts < 0:
@@ -249,7 +260,7 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
     if options.restarts:
         from gvm_stream.commands.launch import keep_running
 
-        given = [f"--config={config_path(options)}", f"--name={options.name}", *overrides]
+        given = [f"--config={config_path(options)}", f"--name={options.name}", f"--parent={os.getpid()}", *overrides]
         return keep_running(["producer", *given], options.restarts)
     from gvm_stream.producers.main import main as run_producer
 

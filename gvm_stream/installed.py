@@ -1,17 +1,40 @@
-"""Whether the packages that the commands need are installed, or the allocator library alone."""
+"""Which packages are installed, in which releases, and how to get the others."""
 
 from __future__ import annotations
 
+import platform
+from collections.abc import Iterable
+from importlib.metadata import PackageNotFoundError, packages_distributions, version
 from importlib.util import find_spec
 
-NEEDED = ("safetensors", "torch", "transformers", "trio", "xxhash", "zmq")
-"""Some of the packages of the extra `run`, enough to tell."""
+NEEDED = ("psutil", "safetensors", "torch", "transformers", "trio", "xxhash", "zmq")
+"""Some of the packages of the extra `run`, enough to tell it from the allocator library alone."""
+TESTED_ADVICE = "the tested releases are those of constraints-cpu.txt and constraints-gpu.txt: pip install -c FILE ..."
 
 
 def missing() -> list[str]:
     return [name for name in NEEDED if find_spec(name) is None]
 
 
+def unsupported_system() -> str:
+    """Return why no run is possible on this system, or an empty string."""
+    if platform.system() != "Windows":
+        return ""
+    return "runs need Linux or another Unix, and this is Windows: use WSL 2; the allocator library works here"
+
+
 def install_advice(extra: str) -> str:
     """Return how to install an extra. The package is on no index, so its name would find nothing, or another's."""
     return f"pip install -e '.[{extra}]' in the checkout of gvm-stream"
+
+
+def versions(modules: Iterable[str]) -> str:
+    """Return the names and releases of the installed packages that have these top-level modules, such as
+    "pyzmq 27.1.0, torch 2.13.0"."""
+    packages, found = packages_distributions(), {}
+    for name in (name for module in modules for name in packages.get(module, [module])):
+        try:
+            found[name] = version(name)
+        except (PackageNotFoundError, ValueError):  # the standard library, or a file of the user
+            continue
+    return ", ".join(f"{name} {release}" for name, release in sorted(found.items()))

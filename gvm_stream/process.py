@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -14,7 +13,6 @@ import trio
 from gvm_stream.errors import GvmStreamError
 
 T = TypeVar("T")
-_PR_SET_PDEATHSIG = 1
 
 
 def run_process(main: Callable[[], Awaitable[T]]) -> T:
@@ -27,11 +25,6 @@ def run_process(main: Callable[[], Awaitable[T]]) -> T:
         if ours is None:
             raise
         raise ours from group
-
-
-def end_with_parent(number: signal.Signals) -> None:
-    """Have Linux send this process the signal `number` when its parent ends."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
 
 
 def leaf_error(group: BaseExceptionGroup[BaseException]) -> GvmStreamError | None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from gvm_stream.attempts import report_working
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.resuming import SPOOL as SPOOL
 from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config
@@ -88,6 +89,7 @@ async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
                     await trio.to_thread.run_sync(spool.write, spool.prepare([changes]))
                 write_atomically(folder / "config.json", written(config))
                 health.waiting_for = ""
+                report_working()
                 log.info("allocator listens on %s; run directory %s", config.stream.address, folder)
                 tracked = Tracked(folder, "allocator", msgspec.to_builtins(config))
                 with open_trackers(config.metrics.trackers, tracked) as track:

@@ -19,6 +19,8 @@ from pathlib import Path
 import msgspec
 import xxhash
 
+from gvm_stream.system import sync_data
+
 FILE_BYTES = 64 * 2**20
 """Size of a file from which on the next commit goes into another file."""
 _BLOCK_BYTES = 4096
@@ -103,7 +105,7 @@ class PayloadFiles:
             while rest:  # a full disk first writes a part, and raises the error only for the rest
                 written = os.pwrite(self._descriptor, rest, start)
                 rest, start = rest[written:], start + written
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
         except OSError:
             os.ftruncate(self._descriptor, self._end)  # the space may be needed for other files
             raise

@@ -9,12 +9,11 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Sequence
-from functools import partial
 
+from gvm_stream.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.commands.placement import learner_ranks, visible_gpus
 from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError
-from gvm_stream.process import end_with_parent
+from gvm_stream.errors import ConfigError, StreamError
 
 log = logging.getLogger(__name__)
 
@@ -38,14 +37,20 @@ def ranks_to_start(config: Config) -> int:
 def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
     """Run `gvm-stream ARGUMENTS` as `ranks` processes, with the launcher of torchrun, and return their exit status.
     After a kill they continue from the last checkpoint, `run.restarts` times; then this process ends by the same
-    signal, as a single rank would."""
+    signal, as a single rank would. Raise StreamError if they die twice in the same way before their first batch."""
+    with watch_attempts() as attempts:
+        os.environ.update(attempts.environment)
+        return _launch(config, ranks, arguments, attempts)
+
+
+def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Attempts) -> int:
     from torch.distributed.elastic.multiprocessing import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
     logging.getLogger("torch.distributed").setLevel(logging.CRITICAL)  # the ranks say why they end
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(SHUTDOWN_S))
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
     os.environ.setdefault("OMP_NUM_THREADS", str(config.learner.threads))
     words = [word.replace("$", "$$") for word in arguments]  # the launcher takes them for templates
     killed = 0
@@ -65,6 +70,9 @@ def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
             if min(causes) > 0:
                 return max(causes)
             killed = -min(causes)
+            failure = attempts.failed(-killed)
+            if attempts.hopeless:
+                raise _hopeless("the learner", failure) from None
         else:
             return 0
     if killed != signal.SIGKILL:
@@ -75,7 +83,8 @@ def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
 
 def keep_running(arguments: Sequence[str], restarts: int) -> int:
     """Run `gvm-stream ARGUMENTS` until it ends well, with a wrong configuration or after a signal, and at most
-    `restarts` times again. Return its last exit status."""
+    `restarts` times again. Return its last exit status. Raise StreamError if it fails twice in the same way before it
+    has ever worked, unless it has only waited in vain for others."""
     child: subprocess.Popen[bytes] | None = None
 
     def stop(number: int, frame: object) -> None:
@@ -86,12 +95,20 @@ def keep_running(arguments: Sequence[str], restarts: int) -> int:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
-    while True:
-        command, prepare = [sys.executable, "-m", "gvm_stream", *arguments], partial(end_with_parent, signal.SIGTERM)
-        child = subprocess.Popen(command, start_new_session=True, preexec_fn=prepare)  # Ctrl-C reaches it once
-        status = child.wait()
-        if status in (0, ConfigError.exit_status) or not restarts:
-            return status if status >= 0 else 128 - status
-        restarts -= 1
-        how = f"status {status}" if status > 0 else f"killed by signal {-status}"
-        log.warning("the process ended (%s) and is started again; restarts left: %d", how, restarts)
+    command = [sys.executable, "-m", "gvm_stream", *arguments]
+    with watch_attempts() as attempts:
+        while True:  # in a session of its own, Ctrl-C reaches the child once
+            child = subprocess.Popen(command, start_new_session=True, env=os.environ | attempts.environment)
+            status = child.wait()
+            if status in (0, ConfigError.exit_status) or not restarts:
+                return status if status >= 0 else 128 - status
+            failure = attempts.failed(status)
+            if attempts.hopeless and not failure.of_peer:
+                raise _hopeless("the process", failure)
+            restarts -= 1
+            how = f"status {status}" if status > 0 else f"killed by signal {-status}"
+            log.warning("the process ended (%s) and is started again; restarts left: %d", how, restarts)
+
+
+def _hopeless(name: str, failure: Failure) -> StreamError:
+    return StreamError(f"{name} {HOPELESS}: {failure.cause}; installed are {failure.releases}")

@@ -20,6 +20,7 @@ from gvm_stream.memory_needs import (
     learner_memory,
     shape_of,
 )
+from gvm_stream.system import cpu_count
 
 
 class Gpu(NamedTuple):
@@ -140,7 +141,7 @@ def learner_ranks(config: Config, gpus: Sequence[Gpu]) -> int:
 def openmp_environment(config: Config) -> dict[str, str]:
     """Return the variable that keeps idle threads from spinning, if the processes have more threads than cores."""
     threads = config.learner.threads * (config.learner.ranks or 1) + config.producer.threads * config.run.producers
-    crowded = threads > len(os.sched_getaffinity(0)) and "OMP_WAIT_POLICY" not in os.environ
+    crowded = threads > cpu_count() and "OMP_WAIT_POLICY" not in os.environ
     return {"OMP_WAIT_POLICY": "PASSIVE"} if crowded else {}
 
 

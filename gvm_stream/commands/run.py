@@ -3,8 +3,9 @@ order.
 
 The processes are the same as those that users start by hand. The supervisor only starts, watches and stops them, and
 restarts those that die. It always restarts producers. It restarts the allocator and the learner only if they were
-killed, because an error of their own would occur again. The allocator ends when its standard input is closed, so no
-process outlives a supervisor that is killed.
+killed, because an error of their own would occur again. It gives up a process that fails twice in the same way before
+it has ever worked. The allocator ends when its standard input is closed, so no process outlives a supervisor that is
+killed.
 """
 
 from __future__ import annotations
@@ -12,10 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-import os
-import shutil
 import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Mapping
@@ -27,14 +25,17 @@ import zmq
 
 from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, way_on
 from gvm_stream.commands.arguments import require_access
+from gvm_stream.commands.child import Child
 from gvm_stream.commands.placement import Placement, described, openmp_environment, place, visible_gpus
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.progress import Progress
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.file import written
+from gvm_stream.config.rules import runs_programs
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
 from gvm_stream.files import INPUTS, write_atomically
 from gvm_stream.process import leaf_error, set_on_signal
+from gvm_stream.verify.code.protection import require_sandbox
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.sockets import bind_router
 
@@ -43,57 +44,8 @@ log = logging.getLogger(__name__)
 EXAMPLES = Path(__file__).with_name("examples")
 """In a checkout, a link to its folder of that name; an installed package has copies."""
 STATUS_INTERVAL_S = 0.5
-MIN_ROOM = 4096
-"""Number of free bytes on a disk below which a log may have been cut off."""
 STOP_GRACE_S = 30.0
 """Seconds that the processes have to end in order after a stop. This includes the learner's last checkpoint."""
-
-
-class Child:
-    """One process of the run. Its output goes to a log file."""
-
-    def __init__(self, name: str, arguments: list[str], log_path: Path, environment: Mapping[str, str]) -> None:
-        """`environment` are variables that are set for this process alone."""
-        self.name, self.arguments, self.log_path, self.environment = name, arguments, log_path, environment
-        self.process: trio.Process | None = None
-
-    async def start(self) -> None:
-        self.log_path.parent.mkdir(parents=True, exist_ok=True)
-        command = [sys.executable, "-m", "gvm_stream", *self.arguments]
-        with self.log_path.open("ab") as out:
-            # In a session of its own, the process does not get Ctrl-C. The supervisor does, and stops all in order.
-            self.process = await trio.lowlevel.open_process(
-                command,
-                stdin=subprocess.PIPE,
-                stdout=out,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-                env={**os.environ, **self.environment},
-            )
-
-    async def wait(self) -> int:
-        assert self.process is not None
-        return await self.process.wait()
-
-    def terminate(self) -> None:
-        if self.process is not None and self.process.poll() is None:
-            self.process.terminate()
-
-    def kill(self) -> None:
-        if self.process is not None and self.process.poll() is None:
-            self.process.kill()
-
-    def last_words(self) -> str:
-        """Return the error message with which the process ended, or else the last line of its log, without the frames
-        of nested tracebacks."""
-        written = self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []
-        lines = [words for line in written if (words := line.strip(" |+-"))]
-        errors = [line for line in lines if line.startswith("error: ")]
-        if errors:
-            return errors[-1].removeprefix("error: ")
-        if shutil.disk_usage(self.log_path.parent).free < MIN_ROOM:  # the last lines may be missing in the log
-            return f"No space left on device: {self.log_path.parent} is full"
-        return lines[-1] if lines else "it said nothing"
 
 
 class Supervisor:
@@ -114,9 +66,13 @@ class Supervisor:
         ]
         self._restarts_left = config.run.restarts
         self._stopping = False
+        self._failed = False
+        """True if the supervisor has ended the run because of a process."""
         self.interrupted = False
         self.problem = ""
         """Why the run ended early, if a process other than the allocator was the cause."""
+        self.cannot_start = ""
+        """The same with releases and log, if a process has never worked. Resuming would not help then."""
         self.exit_status = -signal.SIGKILL
         """That of the allocator, which is killed if the run is ended at once."""
 
@@ -146,10 +102,12 @@ class Supervisor:
                     failed = await self._learner.wait() > 0 and not (self.exit_status or self.problem)
                     if failed and not (words := self._learner.last_words()).startswith("interrupted"):
                         self.problem = f"the learner cannot go on: {words}"  # its goodbye was lost with its connection
+                if not (self._failed or self.interrupted):
+                    self.cannot_start = self.allocator.cannot_start() or self._learner.cannot_start()
                 nursery.cancel_scope.cancel()
         finally:
             for child in children:
-                child.kill()
+                child.close()
 
     def _child(self, name: str, arguments: list[str]) -> Child:
         placement = self._placements.get(name, Placement(()))
@@ -175,21 +133,20 @@ class Supervisor:
                 with trio.move_on_after(self._config.stream.silence_s):
                     await self.allocator.wait()
             if status > 0 or not self._may_restart(self._learner, status):
-                self._fail(f"the learner ended ({_status(status)}): {self._learner.last_words()}")
+                self._fail(f"the learner ended ({_status(status)}): {self._learner.last_words()}", self._learner)
                 return
             await self._restart(self._learner, resume=True)
 
     async def _watch_producer(self, child: Child) -> None:
         while status := await child.wait():
             if status == ConfigError.exit_status or not self._may_restart(child, status):
-                self._fail(
-                    f"{child.name} ended ({_status(status)}), {self._restarts_left} restarts left: {child.last_words()}"
-                )
+                left = f"{self._restarts_left} restarts left"
+                self._fail(f"{child.name} ended ({_status(status)}), {left}: {child.last_words()}", child)
                 return
             await self._restart(child)
 
     def _may_restart(self, child: Child, status: int) -> bool:
-        if self._stopping or not self._restarts_left:
+        if self._stopping or not self._restarts_left or child.hopeless:
             return False
         self._restarts_left -= 1
         self._progress.note(f"{child.name} ended ({_status(status)}) and is started again: {child.last_words()}")
@@ -200,9 +157,10 @@ class Supervisor:
             child.arguments.append("--resume")
         await child.start()
 
-    def _fail(self, problem: str) -> None:
+    def _fail(self, problem: str, child: Child | None = None) -> None:
         if not self._stopping:
-            self.problem = problem
+            self._failed, self.problem = True, problem
+            self.cannot_start = child.cannot_start() if child else ""
         self._stop()
 
     def _stop(self) -> None:
@@ -240,6 +198,8 @@ def run(config: Config, *, resume: Path | None, plain: bool, embedded: bool = Fa
     changes = check_resume(config, resume) if resume else []
     preflight(config)
     check_address(config.stream)
+    if runs_programs(config):
+        require_sandbox()
     uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
     placements = place(config, visible_gpus()) if uses_gpus else {}
     folder = resume or free_folder(Path(config.run.dir))
@@ -260,6 +220,8 @@ def run(config: Config, *, resume: Path | None, plain: bool, embedded: bool = Fa
         return 130
     if supervisor.interrupted and supervisor.exit_status == -signal.SIGKILL and not supervisor.problem:
         return 130
+    if supervisor.cannot_start:
+        raise StreamError(supervisor.cannot_start)
     if supervisor.exit_status or supervisor.problem:
         problem = supervisor.problem or supervisor.allocator.last_words()
         error = DataError if supervisor.exit_status == DataError.exit_status else StreamError

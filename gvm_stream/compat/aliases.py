@@ -181,6 +181,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "parameter_energies": "compat.removed.parameter_energies",
     },
     "models.logprobs": {"token_energies": "token_grad_sq_norms"},
+    "process": {"end_with_parent": "system.end_with_parent"},
     "producers.engines.vllm.server_client": {"Server": "VllmServer", "Chunk": "StreamChunk", "Named": "_reaching"},
     "producers.engines.vllm.server_engine": {"Failed": "RequestFailed"},
     "producers.environment": {"Told": "EnvironmentEvent"},

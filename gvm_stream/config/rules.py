@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from gvm_stream.config import Config, LearnerSection
+from gvm_stream.config.verifier import used_kinds
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.base import Advantage
 from gvm_stream.methods import load_methods
@@ -241,3 +242,9 @@ def _check_vllm(config: Config) -> None:
             f'model.dtype = "float32" does not go with producer.engine = "{config.producer.engine}" for model.path = '
             f'{config.model.path!r}: vLLM computes its linear attention in "bfloat16" only'
         )
+
+
+def runs_programs(config: Config) -> bool:
+    """Return whether a verifier of the configuration runs programs in the sandbox."""
+    sets = (*config.data.train_sets.values(), *config.data.heldout_sets.values())
+    return "code" in (*used_kinds(config.verifier), *(own.verifier for own in sets))

@@ -15,10 +15,11 @@ from typing import Any
 
 from renderers.base import ParsedResponse, ParsedToolCall, RenderedTokens, ToolCallParseStatus
 from renderers.configs import DefaultRendererConfig
-from renderers.default import DefaultRenderer, _decode_tool_call_arguments
+from renderers.default import DefaultRenderer
 
 from gvm_stream.models.tokens import MARK as MARK
 from gvm_stream.models.tokens import end_of_turn, framing_tokens
+from gvm_stream.private_names import with_decoded_tool_arguments
 
 END_TOKENS = "end_token_ids"
 """Setting of the renderer with the end tokens that the files of the model name."""
@@ -102,7 +103,7 @@ class ChatTemplateRenderer(DefaultRenderer):
 
         chat = [
             message if message["role"] == "assistant" else {**message, "content": fenced(message.get("content"))}
-            for message in _decode_tool_call_arguments(messages)
+            for message in with_decoded_tool_arguments(messages)
         ]
         options = {**(self.config.model_extra or {}), **({"tools": tools} if tools else {}), "tokenize": False}
         return str(self._tokenizer.apply_chat_template(chat, add_generation_prompt=add_generation_prompt, **options))

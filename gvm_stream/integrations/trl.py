@@ -21,6 +21,7 @@ from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.trl_advantages import normalize_then_sum, sum_then_normalize, summed
 from gvm_stream.integrations.versions import check
+from gvm_stream.private_names import require_overridden
 
 check("trl", "1.20", "1.20")
 
@@ -161,3 +162,6 @@ def _settings(args: trl.GRPOConfig, allocation: Settings | None) -> Settings:
             raise ValueError(problem)
         warnings.warn(problem, stacklevel=3)
     return structs.replace(settings, prompts_per_step=int(prompts), max_lag=1)  # a checkpoint may be a step ahead
+
+
+require_overridden(GRPOTrainer)

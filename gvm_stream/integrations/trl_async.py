@@ -19,6 +19,7 @@ from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
+from gvm_stream.private_names import require_overridden
 
 check("trl", "1.20", "1.20")
 
@@ -167,3 +168,6 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
             with loop.makefile("rb") as stream:
                 return msgpack.decode(stream.read())
         return None
+
+
+require_overridden(Loop, AsyncGRPOTrainer)

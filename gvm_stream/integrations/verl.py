@@ -34,6 +34,7 @@ from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
+from gvm_stream.private_names import require_overridden
 
 check("verl", "0.9", "0.9")
 
@@ -273,3 +274,6 @@ def advantages(
             found[rows] = Run.weight_of[group] * len(rollouts) * coefficient
     advantage = torch.from_numpy(found).to(token_level_rewards)[:, None] * response_mask
     return advantage, advantage
+
+
+require_overridden(Learning)

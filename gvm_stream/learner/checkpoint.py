@@ -27,7 +27,6 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
-from torch.utils._pytree import tree_leaves, tree_map_only
 from transformers import GenerationConfig, PreTrainedModel
 
 from gvm_stream.errors import ModelError
@@ -37,6 +36,7 @@ from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.description import description, write_description
 from gvm_stream.models.files import base_of
+from gvm_stream.private_names import leaves, map_leaves
 from gvm_stream.weights.files import checksum, checksum_like, let_read
 
 log = logging.getLogger(__name__)
@@ -135,7 +135,7 @@ class Saver:
             shutil.rmtree(left, ignore_errors=True)
         self._write_model(trial, {})
         weights = _size(p for p in self._model.parameters() if p.requires_grad or not has_adapter(self._model))
-        state = _size(leaf for leaf in tree_leaves(trainer_state) if isinstance(leaf, Tensor))
+        state = _size(leaf for leaf in leaves(trainer_state) if isinstance(leaf, Tensor))
         if at_once * (weights + state) > shutil.disk_usage(trial).free:
             raise ModelError(f"No space left on device for {at_once} of them, {(weights + state) / 2**20:.0f} MiB each")
         with (trial / "largest").open("wb") as file:
@@ -153,7 +153,7 @@ class Saver:
         if self._ranks.first:
             for left in [*self._root.glob(f"{_PARTIAL}*"), final]:  # left by a killed save, damaged, or abandoned
                 shutil.rmtree(left, ignore_errors=True)
-        copied = tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), trainer_state)
+        copied = map_leaves(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), trainer_state)
         whole = not has_adapter(self._model)
         weights = gather_weights(weights_of(self._model), self._ranks) if whole else adapter_weights(self._model)
         # Weights and state are copies, so that training can continue while they are written.

@@ -15,7 +15,7 @@ from gvm_stream.errors import StreamError
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import has_adapter, iter_weights, whole
-from gvm_stream.models.loading import text_model
+from gvm_stream.models.loading import decoder_layers
 from gvm_stream.wire.messages import Batch, Stop, ToAllocator
 
 
@@ -34,8 +34,7 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str, *, offl
     place = CPUOffloadPolicy(pin_memory=device != "cpu") if offload else OffloadPolicy()
     low = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
     policy = low if dtype == "bfloat16" else MixedPrecisionPolicy()
-    layers = set(model._no_split_modules or ())
-    for module in [m for m in text_model(model).modules() if type(m).__name__ in layers] + [model]:
+    for module in (*decoder_layers(model), model):
         sharded = fully_shard(
             module if has_adapter(model) else module.float(), mesh=mesh, mp_policy=policy, offload_policy=place
         )

@@ -18,6 +18,7 @@ import torch
 from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Disposition
+from gvm_stream.attempts import report_working
 from gvm_stream.config import Config
 from gvm_stream.config.file import shared_config_of
 from gvm_stream.diagnosis import SEVERAL, diagnosis
@@ -251,6 +252,7 @@ class Learner:
 
     def _train(self, batch: Batch, waited_s: float) -> None:
         result = self._trainer.train(batch.step, batch.groups, self._working)
+        report_working()
         self._step += 1
         self._recent.append(result.stats)
         if batch.step >= self._committed:

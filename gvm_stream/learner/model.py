@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
+from types import MethodType
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
 from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
-from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError
@@ -20,7 +20,7 @@ from gvm_stream.models.adapters import merge_adapter
 from gvm_stream.models.files import base_of, is_adapter
 from gvm_stream.models.head import head_problem
 from gvm_stream.models.kernels import compile_layers, set_attention
-from gvm_stream.models.loading import first_line, load_base, text_model
+from gvm_stream.models.loading import decoder_layers, first_line, load_base, text_model
 
 
 def load_model(path: str, dtype: str, device: str, *, gradient_checkpointing: bool = False) -> PreTrainedModel:
@@ -64,24 +64,26 @@ def checkpoint_layers(model: PreTrainedModel, *, offload: bool = False) -> None:
     """Have backward passes compute every layer of `model` again instead of keeping its activations. With `offload`, the
     inputs of the layers wait in main memory.
 
-    transformers' `activation_checkpointing_enable` does the same, but only takes effect in training mode. Here the
-    modules inside the layers stay in evaluation mode, without dropout. Raise ModelError if the model has no layers that
-    support this.
+    transformers' own checkpointing only takes effect in training mode, and here the model stays in evaluation mode,
+    without dropout. Raise ModelError if the model has no decoder layers.
     """
-    layers: list[Any] = [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
+    layers = decoder_layers(model)
     if not layers:
         raise ModelError(
             f"learner.gradient_checkpointing is of no use to {type(model).__name__}: it has no such layers"
         )
     for layer in layers:
-        layer.gradient_checkpointing = True
-        layer._gradient_checkpointing_func = partial(_offloaded if offload else checkpoint, use_reentrant=False)
-        layer.training = True
+        layer.forward = MethodType(_offloaded if offload else _checkpointed, layer)
 
 
-def _offloaded(*arguments: Any, **options: Any) -> Any:  # noqa: ANN401
+def _checkpointed(layer: torch.nn.Module, *inputs: Any, **options: Any) -> Any:  # noqa: ANN401
+    """The forward pass of a layer. Its hooks, such as those of FSDP, stay outside and are not run again."""
+    return checkpoint(partial(type(layer).forward, layer, **options), *inputs, use_reentrant=False)
+
+
+def _offloaded(layer: torch.nn.Module, *inputs: Any, **options: Any) -> Any:  # noqa: ANN401
     with torch.autograd.graph.save_on_cpu(pin_memory=torch.cuda.is_available()):
-        return checkpoint(*arguments, **options)
+        return _checkpointed(layer, *inputs, **options)
 
 
 def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpointing: bool = False) -> PreTrainedModel:

@@ -7,22 +7,23 @@ from __future__ import annotations
 
 import os
 import secrets
-import select
 import signal
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from selectors import EVENT_READ, DefaultSelector
+from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore, PrefixStore, Store
+from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
 from torch.distributed.rendezvous import rendezvous
 
 from gvm_stream.errors import GvmStreamError, StreamError
-from gvm_stream.process import end_with_parent
+from gvm_stream.system import end_with_parent
 
 T = TypeVar("T")
 
@@ -136,23 +137,32 @@ def _attempt(store: Store, rank: int, size: int) -> str:
 
 
 def _watch(ranks: Ranks) -> dict[int, int]:
-    """Map a descriptor of each other process on this host, readable once that has ended, to its rank."""
+    """Map a descriptor for each other process on this host, readable once that has ended, to its rank.
+
+    Each rank holds a named pipe open until its end, and never writes to it. Unlike a pidfd, every kernel has that.
+    """
     host = os.environ["GROUP_RANK"]
-    places = ranks.gather((host, os.getpid()))
-    return {os.pidfd_open(pid): rank for rank, (at, pid) in enumerate(places) if at == host and rank != ranks.rank}
+    with TemporaryDirectory(prefix="gvm-stream-rank-") as folder:
+        own = f"{folder}/alive"
+        os.mkfifo(own)
+        os.open(own, os.O_RDWR)
+        others = {path: rank for rank, (at, path) in enumerate(ranks.gather((host, own))) if at == host and path != own}
+        found = {os.open(path, os.O_RDONLY | os.O_NONBLOCK): rank for path, rank in others.items()}
+        ranks.gather(None)  # all have opened the pipes, which need no names any more
+    return found
 
 
 def _ended(neighbours: dict[int, int], timeout_ms: int) -> list[int]:
-    poller = select.poll()
-    for descriptor in neighbours:
-        poller.register(descriptor, select.POLLIN)
-    return sorted(neighbours[descriptor] for descriptor, _ in poller.poll(timeout_ms))
+    with DefaultSelector() as selector:
+        for descriptor, rank in neighbours.items():
+            selector.register(descriptor, EVENT_READ, rank)
+        return sorted(key.data for key, _ in selector.select(timeout_ms / 1000 if timeout_ms >= 0 else None))
 
 
 @contextmanager
 def _unless_stuck(neighbours: dict[int, int], store: Store) -> Iterator[None]:
     """End this process if the block still runs `STUCK_S` after a neighbour has ended without finishing its own."""
-    over, left = os.eventfd(0), threading.Event()
+    (over, running), left = os.pipe(), threading.Event()
 
     def watch() -> None:
         living = neighbours | {over: -1}
@@ -169,9 +179,10 @@ def _unless_stuck(neighbours: dict[int, int], store: Store) -> Iterator[None]:
         yield
     finally:
         left.set()
-        os.eventfd_write(over, 1)
+        os.write(running, b"over")
         thread.join()
         os.close(over)
+        os.close(running)
 
 
 def _gone(rank: int) -> str:

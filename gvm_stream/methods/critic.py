@@ -53,13 +53,12 @@ class CriticMethod(LearnerMethod):
     def setup(self, learner: LearnerContext) -> None:
         """All ranks reduce the states in the same way, and so does a run that continues."""
         import torch
-        from transformers.modeling_layers import GradientCheckpointingLayer
 
-        from gvm_stream.models.loading import compute_device, text_model
+        from gvm_stream.models.loading import compute_device, decoder_layers
 
         super().setup(learner)
         model = learner.model
-        layers = [module for module in text_model(model).modules() if isinstance(module, GradientCheckpointingLayer)]
+        layers = decoder_layers(model)
         if not layers:
             raise ModelError(f"the advantage reads hidden states, and {type(model).__name__} has no layers to read")
         self._layer = layers[round(DEPTH * (len(layers) - 1))]

@@ -66,7 +66,7 @@ class RouterShiftMethod(LearnerMethod):
         """transformers names their class in every mixture of experts. Raise ConfigError if there are none."""
         from gvm_stream.models.loading import text_model
 
-        recorder = (getattr(text_model(model), "_can_record_outputs", None) or {}).get("router_logits")
+        recorder = getattr(text_model(model), "can_record_outputs", {}).get("router_logits")
         self._index = getattr(recorder, "index", 0)
         self._top_k = getattr(model.config.get_text_config(), "num_experts_per_tok", 1)
         kind, part = getattr(recorder, "target_class", None), getattr(recorder, "layer_name", None) or ""

@@ -15,6 +15,7 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
+from torch.func import functional_call
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import ConfigError, ModelError
@@ -39,7 +40,7 @@ def inject(model: PreTrainedModel, config: Any) -> Any:  # noqa: ANN401
     from peft import PeftModel
 
     names = deepcopy(config.target_modules)
-    with warnings.catch_warnings(action="ignore"):  # of what it corrects itself
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # of what it corrects itself
         wrapper = PeftModel(model, config, NAME)
     config.target_modules = names  # peft shortens them, and would later take a short name for that of the experts
     return wrapper
@@ -56,7 +57,7 @@ def load_adapter(model: PreTrainedModel, source: str) -> Any:  # noqa: ANN401
     ends = (model.get_input_embeddings(), model.get_output_embeddings())
     tied = tuple(f"{PREFIX}{path}." for path, module in model.named_modules() if module in ends and is_tied(model))
     try:
-        with warnings.catch_warnings(action="ignore"):  # what peft warns of is checked here
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # what peft warns of is checked here
             config: Any = peft.PeftConfig.from_pretrained(name, revision=revision)
             tensors = peft.load_peft_weights(name, device="cpu", revision=revision)
             tensors = _for_whole_model(model, config, tensors)
@@ -121,14 +122,14 @@ def outside_text(model: PreTrainedModel) -> str | None:
 def merge_adapter(model: PreTrainedModel, source: str) -> None:
     """Add the adapter at `source` to the weights of `model` for good. Raise ModelError if that cannot be done."""
     wrapper = load_adapter(model, source)
-    with warnings.catch_warnings(action="ignore"):
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
         wrapper.merge_and_unload()
     vars(model).pop("peft_config", None)
 
 
 def lora_layers(model: PreTrainedModel) -> list[Any]:
     """Return the modules that each add a part of the adapter to one tensor."""
-    return [module for module in model.modules() if "lora_B" in module._modules]
+    return [module for module in model.modules() if "lora_B" in dict(module.named_children())]
 
 
 def adapted_tensors(model: PreTrainedModel) -> list[str]:
@@ -208,9 +209,21 @@ def _place(layer: Any) -> tuple[nn.Module, str]:  # noqa: ANN401
 @torch.no_grad()
 def _merged(layer: Any, precision: torch.dtype = torch.float32) -> Tensor:  # noqa: ANN401
     """Return the frozen tensor of a layer plus its part of the adapter, whole and in float32."""
-    factors = [parameter for name, parameter in layer.named_parameters() if name.startswith("lora_")]
-    if any(isinstance(factor, DTensor) or factor.dtype != precision for factor in factors):
-        memo = {id(factor): nn.Parameter(whole(factor).to(precision)) for factor in factors}
-        layer = deepcopy(layer, memo | {id(shared): shared for shared in (layer.base_layer, layer._forward_pre_hooks)})
-    delta: Tensor = layer.get_delta_weight(NAME).float()
+    factors = {
+        f"layer.{name}": whole(factor).to(precision)
+        for name, factor in layer.named_parameters()
+        if name.startswith("lora_")
+    }
+    delta: Tensor = functional_call(_DeltaWeight(layer), factors, tie_weights=False).float()
     return delta.add_(whole(getattr(*_place(layer))))
+
+
+class _DeltaWeight(nn.Module):
+    """What a layer of the adapter adds to its tensor, as a forward pass, which can be given other parameters."""
+
+    def __init__(self, layer: Any) -> None:  # noqa: ANN401
+        super().__init__()
+        self.layer = layer
+
+    def forward(self) -> Any:  # noqa: ANN401
+        return self.layer.get_delta_weight(NAME)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from transformers import PreTrainedModel
-from transformers.modeling_layers import GradientCheckpointingLayer
 
 from gvm_stream.errors import ConfigError
-from gvm_stream.models.loading import first_line, text_model
+from gvm_stream.models.loading import decoder_layers, first_line
+from gvm_stream.private_names import attention_kernel
 
 
 def set_attention(model: PreTrainedModel, name: str) -> None:
@@ -23,14 +23,14 @@ def set_attention(model: PreTrainedModel, name: str) -> None:
         model.set_attn_implementation(name if text is model.config else {"text_config": name})
     except (ValueError, ImportError, KeyError) as error:
         raise ConfigError(f"{where} here: {first_line(error)}") from error
-    if text._attn_implementation != name:
-        raise ConfigError(f'{where} here: transformers takes "{text._attn_implementation}" in its place')
+    if (taken := attention_kernel(text)) != name:
+        raise ConfigError(f'{where} here: transformers takes "{taken}" in its place')
 
 
 def compile_layers(model: PreTrainedModel) -> None:
     """Compile each decoder layer when it first runs. Layers that are alike share their code, for all shapes. Raise
     ConfigError if the model has no such layers."""
-    layers = [module for module in text_model(model).modules() if isinstance(module, GradientCheckpointingLayer)]
+    layers = decoder_layers(model)
     if not layers:
         raise ConfigError(f"learner.compile = true is of no use to {type(model).__name__}: it has no decoder layers")
     for layer in layers:

@@ -10,7 +10,14 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from transformers import AutoConfig, PreTrainedConfig, PreTrainedModel
+from transformers import (
+    AutoConfig,
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+    PreTrainedConfig,
+    PreTrainedModel,
+)
+from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
 from gvm_stream.errors import ModelError
@@ -46,7 +53,14 @@ def load_base(
 def skeleton(config: PreTrainedConfig) -> PreTrainedModel:
     """Return a model whose weights have shapes and no values."""
     with torch.device("meta"):
-        model: PreTrainedModel = _class_of(config)._from_config(deepcopy(config))
+        return random_model(config)
+
+
+def random_model(config: PreTrainedConfig) -> PreTrainedModel:
+    """Return a model with newly initialised weights."""
+    multimodal = _class_of(config) is MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING.get(type(config), None)
+    auto: Any = AutoModelForImageTextToText if multimodal else AutoModelForCausalLM
+    model: PreTrainedModel = auto.from_config(deepcopy(config), trust_remote_code=False)
     return model
 
 
@@ -64,6 +78,16 @@ def text_model(model: PreTrainedModel) -> nn.Module:
     """Return the part of a model that turns tokens into the hidden states for the lm_head."""
     found: nn.Module = model.base_model if model.config.get_text_config() is model.config else model.get_decoder()
     return found
+
+
+def decoder_layers(model: PreTrainedModel) -> list[nn.Module]:
+    """Return the decoder layers of the text model, in order. Where transformers does not mark them, they are the list
+    of modules that has their number; if there is none, the result is empty."""
+    modules = list(text_model(model).modules())
+    if marked := [module for module in modules if isinstance(module, GradientCheckpointingLayer)]:
+        return list(marked)
+    count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
+    return next((list(one) for one in modules if isinstance(one, nn.ModuleList) and len(one) == count), [])
 
 
 def compute_device(model: nn.Module) -> torch.device:

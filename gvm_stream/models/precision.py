@@ -7,9 +7,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.hooks import RemovableHandle
 from transformers import PreTrainedModel
+
+from gvm_stream.private_names import dispatch_mode, has_native_bfloat16
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22
@@ -34,12 +35,11 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
 def fast_products(device: torch.device, dtype: str) -> AbstractContextManager[object]:
     """Return a context for passes in `dtype`. Without instructions for bfloat16, torch multiplies such matrices up to
     fifteen times as slowly as it does in float32."""
-    native = torch.backends.mkldnn.is_available() and torch.ops.mkldnn._is_mkldnn_bf16_supported()  # type: ignore[no-untyped-call]
-    emulated = device.type == "cpu" and dtype == "bfloat16" and not native
-    return _Float32Products() if emulated else nullcontext()  # type: ignore[no-untyped-call]
+    emulated = device.type == "cpu" and dtype == "bfloat16" and not has_native_bfloat16()
+    return _Float32Products() if emulated else nullcontext()
 
 
-class _Float32Products(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class _Float32Products(dispatch_mode()):  # type: ignore[misc]
     """Multiplies bfloat16 matrices as hardware does: sums are float32, and the result is rounded once."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -18,6 +17,7 @@ from transformers.utils.logging import disable_progress_bar
 from gvm_stream.errors import ModelError
 from gvm_stream.models.loading import load_base
 from gvm_stream.models.precision import dithered, fast_products
+from gvm_stream.system import cpu_count
 
 BYTES_PER_THREAD = 1 << 30
 """The pass gets a thread for so many bytes of weights, as far as there are processors."""
@@ -47,7 +47,7 @@ def _forward(source: str, weights: Path, dtype: str, rows: list[list[int]]) -> t
     tokens = pad_sequence([torch.tensor(row[:-1]) for row in rows], batch_first=True, padding_value=rows[0][0])
     copies = tokens[::DITHERED] if dtype == "bfloat16" else tokens[:0]
     threads = torch.get_num_threads()
-    torch.set_num_threads(max(threads, min(weights.stat().st_size // BYTES_PER_THREAD, len(os.sched_getaffinity(0)))))
+    torch.set_num_threads(max(threads, min(weights.stat().st_size // BYTES_PER_THREAD, cpu_count())))
     try:
         with dithered(model, first_row=len(rows)), fast_products(model.device, dtype):
             both = model(input_ids=torch.cat([tokens, copies]), use_cache=False).logits.float()

@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
+from gvm_stream.attempts import report_working
 from gvm_stream.config import Config, Sampling
 from gvm_stream.errors import ModelError
 from gvm_stream.metrics import Metrics
@@ -282,6 +283,7 @@ class Session:
         )
 
     def _judged(self, request: Request, completion: Completion, verdict: Verdict) -> m.Rollout:
+        report_working()
         seconds = trio.current_time() - request.submitted_at
         self._metrics.observe("gvm_rollout_seconds", seconds)
         tokens, truncated = completion.sampled.size, completion.finish == "length"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -13,11 +12,14 @@ from collections.abc import Sequence, Set
 
 import anyio
 import anyio.abc
+import anyio.to_thread
 import msgspec
+import psutil
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.errors import StreamError
+from gvm_stream.verify.code.protection import require_sandbox
 from gvm_stream.verify.frames import READY, frame, split_frames
 from gvm_stream.verify.verdict import Verdict, VerifyItem
 
@@ -27,28 +29,32 @@ STOP_S = 5.0
 """Longest time that a template may take to end, in seconds. After that it is killed."""
 NICE = 10
 """Nice value of a worker with a slow item."""
+MAX_FOLDER_BYTES = 64
+"""Longest path of the temporary folder that leaves room for a socket in it, whose path may have about 100 bytes."""
 
-LOST = (anyio.BrokenResourceError, anyio.EndOfStream, anyio.IncompleteRead, anyio.ClosedResourceError, OSError)
+LOST = (
+    *(anyio.BrokenResourceError, anyio.EndOfStream, anyio.IncompleteRead, anyio.ClosedResourceError),
+    *(OSError, psutil.NoSuchProcess),
+)
 """Errors that are raised by an exchange with a process that has ended."""
 
 _VERDICTS: msgspec.msgpack.Decoder[Verdict] = msgspec.msgpack.Decoder(Verdict)
 
 
 class WorkerProcess:
-    """A process that judges items. It is killed through a file descriptor, because another process may have got its
-    process id after its end."""
+    """A process that judges items. It is killed through psutil, which notices if another process has got its process
+    id after its end."""
 
     def __init__(self, stream: anyio.abc.ByteStream) -> None:
         self._stream = stream
         self._received = b""
-        self._pid, self._process = -1, -1
+        self._process: psutil.Process | None = None
         self.judged = 0
         """Number of verdicts that were received."""
 
     async def greet(self) -> None:
         (pid,) = await self._frames()
-        self._pid = msgspec.msgpack.decode(pid, type=int)
-        self._process = os.pidfd_open(self._pid)
+        self._process = psutil.Process(msgspec.msgpack.decode(pid, type=int))
 
     async def send(self, items: Sequence[VerifyItem]) -> None:
         await self._stream.send(frame(items))
@@ -62,20 +68,21 @@ class WorkerProcess:
     def give_way(self) -> None:
         """Lower the priority of the process permanently. It does not get the lowest priority, with which it would get
         no CPU time beside a busy learner."""
-        if not self.has_ended():
-            os.setpriority(os.PRIO_PROCESS, self._pid, NICE)
+        if self._process:
+            with contextlib.suppress(psutil.Error):  # it has ended, or has a lower priority already
+                self._process.nice(NICE)
 
     def has_ended(self) -> bool:
-        poll = select.poll()
-        poll.register(self._process, select.POLLIN)
-        return bool(poll.poll(0))
+        try:
+            return not self._process or self._process.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
 
     async def kill(self) -> None:
-        if self._process >= 0:
-            if not self.has_ended():
-                signal.pidfd_send_signal(self._process, signal.SIGKILL)
-            os.close(self._process)
-            self._process = -1
+        process, self._process = self._process, None
+        if process:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
         await anyio.aclose_forcefully(self._stream)
 
     async def _frames(self) -> list[bytes]:
@@ -96,9 +103,13 @@ class Template:
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         self._talking = anyio.Lock()
         self._closed = False
+        self._isolate: bool | None = None
+        """Whether programs get namespaces, once there are any."""
 
     async def prepare(self, kinds: Set[str]) -> bool:
         """Prepare later workers for these kinds of verifiers. Return True if earlier workers lack one of them."""
+        if "code" in kinds - self._kinds:  # here a weaker sandbox is heard of; the workers' output is discarded
+            self._isolate = await anyio.to_thread.run_sync(require_sandbox)
         new = kinds - self._kinds
         self._kinds |= new
         if new and self._process is not None:
@@ -146,7 +157,8 @@ class Template:
             self._folder.cleanup()
 
     async def _start(self) -> None:
-        self._folder = tempfile.TemporaryDirectory(prefix="gvm-stream-verify-")
+        short = len(os.fsencode(tempfile.gettempdir())) <= MAX_FOLDER_BYTES
+        self._folder = tempfile.TemporaryDirectory(prefix="gvm-stream-verify-", dir=None if short else "/tmp")
         command = [sys.executable, "-m", "gvm_stream.verify.worker", self._address]
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
@@ -171,7 +183,7 @@ class Template:
     async def _tell(self, process: anyio.abc.Process, kinds: Set[str]) -> None:
         assert process.stdin is not None
         for kind in sorted(kinds):
-            await process.stdin.send(frame(kind))
+            await process.stdin.send(frame((kind, self._isolate)))
 
     async def _connect(self) -> WorkerProcess:
         with anyio.fail_after(START_S):

@@ -4,16 +4,17 @@ worker starts within milliseconds.
     python -m gvm_stream.verify.worker SOCKET
 
 The template reads frames from its standard input: first the settings, then the kinds of verifiers for which it
-prepares. Each connection to SOCKET gets a worker of its own. This process answers frames of items with one frame per
-verdict, in order, and sends each as soon as it is known. An item that takes longer than `timeout_s` of wall-clock or
-CPU time ends its worker. When standard input ends, all workers are killed and reaped, the folder of SOCKET is removed,
-and the template ends.
+prepares, each with whether programs get namespaces. Each connection to SOCKET gets a worker of its own. This process
+answers frames of items with one frame per verdict, in order, and sends each as soon as it is known. An item that takes
+longer than `timeout_s` of wall-clock or CPU time ends its worker. When standard input ends, all workers are killed and
+reaped, the folder of SOCKET is removed, and the template ends.
 """
 
 from __future__ import annotations
 
 import contextlib
 import faulthandler
+import logging
 import math
 import os
 import resource
@@ -32,6 +33,7 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import functions_of
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify import rules
+from gvm_stream.verify.code.protection import adopt_isolation
 from gvm_stream.verify.external import own_verifier
 from gvm_stream.verify.frames import READY, frame, read_frame
 from gvm_stream.verify.reward_function import load_functions
@@ -67,7 +69,9 @@ def serve_forks(settings: VerifierSection, inbox: FileIO, listener: socket.socke
             content = read_frame(inbox)
             if content is None:
                 break
-            kind = msgspec.msgpack.decode(content, type=str)
+            kind, isolate = msgspec.msgpack.decode(content, type=tuple[str, bool | None])
+            if isolate is not None:
+                adopt_isolation(isolate)
             prepare_template(settings, kind)
             kinds.add(kind)
         elif readable:
@@ -135,7 +139,10 @@ def _limit_memory(mib: int) -> None:
     """Limit the memory of this process, so that a number with a billion digits does not exhaust that of the machine."""
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     limit = mib << 20 if hard == resource.RLIM_INFINITY else min(mib << 20, hard)
-    resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
+    try:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
+    except (ValueError, OSError) as error:
+        sys.stderr.write(f"warning: this system refuses the limit verifier.memory_mib = {mib}: {error}\n")
 
 
 def _limit_cpu(seconds: float) -> None:
@@ -147,7 +154,9 @@ def _limit_cpu(seconds: float) -> None:
 
 
 def _silence_output() -> None:
-    """Discard what libraries and user functions print."""
+    """Discard what libraries and user functions print, but not the warnings of a sandbox that such a function opens."""
+    kept = logging.StreamHandler(os.fdopen(os.dup(2), "w"))
+    logging.getLogger("gvm_stream.verify.code").addHandler(kept)
     nowhere = os.open(os.devnull, os.O_WRONLY)
     for standard in (1, 2):
         os.dup2(nowhere, standard)

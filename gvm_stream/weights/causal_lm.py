@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -15,9 +16,10 @@ from transformers.core_model_loading import revert_weight_conversion
 
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.models.files import max_positions
-from gvm_stream.models.loading import load_base, load_skeleton
+from gvm_stream.models.loading import load_base, load_skeleton, skeleton
 
 FLOATING = ("F64", "F32", "F16", "BF16")
+_published: WeakKeyDictionary[PreTrainedModel, Shapes] = WeakKeyDictionary()
 
 
 def load_causal_lm(path: str, *, dtype: torch.dtype, device: torch.device, max_length: int) -> PreTrainedModel:
@@ -35,7 +37,6 @@ def load_causal_lm(path: str, *, dtype: torch.dtype, device: torch.device, max_l
         raise ModelError(f"the model {path!r} has {positions} positions; at least max_length = {max_length} expected")
     if reason := batching_problem(model):
         raise ModelError(f"model.path = {path!r}: {reason}")
-    vars(model).pop("_weight_conversions", None)  # published weights have the usual names, whatever its own files have
     model.requires_grad_(False)
     nn.Module.to(model, device)  # in place; the override of transformers is not typed
     return model
@@ -52,7 +53,9 @@ def copy_weights(model: PreTrainedModel, path: Path) -> None:
     """Overwrite the weights of `model` with those of a safetensors file, cast to the model's dtype. Raise
     `WeightsError` before anything is changed if the file does not fit the model (see `check_weights_file`)."""
     weights = model.state_dict(keep_vars=True)
-    expected = shapes_of(model)
+    if model not in _published:  # they have the usual names, whatever the model's own files have
+        _published[model] = shapes_of(skeleton(model.config))
+    expected = _published[model]
     check_weights_file(expected, path)
     try:
         with safe_open(path, framework="pt") as file:

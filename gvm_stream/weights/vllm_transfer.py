@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -157,7 +157,7 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
         model: Any = self.model
         model.load_weights(direct.items())
         for module in model.modules():
-            if "w13_weight" in module._parameters:
+            if "w13_weight" in dict(module.named_parameters(recurse=False)):
                 module.quant_method.process_weights_after_loading(module)
         return set(direct)
 
@@ -253,5 +253,5 @@ def module_of(name: str) -> str:
 
 def register() -> None:
     """Register the backend. vLLM calls this entry point in each of its processes, perhaps several times."""
-    if BACKEND not in WeightTransferEngineFactory._registry:
+    with suppress(ValueError):  # it is registered already
         WeightTransferEngineFactory.register_engine(BACKEND, __name__, GvmTransfer.__name__)

@@ -6,19 +6,23 @@ import argparse
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gvm_stream.commands.arguments import add_config_argument, config_path
-from gvm_stream.errors import plain
+from gvm_stream.errors import GvmStreamError, plain
 
 if TYPE_CHECKING:
     from gvm_stream.commands.doctor.finding import Finding
     from gvm_stream.config import Config
 
 DESCRIPTION = """Check this machine, and with --config what a run in it would need. Run it on every host: of an address
-that is another host's it is checked that it can be reached. Exit status 1 if a check fails."""
+that is another host's it is checked that it can be reached. The last check generates a few tokens, scores them and runs
+a backward pass. Exit status 1 if a check fails."""
+
+BEFORE_TRIAL = ("gpus", "engine", "model", "combination")
+"""Checks that must not have failed."""
 
 Check = Callable[[], "Finding"]
 
@@ -33,23 +37,21 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
-    from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward
-    from gvm_stream.config.rules import models_of
+    from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward, trial
+    from gvm_stream.config.rules import models_of, runs_programs
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
-    sets = (*config.data.train_sets.values(), *config.data.heldout_sets.values()) if config else ()
-    runs_programs = config is not None and "code" in (*used_kinds(config.verifier), *(own.verifier for own in sets))
     table: dict[str, Check] = {
         "packages": lambda: machine.packages(_extras(config) if config else ()),
         "gpus": lambda: machine.gpus(devices),
         "shared memory": machine.shared_memory,
         "open files": machine.open_files,
         "clock": machine.clock,
-        "sandbox": lambda: machine.sandbox(needed=runs_programs),
+        "sandbox": lambda: machine.sandbox(needed=config is not None and runs_programs(config)),
     }
     if config is None:
-        return table
+        return _with_trial(table, trial.example)
     stream, run = config.stream, config.run
     threads = config.learner.threads + run.producers * config.producer.threads
     if content.uses_hub(config):
@@ -78,7 +80,20 @@ def checks(config: Config | None) -> Mapping[str, Check]:
         table["weights cache"] = lambda: machine.weights_cache(config.producer.weights_cache)
     if stream.nccl_address:
         table["nccl sender"] = lambda: network.address("stream.nccl_address", stream.nccl_address)
-    return table
+    return _with_trial(table, partial(trial.trial, config))
+
+
+def _with_trial(table: Mapping[str, Check], trial: Check) -> dict[str, Check]:
+    """Return the checks, and last the trial, which is left out if a check has found why it would fail."""
+    from gvm_stream.commands.doctor.finding import Finding
+
+    once: dict[str, Check] = {name: cache(partial(_finding, check)) for name, check in table.items()}
+
+    def unless_pointless() -> Finding:
+        failed = [name for name in BEFORE_TRIAL if name in once and once[name]().result == "fail"]
+        return Finding("warn", "not made", f"see the {failed[0]}") if failed else _finding(trial)
+
+    return once | {"trial": unless_pointless}
 
 
 def _extras(config: Config) -> list[str]:
@@ -118,6 +133,21 @@ def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
         counts = f"{results['fail']} failed, {results['warn']} to look at"
         sys.stdout.write(f"{len(findings)} checks, {counts}\n")
     return 1 if results["fail"] else 0
+
+
+def _finding(check: Check) -> Finding:
+    """Run a check. In a broken installation any import or call may fail, which is then what the check has found."""
+    from gvm_stream.attempts import failure_of
+    from gvm_stream.commands.doctor.finding import Finding
+    from gvm_stream.installed import TESTED_ADVICE
+
+    try:
+        return check()
+    except GvmStreamError:
+        raise
+    except Exception as error:
+        failure = failure_of(error)
+        return Finding("fail", f"{failure.cause}; installed are {failure.releases}", TESTED_ADVICE)
 
 
 def _lines(name: str, finding: Finding) -> Iterator[str]:

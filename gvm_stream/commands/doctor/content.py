@@ -49,7 +49,7 @@ def model(path: str, key: str = "model.path") -> Finding:
     except GvmStreamError as error:
         return Finding("fail", str(error), f"{key} must be a checkpoint folder or a hub name")
     found = f"{path}: {count / 1e6:,.3g} M parameters"
-    weights = _weights(base_of(path))
+    weights = weights_place(base_of(path))
     if weights == "missing":
         return Finding("fail", f"{found}, but no *.safetensors file is there", "save the model with its weights")
     if weights == "remote":
@@ -126,7 +126,7 @@ def parameters(path: str) -> int:
     return shape_of(path).parameters
 
 
-def _weights(path: str) -> Literal["local", "remote", "missing"]:
+def weights_place(path: str) -> Literal["local", "remote", "missing"]:
     from huggingface_hub import try_to_load_from_cache
 
     if Path(path).is_dir():

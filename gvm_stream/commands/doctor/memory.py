@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+import psutil
+
 from gvm_stream.commands.doctor.finding import Finding, gib
 from gvm_stream.commands.placement import described, learner_ranks, place, visible_gpus
 from gvm_stream.config import Config
@@ -70,5 +72,8 @@ def needs(config: Config, shape: Shape) -> str:
 
 def available_memory(meminfo: Path = Path("/proc/meminfo")) -> int:
     """Return the number of bytes that are available without swapping."""
-    fields = dict(line.split(":", 1) for line in meminfo.read_text().splitlines())
-    return int(fields["MemAvailable"].split()[0]) << 10
+    try:
+        fields = dict(line.split(":", 1) for line in meminfo.read_text().splitlines())
+        return int(fields["MemAvailable"].split()[0]) << 10
+    except (OSError, KeyError):  # another system, or an old kernel
+        return psutil.virtual_memory().available

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
-from torch.utils._pytree import tree_map_only
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.learner.optimizers.groups import parameter_groups
 from gvm_stream.learner.optimizers.together import Optimizers
+from gvm_stream.private_names import map_leaves
 from gvm_stream.user_code import NotImportable, import_path
 
 OWN_KEYS = ("lr", "weight_decay")
@@ -47,7 +47,7 @@ class ImportedOptimizer(Optimizers):
 
     def state_dict(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
         content = BytesIO()
-        torch.save(tree_map_only(DTensor, lambda tensor: tensor.full_tensor(), self._optimizer.state_dict()), content)
+        torch.save(map_leaves(DTensor, lambda tensor: tensor.full_tensor(), self._optimizer.state_dict()), content)
         return {"imported": content.getvalue()}
 
     def load_state_dict(self, saved: Mapping[str, Any], parameters: Mapping[str, nn.Parameter]) -> None:

@@ -36,6 +36,7 @@ PRCTL, MOUNT, UNSHARE, CAPSET = LIBC.prctl, LIBC.mount, LIBC.unshare, LIBC.capse
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER, PR_SET_NO_NEW_PRIVS = 1, 36, 38
 CLONE_NEWNS, CLONE_NEWIPC, CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x20000, 1 << 27, 1 << 28, 1 << 29, 1 << 30
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_PRIVATE = 1, 2, 4, 8, 0x1000, 0x4000, 0x40000
+MS_REMOUNT = 0x20
 AT_FDCWD, AT_RECURSIVE, MOUNT_ATTR_RDONLY, SYS_MOUNT_SETATTR = -100, 0x8000, 1, 442
 M_ARENA_MAX = -8
 NO_CAPABILITIES = (ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()
@@ -101,11 +102,10 @@ class JailSupervisor:
     def watch(self, program: int, max_cpu_s: float, deadline: float) -> str:
         """Wait for the end of the program. If it exceeds a limit together with all processes that it has started, kill
         it. Return the reason, or an empty string if it ended by itself."""
-        ended, events = os.pidfd_open(program), select.poll()
-        events.register(ended, select.POLLIN)
-        events.register(self.control, select.POLLIN)
+        closed = select.poll()
+        closed.register(self.control, select.POLLIN)
         reason = ""
-        while not reason and not events.poll(1000 * WATCH_S):
+        while not reason and not closed.poll(0) and not ends_within(program, WATCH_S):
             processes, cpu_s = usage() if self.isolated else (0, 0.0)
             if time.monotonic() > deadline:
                 reason = "out of time"
@@ -114,7 +114,6 @@ class JailSupervisor:
             elif cpu_s > max_cpu_s:
                 reason = "out of CPU time"
         os.kill(program, signal.SIGKILL)
-        os.close(ended)
         return reason
 
     def become_program(self, request: dict[str, Any], files: list[int], tell: int) -> NoReturn:
@@ -134,6 +133,7 @@ class JailSupervisor:
 
     def confine(self, request: dict[str, Any], files: list[int]) -> None:
         os.setsid()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
         if self.isolated:
             check(UNSHARE(CLONE_NEWNS | CLONE_NEWIPC), "unshare")
             mount("proc", "/proc", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC)
@@ -201,18 +201,28 @@ def flush(stream: Any) -> None:  # noqa: ANN401
         stream.flush()
 
 
+def ends_within(program: int, seconds: float) -> bool:
+    """Return whether a child has ended, after a wait that the end of any child cuts short. It is not reaped."""
+    signal.sigtimedwait([signal.SIGCHLD], seconds)
+    return os.waitid(os.P_PID, program, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+
 def usage() -> tuple[int, float]:
     """Return the number of the program's processes, and their CPU seconds with those of their reaped children."""
-    processes, ticks = 0, 0
-    for process in os.listdir("/proc"):
-        if process.isdigit() and process != "1":
-            with (
-                contextlib.suppress(FileNotFoundError, ProcessLookupError),  # it has ended
-                open(f"/proc/{process}/stat", "rb") as file,
-            ):
-                ticks += sum(map(int, file.read().rpartition(b")")[2].split()[11:15]))
-                processes += 1
-    return processes, ticks / os.sysconf("SC_CLK_TCK")
+    others = [fields for process, fields in process_table().items() if process != 1]
+    return len(others), sum(int(ticks) for fields in others for ticks in fields[11:15]) / os.sysconf("SC_CLK_TCK")
+
+
+def process_table() -> dict[int, list[bytes]]:
+    """Return the fields of /proc/PID/stat that follow the name, by process id."""
+    found = {}
+    for process in filter(str.isdigit, os.listdir("/proc")):
+        with (
+            contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError),  # ended, or another user's
+            open(f"/proc/{process}/stat", "rb") as file,
+        ):
+            found[int(process)] = file.read().rpartition(b")")[2].split()
+    return found
 
 
 def isolate() -> None:
@@ -232,20 +242,43 @@ def isolate() -> None:
     with contextlib.suppress(OSError, ValueError):
         if tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 14):
             write("/proc/sys/kernel/pid_max", str(RESERVED_PIDS + PROCESSES))
+    make_read_only()
+
+
+def make_read_only() -> None:
+    """Make all mounts read-only, at once or, before Linux 5.12, one by one."""
     attributes = (ctypes.c_uint64 * 4)(MOUNT_ATTR_RDONLY, 0, 0, 0)
     size = ctypes.sizeof(attributes)
-    result = LIBC.syscall(SYS_MOUNT_SETATTR, AT_FDCWD, b"/", AT_RECURSIVE, ctypes.byref(attributes), size)
-    check(result, "read-only file system")
+    if LIBC.syscall(SYS_MOUNT_SETATTR, AT_FDCWD, b"/", AT_RECURSIVE, ctypes.byref(attributes), size) == 0:
+        return
+    with open("/proc/self/mountinfo", "rb") as mounts:
+        targets = [line.split(b" ")[4].decode("unicode_escape").encode("latin-1") for line in mounts]
+    reachable = [target for target in targets if os.path.exists(target)]
+    for target in reachable:  # this fails for one that another mount hides
+        kept = os.statvfs(target).f_flag & (MS_NOSUID | MS_NODEV | MS_NOEXEC)
+        MOUNT(None, target, None, MS_REMOUNT | MS_BIND | MS_RDONLY | kept, None)
+    for target in reachable:
+        if not os.statvfs(target).f_flag & MS_RDONLY:
+            raise OSError(f"{os.fsdecode(target)} cannot be made read-only")
 
 
 def end_descendants() -> None:
     """Kill and reap all descendants. Processes whose parents have ended become children of this process."""
     with contextlib.suppress(ChildProcessError):
         while True:
-            with contextlib.suppress(FileNotFoundError), open("/proc/thread-self/children") as children:
-                for child in children.read().split():
-                    os.kill(int(child), signal.SIGKILL)
-            os.waitpid(-1, 0)
+            if os.waitpid(-1, os.WNOHANG)[0] == 0:
+                for child in children():
+                    os.kill(child, signal.SIGKILL)
+                os.waitpid(-1, 0)
+
+
+def children() -> list[int]:
+    try:
+        with open("/proc/thread-self/children") as file:
+            return [int(child) for child in file.read().split()]
+    except FileNotFoundError:  # the kernel is built without it
+        own = [b"%d" % os.getpid()]
+        return [process for process, fields in process_table().items() if fields[1:2] == own]
 
 
 def write(path: str, text: str) -> None:
@@ -270,7 +303,12 @@ def check(result: int, what: str) -> None:
 
 def main() -> None:
     control, scratch, mode = sys.argv[1:]
-    write("/proc/self/oom_score_adj", "1000")
+    try:
+        write("/proc/self/oom_score_adj", "1000")
+    except OSError as error:
+        os.write(2, f"lacks: the out-of-memory killer does not take programs first ({error})\n".encode())
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])  # `ends_within` waits for it
     prctl(PR_SET_NO_NEW_PRIVS, 1)
     prctl(PR_SET_CHILD_SUBREAPER, 1)
     if mode == "isolate":

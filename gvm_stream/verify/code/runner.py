@@ -118,7 +118,7 @@ def run_class(name: str, tests: type) -> None:
         for test, trace in result.errors + result.failures:
             raise AssertionError(f"{test}: {trace.strip().splitlines()[-1]}")
         for test, _ in result.skipped:  # only decorators may skip, because a program can raise SkipTest, too
-            method = getattr(test, getattr(test, "_testMethodName", ""), None)
+            method = getattr(test, test.id().rpartition(".")[2], None)
             assert any(getattr(each, "__unittest_skip__", False) for each in (test, method)), f"{test} was skipped"
         assert result.wasSuccessful()
     elif name.startswith("Test"):

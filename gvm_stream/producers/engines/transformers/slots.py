@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils.generic import ModelOutput
 
+from gvm_stream.models.loading import text_model
 from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.slot_cache import Filled, SlotCache
 
@@ -23,11 +24,14 @@ FILL_TOKENS = 8192
 
 
 def attends_to_all(model: PreTrainedModel, max_length: int) -> bool:
-    """Return whether every layer is attention to the whole prefix in rows of this length, as `SlotRunner` needs it."""
+    """Return whether every layer is attention to the whole prefix in rows of this length, as `SlotRunner` needs it.
+    Not every recurrent model names the kinds of its layers; those have convolutions, or take no positions."""
     config = model.config.get_text_config(decoder=True)
     window = getattr(config, "sliding_window", None) or max_length
     kinds = set(getattr(config, "layer_types", None) or ["sliding_attention"]) - {"full_attention"}
-    return not model._is_stateful and (not kinds or (kinds == {"sliding_attention"} and window >= max_length))
+    convolves = any(isinstance(module, nn.Conv1d) for module in text_model(model).modules())
+    recurrent = convolves or "position_ids" not in inspect.signature(model.forward).parameters
+    return not recurrent and (not kinds or (kinds == {"sliding_attention"} and window >= max_length))
 
 
 def cache_argument(model: PreTrainedModel) -> str:

@@ -1,0 +1,118 @@
+"""The check that really computes: the engine generates, the verifier scores, and the learner runs a backward pass.
+
+`trial_steps.py` does that in two processes, as in a run, so that a crash is a finding and vLLM changes nothing here.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import IO
+
+import msgspec
+import psutil
+from msgspec.structs import replace
+
+from gvm_stream.attempts import Attempts, watch_attempts
+from gvm_stream.commands.doctor.content import parameters, weights_place
+from gvm_stream.commands.doctor.finding import Finding
+from gvm_stream.commands.run import example_file
+from gvm_stream.config import Config
+from gvm_stream.config.file import load_config
+from gvm_stream.installed import TESTED_ADVICE
+from gvm_stream.models.files import base_of
+
+MAX_PARAMETERS = 600_000_000
+"""Size of the largest model that is tried itself. A larger one would take minutes, and perhaps several GPUs."""
+TIMEOUT_S = 600.0
+"""Longest time of a trial, enough to compile kernels on a busy machine."""
+STEPS = {"producer": "generating and scoring", "learner": "the backward pass"}
+
+
+class TrialResult(msgspec.Struct, frozen=True):
+    tokens: int
+    verdict: str
+    scored: bool
+    grad_norm: float
+    mismatch: float
+    """Mean difference of the log-probs of engine and learner, in nats."""
+
+
+def example() -> Finding:
+    """Try the model of the arithmetic example, which every installation has."""
+    return trial(load_config(example_file("arithmetic")))
+
+
+def trial(config: Config) -> Finding:
+    """Try the engine, the verifier and the learner's settings, with the model itself if it is small and on this host,
+    and else with a small random one of its architecture."""
+    started, source = time.monotonic(), config.model.source
+    itself = weights_place(base_of(source)) == "local" and parameters(source) <= MAX_PARAMETERS
+    with TemporaryDirectory(prefix="gvm-stream-") as folder:
+        settings, small = Path(folder, "config.json"), "" if itself else f"{folder}/model"
+        settings.write_bytes(msgspec.json.encode(replace(config, run=replace(config.run, dir=folder))))
+        result = _run(settings, small)
+    if isinstance(result, Finding):
+        return result
+    served = config.producer.engine == "vllm-server"
+    model = "the model" if itself or served else "a small random model of this architecture"
+    learner = "a small random model" if served and not itself else "the learner"
+    found = (
+        f"{config.producer.engine} generated {result.tokens} tokens with {model}; {result.verdict}; {learner} got a "
+        f"gradient of norm {result.grad_norm:.3g}"
+        + ("" if served else f", and log-probs {result.mismatch:.1g} nats from the engine's")
+        + f"; {time.monotonic() - started:.0f} s"
+    )
+    if not served and not result.mismatch <= config.learner.max_logprob_mismatch:
+        return Finding("fail", found, "engine and learner do not compute the same model; " + TESTED_ADVICE)
+    return Finding("ok", found) if result.scored else Finding("warn", found, "try it with gvm-stream verify one")
+
+
+def _run(settings: Path, small: str) -> TrialResult | Finding:
+    """Start both processes at once, since their imports take most of the time. The learner's reads what the producer's
+    writes."""
+    deadline = time.monotonic() + TIMEOUT_S
+    with ExitStack() as stack:
+        started: list[tuple[str, psutil.Popen, Attempts, IO[bytes]]] = []
+        result = stack.enter_context(TemporaryFile())
+        given: IO[bytes] | int | None = subprocess.DEVNULL
+        for role in STEPS:
+            attempts = stack.enter_context(watch_attempts(settings.parent))
+            log = stack.enter_context(TemporaryFile())
+            process = psutil.Popen(
+                [sys.executable, "-m", "gvm_stream.commands.doctor.trial_steps", role, str(settings), small],
+                stdin=given,
+                stdout=result if started else subprocess.PIPE,
+                stderr=log,
+                env=os.environ | attempts.environment,
+            )
+            stack.enter_context(process)
+            stack.callback(_kill, process)
+            given = process.stdout
+            started.append((role, process, attempts, log))
+        for role, process, attempts, log in started:
+            try:
+                status = process.wait(max(0, deadline - time.monotonic()))
+            except psutil.TimeoutExpired:
+                return Finding("fail", f"{STEPS[role]} has not ended after {TIMEOUT_S:g} s", TESTED_ADVICE)
+            if status:
+                log.seek(0)
+                lines = log.read().decode(errors="replace").strip().splitlines()
+                failure = attempts.failed(status, lines[-1] if lines else "")
+                found = f"{STEPS[role]} failed: {failure.cause}; installed are {failure.releases}"
+                return Finding("fail", found, TESTED_ADVICE)
+        result.seek(0)
+        return msgspec.msgpack.decode(result.read(), type=TrialResult)
+
+
+def _kill(process: psutil.Process) -> None:
+    """End a process that still runs, with the workers of its engine."""
+    with suppress(psutil.NoSuchProcess):
+        for one in (*process.children(recursive=True), process):
+            with suppress(psutil.NoSuchProcess):
+                one.kill()

@@ -1,0 +1,149 @@
+"""The two processes of the trial of `gvm-stream doctor`.
+
+    python -m gvm_stream.commands.doctor.trial_steps producer|learner CONFIG SMALL
+
+The producer writes a rollout to its standard output. The learner reads it, and writes a `TrialResult`. If SMALL is not
+empty, the producer first saves a small random model there, which both use.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from contextlib import closing, suppress
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from gvm_stream.attempts import report_failure
+from gvm_stream.commands.doctor.content import first_prompt
+from gvm_stream.commands.doctor.trial import TrialResult
+from gvm_stream.config import Config, VerifierSection
+from gvm_stream.data.prompts import Prompt
+from gvm_stream.errors import GvmStreamError, ModelError
+from gvm_stream.models.files import base_of
+from gvm_stream.producers.engines.base import Request
+from gvm_stream.producers.engines.vllm import environment
+from gvm_stream.program import run_program
+from gvm_stream.sample import Sample
+from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.verify.verdict import VerdictScored
+
+PROMPT_TOKENS, TOKENS = 8, 8
+FRUGAL_VLLM = {"enforce_eager": True, "kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.2}
+"""Arguments with which vLLM starts quickly and leaves room for the learner."""
+
+
+class TrialRollout(msgspec.Struct, frozen=True):
+    prompt: list[int]
+    tokens: list[int]
+    logprobs: list[float]
+    verdict: str
+    scored: bool
+
+
+def produce(config: Config, small: str) -> TrialRollout:
+    """Generate a response to made-up tokens, and judge it as one to the first prompt. Servers keep their weights."""
+    if config.producer.engine == "vllm":
+        environment.prepare(config.model.source)  # before transformers is imported
+    from gvm_stream.commands.eval import judge
+    from gvm_stream.models.small import save_small_model
+    from gvm_stream.producers.main import prepare_engine
+
+    if small:
+        save_small_model(config.model.source, Path(small))
+    first = None
+    with suppress(GvmStreamError):  # other checks say why
+        first = None if config.environment.id else first_prompt(config, None)
+    config = _frugal(config if config.producer.engine == "vllm-server" else _with_model(config, small))
+    make, decode = prepare_engine(config, "doctor")
+    prompt = np.arange(10, 10 + min(PROMPT_TOKENS, config.max_length - 1), dtype=np.int32)
+    with closing(make()) as engine:
+        tokens = min(TOKENS, config.max_length - len(prompt))
+        engine.submit(Request(id=0, prompt_tokens=prompt, max_tokens=tokens, temperature=1.0))
+        ended = []
+        while engine.has_work():
+            ended += engine.step()
+    (completion,) = ended
+    if completion.finish not in ("stop", "length"):
+        raise ModelError(completion.error or f"the request ended as {completion.finish}")
+    verifier = replace(config.verifier if first else VerifierSection(kind="exact"), workers=1)
+    whole = replace(completion, finish="stop")  # a response that is cut off would not reach the verifier
+    (verdict,) = judge(replace(config, verifier=verifier), [first or _MADE_UP], [whole], decode)
+    scored = isinstance(verdict, VerdictScored)
+    words = (
+        f"a reward of {verdict.reward:g}" if isinstance(verdict, VerdictScored) else f"no verdict ({verdict.reason})"
+    )
+    return TrialRollout(
+        prompt.tolist(), completion.tokens.tolist(), completion.logprobs.tolist(), f"the verifier gave {words}", scored
+    )
+
+
+def learn(config: Config, small: str) -> TrialResult:
+    """Compute the gradient of the log-prob of the producer's response, with the learner's own loading and kernels."""
+    import torch
+
+    from gvm_stream.learner.model import load_and_shard
+    from gvm_stream.learner.ranks import Ranks
+    from gvm_stream.models.forward import response_logprobs
+    from gvm_stream.models.packing import micro_batch
+    from gvm_stream.models.precision import fast_products
+
+    import_module("gvm_stream.learner.main")  # all that a learner imports
+    rollout = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=TrialRollout)
+    served, config = config.producer.engine == "vllm-server", _with_model(config, small)
+    learner, dtype, device = config.learner, config.model.dtype, torch.device(config.learner.device)
+    torch.set_num_threads(learner.threads)
+    source = base_of(config.model.source)  # an engine has no more before it gets the learner's weights
+    model = load_and_shard(source, config, Ranks(), gradient_checkpointing=learner.gradient_checkpointing)
+    size = model.config.get_text_config().vocab_size  # a server's tokens may be beyond those of a small model
+    prompt, tokens = (np.array(ids, np.int32) % size for ids in (rollout.prompt, rollout.tokens))
+    batch = micro_batch([Sample.of(prompt, tokens, np.array(rollout.logprobs, np.float32))], device)
+    with fast_products(device, dtype):
+        with torch.autocast(device.type, torch.bfloat16, enabled=dtype == "bfloat16"):
+            logprobs = response_logprobs(model, batch, 1.0)
+        torch.autograd.backward(logprobs.sum())
+    norm = float(torch.nn.utils.get_total_norm([one.grad for one in model.parameters() if one.grad is not None]))
+    if not 0 < norm < math.inf:
+        raise ModelError(f"the gradient has the norm {norm}")
+    mismatch = 0.0 if served else float((logprobs.detach() - batch.logprobs).abs().mean())
+    return TrialResult(len(tokens), rollout.verdict, rollout.scored, norm, mismatch)
+
+
+_MADE_UP = Prompt(id="made-up", text="", answer="0", tokens=b"")
+
+
+def _with_model(config: Config, small: str) -> Config:
+    return replace(config, model=replace(config.model, path=small, revision="")) if small else config
+
+
+def _frugal(config: Config) -> Config:
+    """Return the configuration of an engine for one short request, which gets no weights from anywhere."""
+    producer = replace(config.producer, slots=1)
+    if producer.engine == "vllm":
+        length = {"max_prompt_tokens": min(config.data.max_prompt_tokens, 32)}
+        config = replace(config, data=replace(config.data, **length))
+        producer = replace(producer, weights="file", engine_options=producer.engine_options | FRUGAL_VLLM)
+    return replace(config, producer=producer)
+
+
+def main(role: str, settings: str, small: str) -> int:
+    with os.fdopen(os.dup(1), "wb") as out:
+        os.dup2(2, 1)  # libraries print
+        try:
+            hide_unmatched()
+            config = msgspec.json.decode(Path(settings).read_bytes(), type=Config)
+            out.write(msgspec.msgpack.encode((produce if role == "producer" else learn)(config, small)))
+        except Exception as error:
+            report_failure(error)
+            raise
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(run_program(partial(main, *sys.argv[1:])))

@@ -1,0 +1,58 @@
+"""System calls that not every Python or kernel has, each with a fallback.
+
+conda's Python is built without pidfds and memfds, older kernels and sandboxed ones refuse them, and other systems lack
+more. `verify/code/jail.py` has the calls for which there is no fallback.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import tempfile
+import threading
+from contextlib import suppress
+from typing import IO
+
+import psutil
+
+_PR_SET_PDEATHSIG = 1
+
+
+def cpu_count() -> int:
+    """Return the number of CPUs on which this process may run, or that of the machine."""
+    try:
+        return len(os.sched_getaffinity(0))
+    except (AttributeError, OSError):
+        return os.cpu_count() or 1
+
+
+def memory_file() -> IO[bytes]:
+    """Return an unbuffered file without a name, in memory or else in the temporary folder."""
+    try:
+        return open(os.memfd_create("gvm-stream"), "r+b", buffering=0)
+    except (AttributeError, OSError):
+        return tempfile.TemporaryFile(buffering=0)
+
+
+def sync_data(descriptor: int) -> None:
+    """Write the content of a file to its disk; with all its metadata, where that cannot be left out."""
+    getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def end_with_parent(number: signal.Signals, parent: int | None = None) -> None:
+    """Have this process get the signal `number` when its parent ends, from the kernel or else from a thread. With the
+    process id of the `parent`, it also gets it if that has ended already."""
+    parent = parent or os.getppid()
+
+    def watch() -> None:
+        with suppress(psutil.NoSuchProcess):
+            process = psutil.Process(parent)
+            while os.getppid() == parent:  # `wait` does not take a zombie for ended
+                with suppress(psutil.TimeoutExpired):
+                    process.wait(1.0)
+        os.kill(os.getpid(), number)
+
+    prctl = getattr(ctypes.CDLL(None), "prctl", None)
+    if prctl is None or prctl(_PR_SET_PDEATHSIG, number) != 0 or os.getppid() != parent:
+        threading.Thread(target=watch, name="parent", daemon=True).start()
