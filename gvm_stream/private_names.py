@@ -26,7 +26,7 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
     "integrations/trl.py": {
         "trl:GRPOTrainer": (
             *("_get_train_sampler", "_generate_and_score_completions", "_calculate_rewards", "_logs"),
-            *("_save_checkpoint", "_inner_training_loop"),
+            *("_save_checkpoint", "_inner_training_loop", "_get_output_dir", "_remove_unused_columns"),
         ),
     },
     "integrations/trl_async.py": {

@@ -38,6 +38,9 @@ def main(version: str = "0.9.1") -> int:
             "-W",
             "ignore",
             "tests/integrations/test_verl.py",
+            "tests/test_private_names.py",
+            "-k",
+            "verl",
         ]
         return subprocess.run(tests, cwd=ROOT, check=False).returncode
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Install what `make ops-check` needs and is missing, or with the argument `slurm` what `make test-slurm` needs,
-# from Debian and PyPI.
+# Install what `make ops-check` needs and is missing, from Debian and PyPI; with the argument `slurm` or `images`, what
+# `make test-slurm` or `make test-images` needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -10,6 +10,8 @@ programs=(shellcheck:shellcheck kubectl:kubernetes-client docker-compose:docker-
 programs+=(chromium:chromium systemd-analyze:systemd)
 if [[ ${1:-} == slurm ]]; then
     programs=(slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client munged:munge ip:iproute2 pgrep:procps)
+elif [[ ${1:-} == images ]]; then
+    programs=(debootstrap:debootstrap)
 fi
 for program in "${programs[@]}"; do
     PATH=$PATH:/usr/sbin command -v "${program%:*}" >/dev/null || missing+=("${program#*:}")
@@ -19,7 +21,7 @@ if ((${#missing[@]})); then
     apt-get update -qq
     DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "${missing[@]}" >/dev/null
 fi
-if [[ ${1:-} != slurm && ! -e $tools/bin/uv ]]; then
+if [[ -z ${1:-} && ! -e $tools/bin/uv ]]; then
     echo "== installing kubernetes-validate, skypilot and uv into $tools"
     "${PYTHON:-python3}" -m venv "$tools"
     "$tools/bin/pip" install --quiet --upgrade 'pip>=24'

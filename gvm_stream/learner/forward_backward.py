@@ -179,6 +179,7 @@ class ForwardBackward:
             if self.reference is not None:
                 with torch.no_grad(), without_adapter(self.model):
                     reference = response_logprobs(self.reference, batch, temperature)
+                torch.clear_autocast_cache()  # older torch would reuse the adapter's casts, which have no gradient
             self._forward(forward, advantages)
             if self._config.learner.energies == "lm_head":
                 norms[:, 0] = response_grad_sq_norms(

@@ -13,8 +13,9 @@ WORKDIR /app
 COPY pyproject.toml README.md constraints-gpu.txt ./
 COPY gvm_stream gvm_stream
 COPY examples examples
-# Without nvcc, vLLM uses FlashInfer only if its kernels are there compiled.
-RUN pip install --no-cache-dir -c constraints-gpu.txt '.[reasoning-gym,vllm]' && vllm download-kernels
+RUN pip install --no-cache-dir -c constraints-gpu.txt '.[reasoning-gym,vllm]'
+# Without nvcc, vLLM uses FlashInfer only if its kernels are there compiled. vLLM's own command for them needs a GPU.
+RUN PIP_NO_CACHE_DIR=1 python -m flashinfer download-kernels
 
 USER gvm
 EXPOSE 5710 5711 9400

@@ -16,10 +16,11 @@ envs:
   LEARNER_GPUS: "4"
 
 setup: |
-  python3 -m pip install --quiet --target ~/uv uv
-  ~/uv/bin/uv venv --allow-existing --python 3.12 ~/venv # that of the image may be 3.10
+  set -e
+  python3 -m pip install --quiet --upgrade --target ~/uv uv
+  ~/uv/bin/uv venv --seed --allow-existing --python 3.12 ~/venv # the image may have 3.10; FlashInfer calls pip
   ~/uv/bin/uv pip install --quiet --python ~/venv -c constraints-gpu.txt '.[reasoning-gym,vllm]'
-  ~/venv/bin/vllm download-kernels
+  ~/venv/bin/python -m flashinfer download-kernels
 
 run: |
   export PATH=~/venv/bin:$PATH OMP_NUM_THREADS=1

@@ -1,0 +1,101 @@
+"""Installs the wheel outside the checkout, with the extras `run` and `lora` and without vLLM, and tests it there.
+
+    python ops/check_wheel.py UV newest|oldest|newest-python|conda [ARGUMENTS OF PYTEST]          # make test-newest ...
+
+| kind | Python | releases | tests |
+|---|---|---|---|
+| newest | this one | the newest that pyproject.toml allows | a model family of each kind of layer |
+| oldest | this one | exactly its lower bounds | the same |
+| newest-python | conda-forge's newest that has a torch | the newest | the same |
+| conda | conda-forge's 3.12 | the newest | restricted systems |
+
+The tests are copied without the package, so they can import the wheel only.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+ROOT = Path(__file__).parents[1]
+EXTRAS = ("run", "lora")
+TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist")
+FAMILIES = (
+    *("tests/end_to_end/test_installed_families.py", "tests/end_to_end/test_matrix.py", "tests/test_private_names.py"),
+    *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
+    *("tests/compat/test_stored_runs.py", "-k", "(short_life and not environment) or not test_matrix.py"),
+)
+SYSTEMS = ("tests/end_to_end/test_installed_systems.py",)
+SHOWN = ("torch", "transformers", "peft", "datasets", "numpy")
+
+
+def lower_bounds() -> list[str]:
+    """Return a pin for the highest lower bound of each package that pyproject.toml names for the extras."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    named = [*project["dependencies"], *(one for extra in EXTRAS for one in project["optional-dependencies"][extra])]
+    bounds = [re.findall(r"^([\w-]+)>=([\d.]+)", one)[0] for one in named if not one.startswith("gvm-stream")]
+    bounds.sort(key=lambda bound: [int(number) for number in bound[1].split(".")])
+    return [f"{name}=={release}" for name, release in dict(bounds).items()]
+
+
+def conda_python(version: str, prefix: Path) -> Path:
+    create = ["micromamba", "create", "--quiet", "--yes", "--prefix", prefix, "--channel=conda-forge"]
+    subprocess.run([*create, f"python={version}"], check=True)
+    return prefix / "bin" / "python"
+
+
+def newest_python(uv: str) -> str:
+    """Return the newest version of Python that conda-forge has and for which there is a wheel of torch."""
+    search = ["micromamba", "search", "--json", "--channel=conda-forge", "python"]
+    packages = json.loads(subprocess.run(search, check=True, capture_output=True).stdout)["result"]["pkgs"]
+    minors = {int(found[1]) for one in packages if (found := re.fullmatch(r"3\.(\d+)\.\d+", one["version"]))}
+    resolve = [uv, "pip", "compile", "-", "--only-binary=torch", "--no-deps", "--python", sys.executable]
+    for minor in sorted(minors, reverse=True):
+        if not subprocess.run(
+            [*resolve, f"--python-version=3.{minor}"], input=b"torch", capture_output=True
+        ).returncode:
+            return f"3.{minor}"
+    raise SystemExit("no Python of conda-forge has a wheel of torch")
+
+
+def main(uv: str, kind: str, *arguments: str) -> int:
+    uv = str(Path(uv).absolute())
+    if kind in ("conda", "newest-python") and not shutil.which("micromamba"):
+        raise SystemExit(f"make test-{kind} needs micromamba on the PATH")
+    with TemporaryDirectory(prefix="gvm-stream-wheel-") as name:
+        folder, python = Path(name), Path(sys.executable)
+        folder.chmod(0o755)  # some tests run as another user
+        source, work = folder / "source", folder / "work"
+        for place, parts in ((source, ("gvm_stream", "examples")), (work, ("tests", "examples", "benchmarks"))):
+            for part in parts:
+                shutil.copytree(ROOT / part, place / part, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+            for file in ("pyproject.toml", "README.md"):
+                shutil.copy(ROOT / file, place)
+        if kind in ("conda", "newest-python"):
+            python = conda_python("3.12" if kind == "conda" else newest_python(uv), folder / "conda")
+        subprocess.run([uv, "build", "--quiet", "--wheel", "--python", python, "-o", folder, source], check=True)
+        shutil.rmtree(source)
+        subprocess.run([uv, "venv", "--quiet", "--python", python, folder / "venv"], cwd=folder, check=True)
+        (wheel,), python = folder.glob("*.whl"), folder / "venv" / "bin" / "python"
+        wanted = [f"{wheel}[{','.join(EXTRAS)}]", *TOOLS, *(lower_bounds() if kind == "oldest" else ())]
+        subprocess.run([uv, "pip", "install", "--quiet", "--python", python, *wanted], cwd=folder, check=True)
+        variables = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
+        show = (
+            f"import sys, gvm_stream.installed as i; print('== {kind}:', sys.version.split()[0], i.versions({SHOWN}))"
+        )
+        subprocess.run([python, "-c", show], cwd=work, env=variables, check=True)
+        pytest = [python, "-m", "pytest", "--quiet", "-n2", "--dist=worksteal", "-m", "not vllm and not matrix"]
+        # Packages warn of each other. tests/support/deprecations finds the warnings that our calls cause.
+        tests = arguments or (SYSTEMS if kind == "conda" else FAMILIES)
+        return subprocess.run([*pytest, "-W", "ignore", *tests], cwd=work, env=variables, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
