@@ -24,6 +24,9 @@ HEAVY = (
     *("allocator/policies/test_cochran", "allocator/policies/test_elimination", "allocator/test_properties"),
     *(
         "commands/test_launch",
+        "commands/test_trial",
+        "models/test_small",
+        "test_system",
         "weights/test_host_cache",
         "models/test_kernels",
         "verify/test_blocking",

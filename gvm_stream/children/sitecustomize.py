@@ -3,6 +3,8 @@
 
 import os
 import sys
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
 from types import ModuleType
 
 for name in ("torchaudio", "torchcodec"):
@@ -13,3 +15,8 @@ elif sys.modules.get("torchvision") is None:
     sys.modules.pop("torchvision", None)
     # Only this module needs the compiled operators in order to be imported.
     sys.modules["torchvision._meta_registrations"] = ModuleType("torchvision._meta_registrations")
+
+if __name__ == "sitecustomize":  # this module stands before that of the user or the system, which must run, too
+    spec = PathFinder.find_spec(__name__, [path for path in sys.path if path != os.path.dirname(__file__)])
+    if spec and spec.loader:
+        spec.loader.exec_module(module_from_spec(spec))

@@ -7,6 +7,7 @@ base model.
 from __future__ import annotations
 
 import json
+import os
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -51,6 +52,16 @@ def _from_hub(source: str, download: bool) -> Path:
             if isinstance(cached := try_to_load_from_cache(name, file, revision=revision), str):
                 return Path(cached).parent
     return Path(source)
+
+
+def hub_cache_problem() -> str:
+    """Return why nothing can be downloaded into the cache of the hub, or an empty string."""
+    from huggingface_hub.constants import HF_HUB_CACHE
+
+    folder = Path(HF_HUB_CACHE).absolute()
+    if os.access(next(path for path in (folder, *folder.parents) if os.path.exists(path)), os.W_OK):
+        return ""
+    return f"the cache of the hub, {folder}, cannot be written; expected HF_HOME to name a folder that can"
 
 
 def read_settings(source: str, name: str, *, download: bool = True) -> dict[str, Any]:

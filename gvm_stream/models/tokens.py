@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.models.files import holder_of, read_settings, small_files, split_revision
+from gvm_stream.models.files import holder_of, hub_cache_problem, read_settings, small_files, split_revision
 from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
@@ -37,6 +37,8 @@ def load_tokenizer(
         reason = str(error).splitlines()[0]
         if reason.startswith("Repo id must"):
             reason = "there is no such folder"
+        elif isinstance(error, OSError) and not Path(name).is_dir():
+            reason = hub_cache_problem() or reason
         raise ModelError(f"{key} = {model_path!r}: no tokenizer can be loaded from there: {reason}") from error
     if chat_template:
         tokenizer.chat_template = read_template(chat_template)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import resource
 import socket
 import subprocess
@@ -22,6 +23,7 @@ from gvm_stream.config import Config, MetricsSection, ProducerSection, StreamSec
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.memory_needs import Shape
+from gvm_stream.verify.code.protection import Protection
 from gvm_stream.wire.keys import create_keys, fingerprint, load_pair
 from tests.support import ROOT
 from tests.support.doubles import mounted
@@ -64,6 +66,11 @@ def test_a_machine_that_can_run_the_example_passes(config: Config, tmp_path: Pat
     assert report["ok"] is True
     assert {"packages", "gpus", "allocator", "model", "memory", "disk", "data"} <= report["checks"].keys()
     assert "0.148 M parameters" in report["checks"]["model"]["found"]
+    trial = report["checks"]["trial"]
+    assert trial["result"] == "ok"
+    assert re.match(
+        r"transformers generated \d tokens with the model; the verifier gave a reward of 0;", trial["found"]
+    )
 
 
 def test_failures_are_shown_with_what_to_do_and_the_exit_status_is_1(taken: int, tmp_path: Path) -> None:
@@ -84,7 +91,8 @@ def test_failures_are_shown_with_what_to_do_and_the_exit_status_is_1(taken: int,
 def test_without_a_configuration_the_machine_is_checked() -> None:
     done = doctor("--json")
     assert done.returncode == 0, done.stdout
-    assert "model" not in json.loads(done.stdout)["checks"]
+    checks = json.loads(done.stdout)["checks"]
+    assert ("model" in checks, checks["trial"]["result"]) == (False, "ok")
 
 
 def test_a_wrong_configuration_is_one_sentence() -> None:
@@ -235,7 +243,7 @@ def test_shared_memory_that_is_nearly_full_fails(tmp_path: Path) -> None:
 
 
 def test_a_kernel_without_namespaces_matters_to_those_who_verify_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gvm_stream.verify.code.isolation_works", lambda: False)
+    monkeypatch.setattr("gvm_stream.verify.code.protection.protection", lambda: Protection(False, "no namespaces"))
     assert machine.sandbox(needed=True).result == "warn"
     assert machine.sandbox(needed=False).result == "ok"
 

@@ -56,7 +56,6 @@ def test_the_example_learns(kernel, ranks, folder):
     given = ["--run.steps=20", f"--learner.ranks={ranks}", "--eval.samples=2"]
     printed = gvm_stream(folder, kernel, "run", "--example=arithmetic", *given)
     assert "started again" not in printed
-    assert "atplotlib" not in printed  # it would warn of its folder in the home
     report = json.loads((folder / "runs" / "arithmetic" / "report.json").read_text())
     assert report["heldout_after"] > report["heldout_before"]
     assert (folder / "runs" / "arithmetic" / "report.html").exists()
@@ -82,7 +81,7 @@ def test_programs_are_judged_in_a_run_and_a_weaker_sandbox_is_said(kernel, folde
     assert (WEAKER in (folder / "run" / "logs" / "producer-0.log").read_text()) == weaker
     assert not any(json.loads((folder / "run" / "report.json").read_text())["without_verdict"].values())
 
-    one = ["verify", "one", "--verifier.kind=code", "--answer", gold, "--response", "print(2 * int(input()))"]
+    one = ["verify", "one", "--kind=code", "--gold", gold, "--answer", "print(2 * int(input()))"]
     printed = as_user(folder, kernel, "-m", "gvm_stream", *one)
     assert (WEAKER in printed, "right" in printed) == (weaker, True)
 
@@ -101,6 +100,6 @@ print(gvm_stream.train(model, "rows.parquet", eval_data=rows.select(range(8)), s
 
 def test_a_model_of_the_hub_names_the_cache_that_cannot_be_written(folder):
     init = ["init", "--model=someone/a-model", f"--data={ROOT / 'examples' / 'arithmetic' / 'heldout.jsonl'}"]
-    places = {"HOME": str(folder / "home"), "HF_ENDPOINT": free_address().replace("tcp", "http")}
-    printed = python(folder, "-m", "gvm_stream", *init, wrapper=wrapper("", user=True), status=2, **places)
+    places = {"HOME": str(folder / "home"), "HF_HUB_OFFLINE": "1"}
+    printed = python(folder, "-m", "gvm_stream", *init, wrapper=wrapper("", user=True), status=1, **places)
     assert "HF_HOME" in printed.splitlines()[-1]

@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
+from transformers import AutoConfig
 
 from gvm_stream.commands.preflight import TESTED, preflight
 from gvm_stream.errors import ConfigError, ModelError
@@ -16,8 +17,10 @@ from gvm_stream.models import logprobs, packing
 from gvm_stream.models.files import max_positions, text_settings
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.grad_norm import lm_head_grad_sq_norms
+from gvm_stream.models.loading import skeleton
 from gvm_stream.models.precision import _Float32Products
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
+from gvm_stream.producers.engines.transformers.slots import attends_to_all
 from gvm_stream.producers.self_test import learner_logprobs
 from tests.support.families import FAMILIES, TEXT, save_family
 from tests.support.matrix.rows import Row
@@ -149,3 +152,16 @@ def test_products_in_float32_are_those_of_bfloat16(monkeypatch, bias):
 def test_what_would_end_a_process_or_have_no_effect_is_refused_before(tmp_path, overrides, reason):
     with pytest.raises(ConfigError, match=reason):
         preflight(short_config(Row(), tmp_path, *overrides))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("kind", "attends"),
+    [
+        *((kind, True) for kind in ("llama", "qwen3", "qwen3_moe", "gpt2")),
+        *((kind, False) for kind in ("recurrent_gemma", "falcon_h1", "jamba", "bamba", "zamba2", "nemotron_h")),
+        *((kind, False) for kind in ("qwen3_next", "minimax", "granitemoehybrid", "mamba2", "rwkv", "xlstm")),
+    ],
+)
+def test_recurrent_models_take_the_general_path_whatever_their_configuration_says(kind, attends):
+    assert attends_to_all(skeleton(AutoConfig.for_model(kind)), 64) == attends

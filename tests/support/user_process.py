@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.support import ROOT
 
-TIMEOUT_S = 300
+TIMEOUT_S = 280
 
 
 def python(folder: Path, *arguments: object, wrapper: Sequence[object] = (), status: int = 0, **variables: str) -> str:

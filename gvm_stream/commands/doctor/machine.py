@@ -160,13 +160,13 @@ def sandbox(*, needed: bool) -> Finding:
     if found.refusal:
         advice = "run producers on Linux, outside filters of system calls"
         return Finding("fail", found.refusal, advice) if needed else Finding("ok", f"{found.refusal}; {unused}")
-    if not needed and found.lacks:
-        return Finding("ok", f"{found.lacks}; {unused}")
-    if isolation_works() and not found.lacks:
+    if not found.lacks and isolation_works():
         return Finding("ok", "namespaces for the programs of the code verifier can be made")
+    if not needed:
+        return Finding("ok", f"{found.lacks}; {unused}")
     return Finding(
-        "warn" if needed else "ok",
-        found.lacks,
+        "warn",
+        found.lacks or "programs are run without namespaces",
         "allow user namespaces (sysctl kernel.unprivileged_userns_clone, user.max_user_namespaces), or run producers "
         "as a user of their own in a container",
     )

@@ -12,6 +12,7 @@ from urllib.request import Request, urlopen
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import MetricsSection, StreamSection
 from gvm_stream.errors import ConfigError
+from gvm_stream.models.files import hub_cache_problem
 from gvm_stream.wire.keys import MEMBERS, fingerprint, load_entries, load_pair, secret_path
 from gvm_stream.wire.sockets import is_loopback, parse_address
 
@@ -130,4 +131,6 @@ def hub() -> Finding:
         constants.HF_HUB_OFFLINE = True
         found = f"{constants.ENDPOINT} does not answer ({error}): only what is in this host's cache can be used"
         return Finding("warn", found, "download model and data before, and set HF_HUB_OFFLINE=1 for the run")
+    if problem := hub_cache_problem():
+        return Finding("warn", problem, "only what is in it already can be used")
     return Finding("ok", f"{constants.ENDPOINT} answers")

@@ -76,6 +76,9 @@ def trial(config: Config) -> Finding:
 def _run(settings: Path, small: str) -> TrialResult | Finding:
     """Start both processes at once, since their imports take most of the time. The learner's reads what the producer's
     writes."""
+    from huggingface_hub import constants
+
+    offline = {"HF_HUB_OFFLINE": "1"} if constants.HF_HUB_OFFLINE else {}  # as the check of the hub may have set it
     deadline = time.monotonic() + TIMEOUT_S
     with ExitStack() as stack:
         started: list[tuple[str, psutil.Popen, Attempts, IO[bytes]]] = []
@@ -89,7 +92,7 @@ def _run(settings: Path, small: str) -> TrialResult | Finding:
                 stdin=given,
                 stdout=result if started else subprocess.PIPE,
                 stderr=log,
-                env=os.environ | attempts.environment,
+                env=os.environ | offline | attempts.environment,
             )
             stack.enter_context(process)
             stack.callback(_kill, process)

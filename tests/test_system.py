@@ -1,0 +1,112 @@
+"""Kernels that refuse system calls, and Pythons and systems that lack them."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from gvm_stream import system
+from gvm_stream.commands.doctor import machine, memory
+from gvm_stream.verify.code import isolation_works
+from tests.support.refusing_kernel import NO_NAMESPACES, OLD_KERNEL, wrapper
+from tests.support.stream_processes import gone_within
+from tests.support.user_process import python
+
+WEAKER = "programs are run without namespaces"
+JUDGE = """
+import json, sys
+from gvm_stream.config import VerifierSection
+from gvm_stream.verify.blocking import BlockingVerifier
+from gvm_stream.verify.verdict import VerifyItem
+
+gold = json.dumps({"tests": [{"stdin": "2", "stdout": "4"}]})
+with BlockingVerifier(VerifierSection(kind="code")) as verifier:
+    verdicts = verifier.verify([VerifyItem(answer=gold, response=program) for program in sys.argv[1:]])
+print(json.dumps([getattr(verdict, "reward", None) for verdict in verdicts]))
+"""
+RIGHT = "print(2 * int(input()))"
+needs_namespaces = pytest.mark.skipif(not isolation_works(), reason="this kernel lets this user make no namespaces")
+
+
+def judged(folder, calls, *programs, **variables):
+    *said, rewards = python(folder, "-c", JUDGE, *programs, wrapper=wrapper(calls), **variables).splitlines()
+    return json.loads(rewards), said
+
+
+@needs_namespaces
+def test_an_old_kernel_with_namespaces_confines_programs_as_a_new_one_does(tmp_path):
+    writes = f"open({str(tmp_path / 'written')!r}, 'w'); {RIGHT}"
+    assert judged(tmp_path, OLD_KERNEL, RIGHT, writes, f"open('own', 'w'); {RIGHT}") == ([1, 0, 1], [])
+    assert not (tmp_path / "written").exists()
+
+
+def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it_is_said_once(tmp_path):
+    forks = "import os, time\nif not (pid := os.fork()): time.sleep(99)\n"
+    forks += f"open({str(tmp_path / 'pid')!r}, 'w').write(str(pid))\n"
+    rewards, said = judged(tmp_path, NO_NAMESPACES, RIGHT, "print(5)", forks + RIGHT)
+    assert (rewards, [WEAKER in line and "unshare" in line for line in said]) == ([1, 0, 1], [True])
+    assert gone_within([int((tmp_path / "pid").read_text())], 1) == []
+
+
+def test_workers_do_not_go_on_without_the_namespaces_that_their_pool_had(tmp_path):
+    script = (
+        "from gvm_stream.verify.code import verify_code, protection\n"
+        "from gvm_stream.config import CodeSection\n"
+        "protection.adopt_isolation(True)\n"
+        f"print(verify_code({json.dumps({'tests': [{'stdin': '2', 'stdout': '4'}]})!r}, {RIGHT!r}, CodeSection()))"
+    )
+    assert "sandbox failed" in python(tmp_path, "-c", script, wrapper=wrapper("unshare"))
+
+
+@pytest.mark.parametrize(
+    ("calls", "first", "reason"),
+    [("prctl", "", "prctl: Function not implemented"), ("", "platform.system = lambda: 'Darwin'", "it needs Linux")],
+)
+def test_a_sandbox_that_cannot_work_refuses_the_run_in_one_sentence(calls, first, reason, tmp_path):
+    script = f"import platform, sys\n{first}\nfrom gvm_stream.cli import main\nsys.exit(main(sys.argv[1:]))"
+    run = ["run", "--example=arithmetic", "--verifier.kind=code", "--verifier.answer_marker="]
+    (line,) = python(tmp_path, "-c", script, *run, wrapper=wrapper(calls), status=2).splitlines()
+    assert line.startswith("error: the sandbox of the code verifier cannot run programs here: ")
+    assert reason in line
+    assert not (tmp_path / "runs").exists()
+
+
+def test_a_temporary_folder_too_long_for_a_socket_does_not_stop_the_verifier(tmp_path):
+    (long := tmp_path / ("job" * 40)).mkdir()
+    assert judged(tmp_path, "", RIGHT, TMPDIR=str(long))[0] == [1]
+
+
+@pytest.mark.parametrize("calls", ["", "prctl"])
+def test_a_process_ends_with_its_parent(calls):
+    child = "import signal, time; from gvm_stream.system import end_with_parent; import os\n"
+    child += "end_with_parent(signal.SIGKILL); print(os.getpid(), flush=True); time.sleep(99)"
+    parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
+    with subprocess.Popen([*wrapper(calls), sys.executable, "-c", parent], stdout=subprocess.PIPE) as process:
+        pid = int(process.stdout.readline())
+        assert gone_within([pid], 0.2) == [pid]
+        process.send_signal(signal.SIGKILL)
+        assert gone_within([pid], 10) == []
+
+
+def test_functions_that_only_linux_has_may_be_missing(monkeypatch, tmp_path):
+    for name in ("memfd_create", "sched_getaffinity", "fdatasync"):
+        monkeypatch.delattr(os, name, raising=False)
+    with system.memory_file() as file:
+        file.write(b"text")
+        system.sync_data(file.fileno())
+        assert os.pread(file.fileno(), 9, 0) == b"text"
+    assert system.cpu_count() == os.cpu_count()
+    assert memory.available_memory(tmp_path / "no meminfo") > 0
+    assert machine.shared_memory(tmp_path / "no shm").result == "warn"
+
+
+def test_windows_is_refused_in_one_sentence(tmp_path):
+    first = "import platform, sys; platform.system = lambda: 'Windows'; import gvm_stream.allocator\n"
+    (line,) = python(
+        tmp_path, "-c", f"{first}from gvm_stream.__main__ import main; sys.exit(main())", status=2
+    ).splitlines()
+    assert "this is Windows" in line
+    assert "this is Windows" in python(tmp_path, "-c", f"{first}gvm_stream.train", status=1)
