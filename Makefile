@@ -57,8 +57,17 @@ test-gpu-day: $(WITH_VLLM)
 # The wheel, outside the checkout and without vLLM: with the newest and the oldest releases that pyproject.toml allows,
 # with the newest Python that has a torch, and with conda-forge's on a restricted system. The last two need micromamba.
 # Each takes about five minutes and downloads torch.
-test-newest test-oldest test-newest-python test-conda: $(UV)
-	$(PYTHON) ops/check_wheel.py $(UV) $(@:test-%=%)
+test-newest: $(UV)
+	$(PYTHON) ops/check_wheel.py $(UV) newest
+
+test-oldest: $(UV)
+	$(PYTHON) ops/check_wheel.py $(UV) oldest
+
+test-newest-python: $(UV)
+	$(PYTHON) ops/check_wheel.py $(UV) newest-python
+
+test-conda: $(UV)
+	$(PYTHON) ops/check_wheel.py $(UV) conda
 
 # The commands of the Dockerfile and of SkyPilot's set-up, without a GPU. It needs root and micromamba; ten minutes.
 test-images: $(READY)

@@ -76,7 +76,8 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
         Meta(
             ge=0,
             description="How many times in total `gvm-stream run` restarts processes: producers that died, and the "
-            "allocator and learner if they were killed.",
+            "allocator and learner if they were killed. One that fails twice in the same way before it has ever worked "
+            "ends the run.",
         ),
     ] = 10
     rollouts_mib: Annotated[
