@@ -86,7 +86,7 @@ def _run(settings: Path, small: str) -> TrialResult | Finding:
         given: IO[bytes] | int | None = subprocess.DEVNULL
         for role in STEPS:
             attempts = stack.enter_context(watch_attempts(settings.parent))
-            log = stack.enter_context(TemporaryFile())
+            log: IO[bytes] = stack.enter_context(TemporaryFile())
             process = psutil.Popen(
                 [sys.executable, "-m", "gvm_stream.commands.doctor.trial_steps", role, str(settings), small],
                 stdin=given,

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import math
 import os
+import secrets
 import sys
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
@@ -27,7 +29,8 @@ from gvm_stream.config import Config, VerifierSection
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import GvmStreamError, ModelError
 from gvm_stream.models.files import base_of
-from gvm_stream.producers.engines.base import Request
+from gvm_stream.process import run_process
+from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.program import run_program
 from gvm_stream.sample import Sample
@@ -48,7 +51,7 @@ class TrialRollout(msgspec.Struct, frozen=True):
 
 
 def produce(config: Config, small: str) -> TrialRollout:
-    """Generate a response to made-up tokens, and judge it as one to the first prompt. Servers keep their weights."""
+    """Generate a response to made-up tokens, and judge it as one to the first prompt."""
     if config.producer.engine == "vllm":
         environment.prepare(config.model.source)  # before transformers is imported
     from gvm_stream.commands.eval import judge
@@ -60,16 +63,20 @@ def produce(config: Config, small: str) -> TrialRollout:
     first = None
     with suppress(GvmStreamError):  # other checks say why
         first = None if config.environment.id else first_prompt(config, None)
-    config = _frugal(config if config.producer.engine == "vllm-server" else _with_model(config, small))
+    config = _frugal(_with_model(config, small))
     make, decode = prepare_engine(config, "doctor")
     prompt = np.arange(10, 10 + min(PROMPT_TOKENS, config.max_length - 1), dtype=np.int32)
-    with closing(make()) as engine:
-        tokens = min(TOKENS, config.max_length - len(prompt))
-        engine.submit(Request(id=0, prompt_tokens=prompt, max_tokens=tokens, temperature=1.0))
-        ended = []
-        while engine.has_work():
-            ended += engine.step()
-    (completion,) = ended
+    tokens = min(TOKENS, config.max_length - len(prompt))
+    request = Request(id=0, prompt_tokens=prompt, max_tokens=tokens, temperature=1.0)
+    if config.producer.engine == "vllm-server":
+        completion = run_process(partial(_from_servers, config.producer.servers, request))
+    else:
+        with closing(make()) as engine:
+            engine.submit(request)
+            ended: list[Completion] = []
+            while engine.has_work():
+                ended += engine.step()
+        (completion,) = ended
     if completion.finish not in ("stop", "length"):
         raise ModelError(completion.error or f"the request ended as {completion.finish}")
     verifier = replace(config.verifier if first else VerifierSection(kind="exact"), workers=1)
@@ -82,6 +89,23 @@ def produce(config: Config, small: str) -> TrialRollout:
     return TrialRollout(
         prompt.tolist(), completion.tokens.tolist(), completion.logprobs.tolist(), f"the verifier gave {words}", scored
     )
+
+
+async def _from_servers(urls: Sequence[str], request: Request) -> Completion:
+    """Have every server generate, and return the last response. An engine would reset their version and their updates,
+    while a run may be using them."""
+    from gvm_stream.producers.engines.vllm.server_client import VllmServer
+    from gvm_stream.producers.engines.vllm.server_engine import http_client
+
+    async with http_client() as client:
+        for url in urls:
+            parts = VllmServer(url, client).generate(secrets.token_hex(8), request, [], secrets.token_hex(8), 0)
+            chunks = [chunk async for chunk in parts]
+            if not (chunks and chunks[-1].finish == "length"):
+                raise ModelError(f"the server {url} has not finished a generation")
+    tokens = np.array([token for chunk in chunks for token in chunk.tokens], np.int32)
+    logprobs = np.array([logprob for chunk in chunks for logprob in chunk.logprobs], np.float32)
+    return Completion(id=request.id, tokens=tokens, logprobs=logprobs, spans=(), finish="length")
 
 
 def learn(config: Config, small: str) -> TrialResult:

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 
+from gvm_stream.commands.doctor.trial import trial
 from gvm_stream.config import StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ModelError, WeightsError
@@ -352,6 +353,18 @@ def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic
         torch.testing.assert_close(served.sampled, local.sampled, atol=1e-4, rtol=1e-4)
         torch.testing.assert_close(served.logprobs, local.logprobs, atol=1e-4, rtol=1e-4)
         assert (served.tokens == local.tokens).float().mean() > 0.95  # but for ties
+
+
+def test_the_doctor_generates_on_a_server_and_leaves_its_version_as_it_is(arithmetic: Served) -> None:
+    def ask(route: str, body: bytes | None = None) -> bytes:
+        request = urllib.request.Request(f"{arithmetic.url}/{route}", body, {"content-type": "application/json"})
+        with urllib.request.urlopen(request) as answer:
+            return answer.read()
+
+    ask("update_weight_version", b'{"new_version": "77"}')
+    finding = trial(load_config(CONFIG, ["producer.engine=vllm-server", f'producer.servers=["{arithmetic.url}"]']))
+    assert (finding.result, finding.found.startswith("vllm-server generated 8 tokens")) == ("ok", True), finding
+    assert b"77" in ask("weight_info")
 
 
 def test_a_run_goes_on_when_its_only_server_is_replaced_and_ends_with_a_sentence_when_it_stays_away(

@@ -110,6 +110,17 @@ class RequestFailed:
     error: ModelError
 
 
+def http_client() -> httpx2.AsyncClient:
+    """Return a client for servers, with their key if the environment has one."""
+    limits = httpx2.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=KEPT_S)
+    key = os.environ.get(API_KEY)
+    return httpx2.AsyncClient(
+        transport=httpx2.AsyncHTTPTransport(limits=limits, retries=CONNECTS),
+        timeout=httpx2.Timeout(30, read=None, pool=None),
+        headers={"authorization": f"Bearer {key}"} if key else {},
+    )
+
+
 class VllmServerEngine(QueuedEngine):
     """An engine whose `slots` are shared among all servers. Each request goes to the server with the fewest. Requests
     with the same prompt go to the same server as long as no other has fewer, so that they share the prefix. A request
@@ -386,16 +397,7 @@ class VllmServerEngine(QueuedEngine):
 
     async def _serve(self, servers: Sequence[str], ready: threading.Event) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=KEPT_S)
-        key = os.environ.get(API_KEY)
-        async with (
-            httpx2.AsyncClient(
-                transport=httpx2.AsyncHTTPTransport(limits=limits, retries=CONNECTS),
-                timeout=httpx2.Timeout(30, read=None, pool=None),
-                headers={"authorization": f"Bearer {key}"} if key else {},
-            ) as client,
-            trio.open_nursery() as self._nursery,
-        ):
+        async with http_client() as client, trio.open_nursery() as self._nursery:
             self._scope = self._nursery.cancel_scope
             self._replicas = [Replica(VllmServer(url, client)) for url in servers]
             ready.set()
