@@ -24,6 +24,8 @@ from gvm_stream.installed import versions
 
 VARIABLE = "GVM_STREAM_ATTEMPT"
 HOPELESS = "has failed twice in the same way before it ever worked"
+EVENT_LOOPS = ("anyio", "outcome", "trio")
+"""Modules through which most errors come, and which count only if they raise one."""
 ALWAYS_INVOLVED = ("gvm_stream", "torch", "transformers")
 
 
@@ -46,8 +48,8 @@ class Attempts:
     def __init__(self, file: Path) -> None:
         self._file = file
         self._causes: list[str] = []
-        self.environment = {VARIABLE: str(file)}
-        """Variables for the process."""
+        self.environment = {VARIABLE: str(file), "PYTHONFAULTHANDLER": "1"}
+        """Variables for the process. With the second, a crash leaves its stack in the log."""
 
     @property
     def worked(self) -> bool:
@@ -101,11 +103,18 @@ def report_failure(error: BaseException) -> None:
             file.truncate(file.write(msgspec.json.encode(failure)))
 
 
+def note_releases(error: Exception) -> None:
+    """Add to the traceback of an unexpected error what a user needs to tell a broken installation."""
+    failure = failure_of(error)
+    error.add_note(f"{failure.cause}; installed are {failure.releases}; `gvm-stream doctor` tries them")
+
+
 def failure_of(error: BaseException) -> Failure:
     """Return the innermost error of exception groups in one line, with the modules of all errors behind it."""
     modules: set[str] = set()
     for one in _behind(error):
         names = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(one.__traceback__)]
+        names = [name for name in names[:-1] if str(name).partition(".")[0] not in EVENT_LOOPS] + names[-1:]
         if isinstance(one, AttributeError):  # our own line may be the only one in its traceback
             names += [type(one.obj).__module__, getattr(one.obj, "__name__", None)]
         names += [one.name] if isinstance(one, ImportError) else []
@@ -113,8 +122,18 @@ def failure_of(error: BaseException) -> Failure:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     cause = str(error) if isinstance(error, GvmStreamError) else f"{type(error).__name__}: {error}"
+    first = [error, *_causes(error)][-1]
+    if isinstance(first, ImportError) and str(first) not in cause:  # transformers reports a lazy import in its place
+        cause += f" ({type(first).__name__}: {first})"
     cause = " ".join(cause.split()).encode(errors="replace").decode()
     return Failure(cause, tuple(sorted(modules)), isinstance(error, StreamError))
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    seen = {id(error)}
+    while error.__cause__ is not None and id(error := error.__cause__) not in seen:
+        seen.add(id(error))
+        yield error
 
 
 def _behind(error: BaseException) -> Iterator[BaseException]:

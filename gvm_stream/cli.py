@@ -84,10 +84,12 @@ def _run_command(arguments: Sequence[str] | None) -> int:
             raise ConfigError(f"unknown argument {unknown[0]!r}; {OVERRIDES}")
         return int(options.command(options, overrides))
     except Exception as error:
-        from gvm_stream.attempts import report_failure
+        from gvm_stream.attempts import VARIABLE, note_releases, report_failure
 
         report_failure(error)
         if not isinstance(error, GvmStreamError):
+            if VARIABLE not in os.environ:  # or else the parent says it
+                note_releases(error)
             raise
         sys.stderr.write(f"error: {error}\n")
         return error.exit_status

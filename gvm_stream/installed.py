@@ -9,7 +9,7 @@ from importlib.util import find_spec
 
 NEEDED = ("psutil", "safetensors", "torch", "transformers", "trio", "xxhash", "zmq")
 """Some of the packages of the extra `run`, enough to tell it from the allocator library alone."""
-TESTED_ADVICE = "the tested releases are those of constraints-cpu.txt and constraints-gpu.txt: pip install -c FILE ..."
+TESTED_ADVICE = "install the tested releases, with pip's -c and constraints-cpu.txt or -gpu.txt of the repository"
 
 
 def missing() -> list[str]:

@@ -65,3 +65,11 @@ def test_the_packages_of_an_error_are_those_of_its_frames_and_of_the_object_that
         failure = failure_of(ExceptionGroup("nursery", [ExceptionGroup("nursery", [error])]))
     assert failure.cause == "AttributeError: 'ZMQError' object has no attribute 'gone'"
     assert f"pyzmq {zmq.__version__}" in failure.releases
+
+
+def test_the_import_that_has_really_failed_is_named():
+    error = ModuleNotFoundError("Could not import module 'PreTrainedModel'")
+    error.__cause__ = ModuleNotFoundError("No module named 'safetensors._rust'", name="safetensors._rust")
+    failure = failure_of(error)
+    assert failure.cause.endswith("(ModuleNotFoundError: No module named 'safetensors._rust')")
+    assert "safetensors " in failure.releases

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from gvm_stream.api.inputs import Data, Reward, data_source, reward_keys
+from gvm_stream.attempts import note_releases
 from gvm_stream.commands.init.decisions import decide
 from gvm_stream.commands.run import check_address, free_folder, run
 from gvm_stream.config import Config
@@ -117,6 +118,9 @@ def _in_the_words_of_python(folder: Path) -> Iterator[None]:
         own = re.escape(str(folder))
         text = re.sub(rf"on the command line for {own}/(inputs/run\.toml|config\.json)", "in the call", error.args[0])
         error.args = (text.replace(f"gvm-stream run --resume {folder}", f"output_dir={str(folder)!r}, resume=True"),)
+        raise
+    except Exception as error:
+        note_releases(error)
         raise
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
-import signal
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -78,6 +78,7 @@ class Child:
         """Return the error message with which the process ended, or else the last line of its log, without the frames
         of nested tracebacks."""
         written = self.log_path.read_bytes()[self._logged :] if self.log_path.exists() else b""
+        written = re.sub(rb"(?s)(Fatal Python error: [^\n]*).*", rb"\1", written)  # the stack of a crash follows
         lines = [words for line in written.decode(errors="replace").splitlines() if (words := line.strip(" |+-"))]
         errors = [line for line in lines if line.startswith("error: ")]
         if errors:
@@ -95,7 +96,4 @@ class Child:
         if not self.hopeless and (status <= 0 or status == ConfigError.exit_status or failure.of_peer):
             return ""
         what = HOPELESS if self.hopeless else "has failed before it ever worked"
-        said = f", after {self.last_words()!r}" if status < 0 and status != -signal.SIGKILL else ""
-        return (
-            f"{self.name} {what}: {failure.cause}{said}; installed are {failure.releases}; its log is {self.log_path}"
-        )
+        return f"{self.name} {what}: {failure.cause}; installed are {failure.releases}; its log is {self.log_path}"

@@ -16,7 +16,11 @@ from tests.support.stream_processes import CONFIG
     [
         ("producer", "attribute", "generating and scoring failed: AttributeError: 'LlamaForCausalLM' object has no"),
         ("learner", "backward", "the backward pass failed: AttributeError: module 'torch' has no attribute"),
-        ("producer", "instruction", "killed by signal 4"),
+        (
+            "producer",
+            "instruction",
+            "killed by signal 4 (Illegal instruction), as happens with a package that is built",
+        ),
     ],
 )
 def test_a_broken_installation_fails_with_cause_and_releases(process, how, words, monkeypatch):

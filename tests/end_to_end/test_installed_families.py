@@ -79,6 +79,7 @@ def test_the_example_is_examined_trained_and_reported(tmp_path):
     given = [f"--stream.address={free_address()}", "--metrics.port=0", "--run.steps=3", "--eval.prompts=20"]
     assert "ok    trial" in python(tmp_path, "-m", "gvm_stream", "doctor", ROOT / "examples/arithmetic.toml", *given)
     python(tmp_path, "-m", "gvm_stream", "run", "--example=arithmetic", *given)
+    assert json.loads((tmp_path / "runs" / "arithmetic" / "report.json").read_text())["rollouts_by_fate"]["trained"]
     assert "<svg" in (tmp_path / "runs" / "arithmetic" / "report.html").read_text()
 
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import time
@@ -31,6 +32,7 @@ MAX_PARAMETERS = 600_000_000
 """Size of the largest model that is tried itself. A larger one would take minutes, and perhaps several GPUs."""
 TIMEOUT_S = 600.0
 """Longest time of a trial, enough to compile kernels on a busy machine."""
+ADVICE = f"if the cause is not in the model or the settings, {TESTED_ADVICE}"
 STEPS = {"producer": "generating and scoring", "learner": "the backward pass"}
 
 
@@ -69,7 +71,7 @@ def trial(config: Config) -> Finding:
         + f"; {time.monotonic() - started:.0f} s"
     )
     if not served and not result.mismatch <= config.learner.max_logprob_mismatch:
-        return Finding("fail", found, "engine and learner do not compute the same model; " + TESTED_ADVICE)
+        return Finding("fail", found, f"engine and learner do not compute the same; {ADVICE}")
     return Finding("ok", found) if result.scored else Finding("warn", found, "try it with gvm-stream verify one")
 
 
@@ -102,13 +104,14 @@ def _run(settings: Path, small: str) -> TrialResult | Finding:
             try:
                 status = process.wait(max(0, deadline - time.monotonic()))
             except psutil.TimeoutExpired:
-                return Finding("fail", f"{STEPS[role]} has not ended after {TIMEOUT_S:g} s", TESTED_ADVICE)
+                return Finding("fail", f"{STEPS[role]} has not ended after {TIMEOUT_S:g} s", ADVICE)
             if status:
                 log.seek(0)
-                lines = log.read().decode(errors="replace").strip().splitlines()
-                failure = attempts.failed(status, lines[-1] if lines else "")
-                found = f"{STEPS[role]} failed: {failure.cause}; installed are {failure.releases}"
-                return Finding("fail", found, TESTED_ADVICE)
+                text = log.read().decode(errors="replace").strip()
+                failure = attempts.failed(status, text.rpartition("\n")[2])
+                where = "".join(f", at {one}" for one in re.findall(r"Current thread .*\n +File (.*)", text)[:1])
+                found = f"{STEPS[role]} failed: {failure.cause}{where}; installed are {failure.releases}"
+                return Finding("fail", found, ADVICE)
         result.seek(0)
         return msgspec.msgpack.decode(result.read(), type=TrialResult)
 

@@ -38,6 +38,8 @@ from gvm_stream.unmatched import hide_unmatched
 from gvm_stream.verify.verdict import VerdictScored
 
 PROMPT_TOKENS, TOKENS = 8, 8
+RESPONSES = 8
+"""Number of responses, of which the longest is taken. One that ends at once would not read the engine's cache."""
 FRUGAL_VLLM = {"enforce_eager": True, "kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.2}
 """Arguments with which vLLM starts quickly and leaves room for the learner."""
 
@@ -72,11 +74,12 @@ def produce(config: Config, small: str) -> TrialRollout:
         completion = run_process(partial(_from_servers, config.producer.servers, request))
     else:
         with closing(make()) as engine:
-            engine.submit(request)
+            for number in range(RESPONSES):
+                engine.submit(replace(request, id=number))
             ended: list[Completion] = []
             while engine.has_work():
                 ended += engine.step()
-        (completion,) = ended
+        completion = max(ended, key=lambda one: (one.finish == "error", one.tokens.size))
     if completion.finish not in ("stop", "length"):
         raise ModelError(completion.error or f"the request ended as {completion.finish}")
     verifier = replace(config.verifier if first else VerifierSection(kind="exact"), workers=1)
@@ -147,8 +150,8 @@ def _with_model(config: Config, small: str) -> Config:
 
 
 def _frugal(config: Config) -> Config:
-    """Return the configuration of an engine for one short request, which gets no weights from anywhere."""
-    producer = replace(config.producer, slots=1)
+    """Return the configuration of an engine for a few short requests, which gets no weights from anywhere."""
+    producer = replace(config.producer, slots=RESPONSES)
     if producer.engine == "vllm":
         length = {"max_prompt_tokens": min(config.data.max_prompt_tokens, 32)}
         config = replace(config, data=replace(config.data, **length))
