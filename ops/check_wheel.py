@@ -30,7 +30,8 @@ TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist"
 FAMILIES = (
     *("tests/end_to_end/test_installed_families.py", "tests/end_to_end/test_matrix.py", "tests/test_private_names.py"),
     *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
-    *("tests/compat/test_stored_runs.py", "-k", "(short_life and not environment) or not test_matrix.py"),
+    *("tests/compat/test_stored_runs.py", "tests/wire/test_wire.py"),
+    *("-k", "(short_life and not environment) or not test_matrix.py"),
 )
 SYSTEMS = ("tests/end_to_end/test_installed_systems.py",)
 SHOWN = ("torch", "transformers", "peft", "datasets", "numpy")
