@@ -107,9 +107,9 @@ ops-programs: $(WITH_VLLM) ops-tools
 unexport PYTHONDONTWRITEBYTECODE
 PIP := PYTHONWARNINGS='ignore:Editable installation' $(BIN)/pip install --quiet --no-compile
 # Python 3.15 has neither the tested torch nor vLLM. There `make run` takes the newest releases.
-PINNED = $(shell $(BIN)/python -c 'import sys; print("yes" * (sys.version_info < (3, 15)))')
-PINS = $(if $(and $(CONSTRAINTS),$(PINNED)),-c $(CONSTRAINTS))
-NEEDS_PINS = $(if $(PINNED),,$(error The tests need Python 3.11 to 3.14, as vLLM does: make clean test PYTHON=python3.14))
+TOO_NEW = $(shell $(BIN)/python -c 'import sys; print("yes" * (sys.version_info >= (3, 15)))' 2>/dev/null)
+PINS = $(if $(TOO_NEW),,$(if $(CONSTRAINTS),-c $(CONSTRAINTS)))
+NEEDS_PINS = $(if $(TOO_NEW),$(error The tests need Python 3.11 to 3.14, as vLLM does: make clean test PYTHON=python3.14))
 
 .venv/ready-for-pip:
 	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), f"Python 3.11 or newer is needed, this is {sys.version}"'

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import venv
+from importlib import metadata
 from pathlib import Path
 from sysconfig import get_path
 
@@ -26,7 +27,9 @@ def main(version: str = "0.9.1") -> int:
         (packages / "base.pth").write_text(get_path("purelib"))
         install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile"]
         subprocess.run([*install, "--no-deps", f"verl=={version}"], check=True)
-        subprocess.run([*install, "-c", ROOT / "constraints-cpu.txt", *NEEDED], check=True, stderr=subprocess.DEVNULL)
+        subprocess.run(
+            [*install, f"torch=={metadata.version('torch')}", *NEEDED], check=True, stderr=subprocess.DEVNULL
+        )
         print(f"verl {version}", flush=True)
         tests = [
             python,

@@ -4,10 +4,10 @@
 
 | kind | Python | releases | tests |
 |---|---|---|---|
-| newest | this one | the newest that pyproject.toml allows | a model family of each kind of layer |
+| newest | this one | the newest that pyproject.toml allows | whole runs of a model family of each kind of layer; all families in one process |
 | oldest | this one | exactly its lower bounds | the same |
 | newest-python | conda-forge's newest that has a torch | the newest | the same |
-| conda | conda-forge's 3.12 | the newest | restricted systems |
+| conda | conda-forge's 3.12 | the newest | those whole runs, and restricted systems |
 
 The tests are copied without the package, so they can import the wheel only.
 """
@@ -27,13 +27,16 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).parents[1]
 EXTRAS = ("run", "lora")
 TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist")
+LIVES = ("tests/end_to_end/test_installed_families.py", "tests/test_private_names.py")
 FAMILIES = (
-    *("tests/end_to_end/test_installed_families.py", "tests/end_to_end/test_matrix.py", "tests/test_private_names.py"),
+    *(*LIVES, "tests/end_to_end/test_matrix.py"),
     *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
     *("tests/compat/test_stored_runs.py", "tests/wire/test_wire.py"),
     *("-k", "(short_life and not environment) or not test_matrix.py"),
 )
-SYSTEMS = ("tests/end_to_end/test_installed_systems.py",)
+SYSTEMS = (*LIVES, "tests/end_to_end/test_installed_systems.py")
+WARNINGS = "filterwarnings=ignore\nerror::DeprecationWarning:gvm_stream\nerror::FutureWarning:gvm_stream"
+"""Packages also warn of each other. In other processes than pytest's, tests/support/deprecations finds ours."""
 SHOWN = ("torch", "transformers", "peft", "datasets", "numpy")
 
 
@@ -93,9 +96,8 @@ def main(uv: str, kind: str, *arguments: str) -> int:
         )
         subprocess.run([python, "-c", show], cwd=work, env=variables, check=True)
         pytest = [python, "-m", "pytest", "--quiet", "-n2", "--dist=worksteal", "-m", "not vllm and not matrix"]
-        # Packages warn of each other. tests/support/deprecations finds the warnings that our calls cause.
         tests = arguments or (SYSTEMS if kind == "conda" else FAMILIES)
-        return subprocess.run([*pytest, "-W", "ignore", *tests], cwd=work, env=variables, check=False).returncode
+        return subprocess.run([*pytest, "-o", WARNINGS, *tests], cwd=work, env=variables, check=False).returncode
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from gvm_stream import system
 from gvm_stream.commands.doctor import machine, memory
 from gvm_stream.verify.code import isolation_works
 from tests.support.refusing_kernel import NO_NAMESPACES, OLD_KERNEL, wrapper
-from tests.support.stream_processes import gone_within
+from tests.support.stream_processes import CONFIG, gone_within, overrides
 from tests.support.user_process import python
 
 WEAKER = "programs are run without namespaces"
@@ -72,6 +72,17 @@ def test_a_sandbox_that_cannot_work_refuses_the_run_in_one_sentence(calls, first
     assert line.startswith("error: the sandbox of the code verifier cannot run programs here: ")
     assert reason in line
     assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.stream
+def test_a_run_whose_rows_name_their_verifier_is_warned_on_the_terminal(tmp_path):
+    rows = [{"prompt": f"{number}+1=", "answer": str(number + 1), "kind": "numeric"} for number in range(64)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    given = overrides(
+        tmp_path, data__train=str(tmp_path / "rows.jsonl"), data__verifier_column="kind", data__heldout=""
+    )
+    run = ["-m", "gvm_stream", "run", CONFIG, *given, "--run.steps=1", "--allocation.prompts_per_step=2"]
+    assert f'is "code", {WEAKER}' in python(tmp_path, *run, wrapper=wrapper(NO_NAMESPACES))
 
 
 def test_a_temporary_folder_too_long_for_a_socket_does_not_stop_the_verifier(tmp_path):

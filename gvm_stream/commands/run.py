@@ -35,7 +35,7 @@ from gvm_stream.config.rules import runs_programs
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
 from gvm_stream.files import INPUTS, write_atomically
 from gvm_stream.process import leaf_error, set_on_signal
-from gvm_stream.verify.code.protection import require_sandbox
+from gvm_stream.verify.code.protection import protection, require_sandbox
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.sockets import bind_router
 
@@ -200,6 +200,8 @@ def run(config: Config, *, resume: Path | None, plain: bool, embedded: bool = Fa
     check_address(config.stream)
     if runs_programs(config):
         require_sandbox()
+    elif config.data.verifier_column and (problem := protection().refusal or protection().lacks):
+        log.warning('for rows whose data.verifier_column is "code", %s', problem)
     uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
     placements = place(config, visible_gpus()) if uses_gpus else {}
     folder = resume or free_folder(Path(config.run.dir))

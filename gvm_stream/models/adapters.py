@@ -219,11 +219,11 @@ def _merged(layer: Any, precision: torch.dtype = torch.float32) -> Tensor:  # no
 
 
 class _DeltaWeight(nn.Module):
-    """What a layer of the adapter adds to its tensor, as a forward pass, which can be given other parameters."""
+    """What a layer of the adapter adds to its tensor, as a module, which can be given other parameters."""
 
     def __init__(self, layer: Any) -> None:  # noqa: ANN401
         super().__init__()
         self.layer = layer
 
-    def forward(self) -> Any:  # noqa: ANN401
+    def __call__(self) -> Any:  # noqa: ANN401 (not `forward`, which profilers would take for a part of the model)
         return self.layer.get_delta_weight(NAME)

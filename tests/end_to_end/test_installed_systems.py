@@ -24,7 +24,7 @@ WEAKER = "programs are run without namespaces"
 @pytest.fixture(scope="module", autouse=True)
 def compiled(tmp_path_factory):
     """The user cannot write bytecode, and each process would compile all that it imports."""
-    python(tmp_path_factory.mktemp("first"), "-m", "gvm_stream", "doctor")
+    python(tmp_path_factory.mktemp("first"), "-c", "import gvm_stream.learner.main, gvm_stream.api.train")
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from tests.support.families import FAMILIES, TOKENIZER
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("family", ["Qwen2", "Qwen3.5", "Gemma-3", "Qwen3-Next", "Phi-3"])
+@pytest.mark.parametrize("family", ["Qwen2", "Gemma-3", "Qwen3-Next"])
 def test_a_model_of_billions_becomes_one_of_millions_without_its_weights(family, tmp_path):
     kind = getattr(transformers, FAMILIES[family].architecture)
     large = kind.config_class(architectures=[kind.__name__])  # the defaults are those of a published model

@@ -42,13 +42,14 @@ def checks(config: Config | None) -> Mapping[str, Check]:
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
+    needs_sandbox = config is not None and (runs_programs(config) or bool(config.data.verifier_column))
     table: dict[str, Check] = {
         "packages": lambda: machine.packages(_extras(config) if config else ()),
         "gpus": lambda: machine.gpus(devices),
         "shared memory": machine.shared_memory,
         "open files": machine.open_files,
         "clock": machine.clock,
-        "sandbox": lambda: machine.sandbox(needed=config is not None and runs_programs(config)),
+        "sandbox": lambda: machine.sandbox(needed=needs_sandbox),
     }
     if config is None:
         return _with_trial(table, trial.example)
