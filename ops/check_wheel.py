@@ -4,10 +4,10 @@
 
 | kind | Python | releases | tests |
 |---|---|---|---|
-| newest | this one | the newest that pyproject.toml allows | whole runs of a model family of each kind of layer; all families in one process |
+| newest | this one | the newest that pyproject.toml allows | runs with each kind of layer, and all families |
 | oldest | this one | exactly its lower bounds | the same |
 | newest-python | conda-forge's newest that has a torch | the newest | the same |
-| conda | conda-forge's 3.12 | the newest | those whole runs, and restricted systems |
+| conda | conda-forge's 3.12 | the newest | those runs, and restricted systems |
 
 The tests are copied without the package, so they can import the wheel only.
 """
