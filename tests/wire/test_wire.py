@@ -76,13 +76,14 @@ def frame_of(kind: bytes, key: bytes, value: bytes) -> bytes:
 @pytest.mark.parametrize(
     "frame",
     [
-        frame_of(b"heartbeat", b"x", b"\x91" * 100_000 + b"\xc0"),  # 100,000 lists in one another
+        frame_of(b"heartbeat", b"x", b"\x91" * 10**6 + b"\xc0"),  # a million lists in one another
         frame_of(b"rollouts", b"rollouts", b"\xdd\xff\xff\xff\xff"),  # four billion elements announced
         frame_of(b"heartbeat", b"running", b"\xdf\xff\xff\xff\xff"),
         frame_of(b"stop?", b"reason", b"\xa2\xff\xfe"),  # no UTF-8
         frame_of(b"loaded", b"version", b"\xc0"),
         frame_of(b"welcome", b"run", b"\xa0"),  # for the other direction
     ],
+    ids=len,
 )
 def test_hostile_frames_are_wire_errors(frame: bytes) -> None:
     with pytest.raises(WireError, match=f"unreadable message of {len(frame)} bytes"):
