@@ -45,6 +45,7 @@ def load_base(
         state_dict=weights,
         dtype=dtype,
         attn_implementation=_attention(config),
+        use_kernels=False,  # newer releases would take kernels from the hub, chosen for inference
         output_loading_info=True,
     )
     return model, set(info["missing_keys"])

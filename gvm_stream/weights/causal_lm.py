@@ -66,7 +66,9 @@ def copy_weights(model: PreTrainedModel, path: Path) -> None:
             found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (not a dict)
     except (OSError, SafetensorError) as problem:
         raise WeightsError(f"the weights file {path} cannot be read as safetensors: {problem}") from problem
-    converted = type(model).from_pretrained(None, config=model.config, state_dict=found, dtype=model.dtype)
+    converted = type(model).from_pretrained(
+        None, config=model.config, state_dict=found, dtype=model.dtype, use_kernels=False
+    )
     for name, weight in converted.state_dict().items():
         weights[name].copy_(weight)
 
