@@ -83,7 +83,7 @@ def test_programs_are_judged_in_a_run_and_a_weaker_sandbox_is_said(kernel, folde
 
     one = ["verify", "one", "--kind=code", "--gold", gold, "--answer", "print(2 * int(input()))"]
     printed = as_user(folder, kernel, "-m", "gvm_stream", *one)
-    assert (WEAKER in printed, "right" in printed) == (weaker, True)
+    assert (WEAKER in printed, "code: passed" in printed) == (weaker, True)
 
 
 def test_train_takes_a_data_set_and_parquet(folder):
