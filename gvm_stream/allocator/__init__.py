@@ -9,7 +9,7 @@ from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.objectives import Log, Mean, Own, Power
 from gvm_stream.allocator.online import OnlineAllocator, TellResult
-from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats, register
+from gvm_stream.allocator.policies import Capabilities, Outcomes, Plan, Policy, PromptStats, register
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
@@ -29,6 +29,7 @@ from gvm_stream.allocator.types import (
 __all__ = [
     "BatchAllocator",
     "Cancelled",
+    "Capabilities",
     "ClosedGroup",
     "CommittedBatch",
     "Disposition",

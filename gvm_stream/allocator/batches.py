@@ -20,7 +20,6 @@ from gvm_stream.allocator.coefficients import FIXED, down_sample
 from gvm_stream.allocator.learned.estimates import population_of
 from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.planner import PlannedGroup, Planner
-from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.selector import Selection
 from gvm_stream.allocator.settings import Settings
@@ -58,11 +57,8 @@ class BatchAllocator:
     """
 
     def __init__(self, settings: Settings, *, seed: int) -> None:
-        policy = settings.make_policy()
-        changes = ("refill", "second_stage", "select", "prompts_of_step")
-        if (settings.design or policy.designs[0]) != "planned" or any(
-            getattr(type(policy), name) is not getattr(Policy, name) for name in changes
-        ):
+        does = settings.capabilities
+        if does.changes_plan or does.picks_prompts or does.sets_prompt_count:
             raise ValueError(f"policy {settings.policy!r} decides more than the sizes of groups: use OnlineAllocator")
         if settings.retire_alpha:
             raise ValueError(f"retire_alpha = {settings.retire_alpha}: only OnlineAllocator can leave out prompts")

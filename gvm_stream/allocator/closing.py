@@ -69,7 +69,7 @@ def _rewards(scored: list[Scored], planner: Planner) -> list[float]:
 
 def _coefficients(group: OpenGroup, rewards: Floats, won: Bools, planner: Planner) -> list[float]:
     chosen: Floats | None = None
-    if planner.design == "reference" and not group.shadow:
+    if planner.capabilities.design == "reference" and not group.shadow:
         chosen = planner.policy.coefficients(replace(group.outcomes(group.pilot), rewards=rewards))
     if chosen is None:
         chosen = _of_design(rewards, won, group.rule, planner)

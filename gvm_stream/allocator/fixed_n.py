@@ -11,6 +11,7 @@ rollout.
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -53,7 +54,7 @@ class FixedGroups:
     ahead may call `step` up to `max_lag` more times. Its policy version is the number of finished steps.
 
     Raise ValueError for settings that do not make equal groups, for fewer prompts than a step has, and for duplicate
-    prompts.
+    prompts. Warn if a part of the policy has no effect: its number of prompts, or its second stage.
     """
 
     def __init__(self, settings: Settings, n: int, prompts: Sequence[PromptId], *, seed: int) -> None:
@@ -71,12 +72,10 @@ class FixedGroups:
                 raise ValueError(f"{name} = {size:g} must be a multiple of the group size {n}")
         if len(prompts) < settings.prompts_per_step:
             raise ValueError(f"{len(prompts)} prompts are fewer than prompts_per_step = {settings.prompts_per_step}")
-        policy = settings.make_policy()
-        if (settings.design or policy.designs[0]) != "planned" or type(policy).refill is not Policy.refill:
-            raise ValueError(f"policy {settings.policy!r} changes its plan within a step, which fixed groups cannot")
+        _check_policy(settings)
         if settings.budget.rollouts < 2:  # a shadow group may have two rollouts
             settings = msgspec.structs.replace(settings, shadow_uniform=0.0)
-        self.allocator = OnlineAllocator(settings, seed=seed, policy=Multiples(of=policy, n=n))
+        self.allocator = OnlineAllocator(settings, seed=seed, policy=Multiples(of=settings.make_policy(), n=n))
         self.allocator.add(prompts)
         self.n = n
         self.groups_per_step = round(settings.prompts_per_step * settings.budget.rollouts) // n
@@ -136,6 +135,9 @@ class FixedGroups:
         else:
             known = entropies.astype(np.float64).ravel().tolist()
         won = allocator.settings.succeeded(rewards, successes).ravel().tolist()
+        if entropies is None and allocator.settings.capabilities.needs_entropies:
+            policy = allocator.settings.policy
+            warnings.warn(f"policy {policy!r} picks prompts at random, because it gets no entropies", stacklevel=2)
         version, items = self._sampling.popleft()
         for item, reward, length, entropy, success in zip(
             items, rewards.astype(np.float64).ravel().tolist(), tokens.ravel().tolist(), known, won, strict=True
@@ -172,6 +174,20 @@ class FixedGroups:
         self.allocator.load_state_dict(state)
         self.allocator.redo_unsettled()
         self._sampling.clear()
+
+
+def _check_policy(settings: Settings) -> None:
+    does, policy = settings.capabilities, f"policy {settings.policy!r}"
+    if does.design != "planned" or does.refills:
+        raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")
+    if does.sets_prompt_count:
+        warnings.warn(
+            f"{policy} decides how many prompts share a step, which has no effect with fixed groups: every step has "
+            f"prompts_per_step = {settings.prompts_per_step} prompts",
+            stacklevel=3,
+        )
+    if does.two_stage:
+        warnings.warn(f"{policy} has a second stage, which fixed groups never sample", stacklevel=3)
 
 
 class Multiples(Policy, frozen=True, kw_only=True):

@@ -99,7 +99,7 @@ class OnlineAllocator:
         with a policy that chooses the prompts itself, and unless the costs are as many finite numbers of at least 0. No
         prompt has been added then.
         """
-        if frequency != 1 and self.planner.selects:
+        if frequency != 1 and self.planner.capabilities.picks_prompts:
             raise ValueError(f"frequency = {frequency:g}: policy {self.settings.policy!r} chooses the prompts itself")
         if visit_costs is None:
             self.prompts.add(prompts, frequency, stratum)

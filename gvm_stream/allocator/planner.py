@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
@@ -16,7 +16,6 @@ from gvm_stream.allocator.learned.features import Encoded
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.policies.elimination import Elimination
-from gvm_stream.allocator.policies.upfront import Uniform
 from gvm_stream.allocator.selection.selector import Selection, Selector
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.estimates import Estimates
@@ -50,14 +49,9 @@ class Planner:
         """Use `policy`, if it is given, instead of that of the settings."""
         self.settings = settings
         self.policy: Policy = policy or settings.make_policy()
-        self.design = settings.design or self.policy.designs[0]
-        self.two_stage = type(self.policy).second_stage is not Policy.second_stage
-        self.refills = type(self.policy).refill is not Policy.refill
-        inner = self.policy.unwrapped()
-        self.selects = type(inner).select is not Policy.select
-        self.selector = Selector(inner, settings.budget.rollouts) if isinstance(inner, Elimination) else None
-        self.measures_signal = isinstance(inner, Elimination) and not inner.unbiased
-        """True if the gain is that of `SignalMeter`, because the policy changes the objective."""
+        self.capabilities = does = settings.capabilities_of(policy) if policy else settings.capabilities
+        inner = cast("Elimination", self.policy.unwrapped())
+        self.selector = Selector(inner, settings.budget.rollouts) if does.draws_prompts else None
         self.variance_target: float | None = None
         """Planned variance of the mean gradient of the newest step whose prompts were selected."""
         self.steps = settings.steps
@@ -66,12 +60,10 @@ class Planner:
         """Decrease of variance per token of the last rollout granted in the newest step."""
         self.price_factor = 1.0
         self.estimates = estimates
-        self.spreads = type(self.policy).prompts_of_step is not Policy.prompts_of_step
-        """True if the policy decides how many prompts share the budget of a step."""
         self._seed = seed
-        self._shadow_share = 0.0 if settings.policy == "uniform" else settings.shadow_uniform
-        self._shadow_rollouts = max(settings.budget.rollouts, 2 if self.measures_signal else 1)
-        if self.measures_signal:  # half of them are drawn uniformly, half among the selected prompts
+        self._shadow_share = 0.0 if settings.capabilities.is_control else settings.shadow_uniform
+        self._shadow_rollouts = max(settings.budget.rollouts, 2 if self.capabilities.curriculum else 1)
+        if self.capabilities.curriculum:  # half of them are drawn uniformly, half among the selected prompts
             self._shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
     @property
@@ -79,11 +71,11 @@ class Planner:
         """The quantity by which the gain over uniform allocation is measured; None if the control (shadow-uniform)
         groups do not differ from the others."""
         if self.selector is not None:
-            return "signal" if self.measures_signal and self.selector.has_skipped else "variance"
+            return "signal" if self.capabilities.curriculum and self.selector.has_skipped else "variance"
         settings, budget = self.settings, self.settings.budget
         bound = isinstance(budget, Rollouts) and budget.rollouts in (settings.min_rollouts, settings.max_rollouts)
-        alike = isinstance(self.policy.unwrapped(), Uniform) or (bound and not self.spreads)
-        return None if alike and self.design == "planned" and not self.refills else "variance"
+        alike = self.capabilities.equal_sizes or (bound and not self.capabilities.sets_prompt_count)
+        return None if alike and not self.capabilities.changes_plan else "variance"
 
     def describe(self, prompts: Ints, features: Encoded) -> None:
         population_of(self.estimates).describe(prompts, features)
@@ -107,7 +99,7 @@ class Planner:
     def share(self, some: Ints, step: int, version: int) -> tuple[int, AnyBudget]:
         """Return how many prompts should share a step, and the budget for each, estimated from the sample `some`."""
         budget, prompts = self._known(self.settings.budget), self.settings.prompts_per_step
-        if not (self.spreads and len(some)):
+        if not (self.capabilities.sets_prompt_count and len(some)):
             return prompts, budget
         return self.policy.prompts_of_step(self.view(some, version, self._rng(step, 4), step), budget, prompts)
 
@@ -127,13 +119,13 @@ class Planner:
         share = self._shadow_share
         if budget is not None:  # keeps their share of all rollouts if the other groups have fewer
             share *= min(1.0, budget.rollouts / mean)
-        if self.measures_signal:
+        if self.capabilities.curriculum:
             share /= 1 - share  # of those that were not drawn uniformly
         shadow = rng.random(len(prompts)) < share
         chances = np.ones(len(prompts))
         if selection is not None:
             view, chances = replace(view, weight=view.weight * selection.weights), selection.chances
-            shadow = (np.arange(len(prompts)) < selection.shadows) | (shadow & self.measures_signal)
+            shadow = (np.arange(len(prompts)) < selection.shadows) | (shadow & self.capabilities.curriculum)
         rollouts = (math.floor(mean) + (rng.random(len(prompts)) < mean % 1)).astype(np.int64)
         rules: list[StoppingRule | None] = [None] * len(prompts)
         rest = np.flatnonzero(~shadow)
@@ -170,7 +162,7 @@ class Planner:
     def spent(self, visits: int, rollouts: int, tokens: int) -> None:
         """Sequential design: adjust the price to the budget, given what the groups of a step under rules took. Nothing
         is adjusted if the policy chooses the number of prompts, which then follows the budget."""
-        if self.spreads:
+        if self.capabilities.sets_prompt_count:
             return
         match self.settings.budget:
             case Rollouts(rollouts=per_prompt):
@@ -219,7 +211,7 @@ class Planner:
         budget, variance = self._known(self.settings.budget), view.variance() / len(rollouts) ** 2
         if isinstance(budget, Variance):
             return budget.relative * float(variance.sum()) / (budget.rollouts - view.offset)
-        if self.design != "planned":
+        if self.capabilities.design != "planned":
             rollouts = self._apply(view, budget, planned=True).rollouts
         return float((variance / (rollouts - view.offset)).sum())
 
@@ -230,7 +222,7 @@ class Planner:
         return budget
 
     def _apply(self, view: PromptStats, budget: AnyBudget, *, planned: bool = False) -> Plan:
-        plan = self.policy.plan if planned or self.design == "planned" else self.policy.plan_rounds
+        plan = self.policy.plan if planned or self.capabilities.design == "planned" else self.policy.plan_rounds
         if isinstance(budget, Tokens):
             # Responses may grow until the least rollouts cost more than the budget, which is then raised to that cost.
             # The factor allows for rounding.

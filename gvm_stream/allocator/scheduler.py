@@ -63,7 +63,7 @@ class GroupScheduler:
         replacement: Callable[[frozenset[int]], list[int]],
     ) -> None:
         """`replacement(exclude)` returns a prompt to visit in place of one without signal; [] if there is none."""
-        self._settings = planner.settings
+        self._settings, self._capabilities = planner.settings, planner.capabilities
         self._planner, self._prompts, self._ledger, self._account = planner, prompts, ledger, account
         self._replacement = replacement
         self.version = 0
@@ -239,7 +239,7 @@ class GroupScheduler:
         self._busy[group.prompt] += 1
         step.visits.append(group.number)
         step.open += 1
-        step.piloting += self._planner.two_stage and not group.shadow
+        step.piloting += self._capabilities.two_stage and not group.shadow
         heappush(self._launch, (step.number, group.number))
         return group
 
@@ -251,7 +251,7 @@ class GroupScheduler:
             return ()
         if self._is_pilot(group):
             return self._pilot_ended(group)
-        if self._planner.refills and self._wants_refill(group) and self._refill(group):
+        if self._capabilities.refills and self._wants_refill(group) and self._refill(group):
             return self._close(group, "no_signal", "no signal: another prompt takes its place", dropped=True)
         return self._close(group, "all_ended", f"all {group.target} rollouts have ended")
 
@@ -268,7 +268,7 @@ class GroupScheduler:
 
     def _is_pilot(self, group: OpenGroup) -> bool:
         """Return whether the group is in the first of two stages."""
-        return self._planner.two_stage and not group.shadow and not group.pilot
+        return self._capabilities.two_stage and not group.shadow and not group.pilot
 
     def _pilot_ended(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
         step = self.steps[group.step]
@@ -362,7 +362,7 @@ class GroupScheduler:
             if group.state is GroupState.COMPLETE:
                 error = self._error(group, self._closed[number].members)
                 variance += error
-                if self._planner.measures_signal:
+                if self._capabilities.curriculum:
                     self.signal.observe(self._closed[number], group.chance, graded=self._settings.coefficient == "rloo")
                 self.gain.observe(group.shadow, error + group.spread, group.tokens + self._visit_cost(group))
                 self.by_acceptance.observe(self._closed[number], group.tokens)
@@ -372,13 +372,13 @@ class GroupScheduler:
                 visits, rollouts, tokens = visits + 1, rollouts + len(group.rollout_ids), tokens + group.tokens
         self.variance = variance / len(step.visits) ** 2 if step.visits else math.nan
         self.variance_target = step.variance_target
-        if visits and self._planner.design == "sequential":
+        if visits and self._capabilities.design == "sequential":
             self._planner.spent(visits, rollouts, tokens)
 
     def _visit_cost(self, group: OpenGroup) -> float:
         """Return the cost of a group before its first rollout. It is 0 unless the policy chooses the number of prompts,
         because it makes no difference otherwise."""
-        if not self._planner.spreads:
+        if not self._capabilities.sets_prompt_count:
             return 0.0
         return float(self._planner.estimates.visit_costs(np.array([group.prompt]))[0])
 

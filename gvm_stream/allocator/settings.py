@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
+from functools import cached_property
 from typing import Any, Literal
 
 import msgspec
@@ -14,8 +16,7 @@ from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
 from gvm_stream.allocator.learned.estimates import LearnedEstimates
 from gvm_stream.allocator.objectives import Objective, Own
-from gvm_stream.allocator.policies import Coefficient, Design, Policy, PromptStats, make_policy
-from gvm_stream.allocator.policies.elimination import Elimination
+from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Policy, PromptStats, make_policy
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.rewards import SUCCESS_REWARD
@@ -23,7 +24,7 @@ from gvm_stream.rewards import SUCCESS_REWARD
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Settings of an `OnlineAllocator`. Construction raises ValueError, which names values that do not fit together."""
 
     policy: str = "neyman"
@@ -93,7 +94,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def check(self) -> None:
         budgets.check(self.budget)
         policy = self.make_policy()
-        design = self.design or policy.designs[0]
+        design = self.capabilities.design
         if design not in policy.designs:
             raise ValueError(f"policy {self.policy!r} has no design {design!r}, only {', '.join(policy.designs)}")
         min_rollouts = 2 if self.coefficient == "rloo" else 1
@@ -135,12 +136,22 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f'{name} = {getattr(self, name)} has no effect with estimates = "learned"')
         self._try(policy, design)
 
+    @cached_property
+    def capabilities(self) -> Capabilities:
+        """What the policy does, in the design that these settings choose."""
+        return self.capabilities_of(self.make_policy())
+
+    def capabilities_of(self, policy: Policy) -> Capabilities:
+        """Return the same for a policy that stands in for the named one."""
+        declared = policy.capabilities()
+        return replace(declared, design=self.design or declared.design)
+
     @property
     def learns(self) -> bool:
         """True if the estimates are the learned ones."""
         if self.estimates != "auto":
             return self.estimates == "learned"
-        return isinstance(self.make_policy(), Elimination) and not self._setting_of_counts()
+        return self.capabilities.learned_estimates and not self._setting_of_counts()
 
     def _setting_of_counts(self) -> str:
         """Return the name of a non-default setting that only applies to `estimates = "counts"`, or an empty string."""

@@ -358,7 +358,7 @@ class RunState:
         self.load_state_dict(before.state_dict() | {"length": None})
         if not self.spent(self.seconds).reached(self._config.run):
             self.last = None
-        if self.allocator.planner.two_stage != before.allocator.planner.two_stage:
+        if self.allocator.planner.capabilities.two_stage != before.allocator.planner.capabilities.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_unsettled()
             self.owners = {rollout_id: owner for rollout_id, owner in self.owners.items() if is_evaluation(rollout_id)}

@@ -134,11 +134,11 @@ def status(broker: Broker, now: float) -> Status:
         waits=broker.waits(now),
         without_verdict=record.without_verdict,
         lost_batches=broker.lost_batches,
-        biased=allocator.planner.design == "reference",
+        biased=allocator.planner.capabilities.design == "reference",
         diagnosis=record.diagnosis,
         census=record.steps[-1].census if record.steps else None,
         left_out=tuple(entry["text"] for entry in broker.left_out),
-        selects_prompts=allocator.planner.selector is not None,
+        selects_prompts=allocator.planner.capabilities.draws_prompts,
     )
 
 
@@ -151,7 +151,7 @@ def comparable_gain(allocator: OnlineAllocator) -> Gain:
     """Return the gain over uniform sampling. It has no value if the policy's estimate of the gradient is biased,
     because its noise is then not comparable with that of uniform sampling, or if shadow visits are like all others."""
     gain = allocator.gain
-    if allocator.planner.design == "reference" or allocator.planner.gain_measure is None:
+    if allocator.planner.capabilities.design == "reference" or allocator.planner.gain_measure is None:
         return Gain(None, None, None, gain.uniform_visits, gain.allocated_visits)
     return gain
 
@@ -206,9 +206,10 @@ def allocation(allocator: OnlineAllocator) -> AllocationReport:
     prior = allocator.estimates.prior
     return {
         "policy": allocator.settings.policy,
-        "design": allocator.planner.design,
+        "design": allocator.planner.capabilities.design,
         "gain_over_uniform": msgspec.to_builtins(allocator.gain),
         "gain_measure": allocator.planner.gain_measure,
+        "selects_prompts": allocator.planner.capabilities.draws_prompts,
         "calibration": allocator.calibration.table(),
         "price": _finite(allocator.price),
         "prior": [prior.a, prior.b],

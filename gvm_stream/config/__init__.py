@@ -518,17 +518,15 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def check_policy(self, max_cost: int | None) -> None:
         """Raise ValueError if the allocation policy does not go with the other keys."""
-        from gvm_stream.allocator.policies import Policy  # imports numpy
-        from gvm_stream.config.allocator_settings import allocator_settings
+        from gvm_stream.config.allocator_settings import allocator_settings  # imports numpy
 
         a, advantage = self.allocation, self.learner.advantage
         try:
             settings = allocator_settings(a, max_tokens=max_cost, steps=self.run.steps)
         except ValueError as error:
             raise ValueError(f"[allocation]: {error}") from error
-        policy = settings.make_policy()
         shares = any(own.share for own in self.data.train_sets.values())
-        if shares and type(policy).select is not Policy.select:
+        if shares and settings.capabilities.picks_prompts:
             raise ValueError(
                 f'allocation.policy = "{a.policy}" chooses the prompts itself, so data.train_sets can have no share'
             )
@@ -538,8 +536,7 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 raise ValueError(f'{given} on plain counts: set allocation.estimates = "learned"')
             if self.environment.id and key != "estimates":
                 raise ValueError(f"{given} with environment.id, whose tasks have no columns")
-        design = settings.design or policy.designs[0]
-        if (design != "planned" or a.keep) and advantage != "allocated":
+        if (settings.capabilities.design != "planned" or a.keep) and advantage != "allocated":
             raise ValueError(
                 f'learner.advantage = "{advantage}" must be "allocated" when allocation.policy = "{a.policy}" stops '
                 "adaptively, or with allocation.keep: only the allocator knows the coefficients"
@@ -562,12 +559,10 @@ class Derived(msgspec.Struct, frozen=True):
 
 def derived(config: Config) -> Derived:
     allocation = config.allocation
-    from gvm_stream.allocator.policies import make_policy
+    from gvm_stream.config.allocator_settings import capabilities_of
 
     budget = step_budget(allocation)
-    design = allocation.design
-    if design == "auto":
-        design = make_policy(allocation.policy, allocation.options).designs[0]
+    design = capabilities_of(allocation).design if allocation.design == "auto" else allocation.design
     exact = allocation.budget == "rollouts" and design == "planned"
     max_per_step = budget if exact else allocation.prompts_per_step * allocation.max_rollouts
     in_flight = (allocation.max_lag + 1) * max_per_step

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.objectives import Log, Mean, Objective, Own, Power
+from gvm_stream.allocator.policies import Capabilities
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.config.allocation import AllocationSection
 
@@ -38,6 +39,11 @@ def allocator_settings(section: AllocationSection, *, max_tokens: int | None, st
         max_attempts=section.max_attempts,
         steps=steps,
     )
+
+
+def capabilities_of(section: AllocationSection) -> Capabilities:
+    """Return what the policy of `section` does. This imports a policy of the user's."""
+    return allocator_settings(section, max_tokens=None, steps=1).capabilities
 
 
 def _objective(section: AllocationSection) -> Objective:

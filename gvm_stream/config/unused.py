@@ -6,8 +6,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
-from gvm_stream.allocator.policies import make_policy
-from gvm_stream.config import AllocationSection, Config
+from gvm_stream.allocator.policies import Capabilities
+from gvm_stream.config import Config
+from gvm_stream.config.allocator_settings import capabilities_of
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import defaults, implied_keys, toml_value, values_of
 from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
@@ -17,9 +18,6 @@ Row = tuple[str, object, str]
 value."""
 
 OF_ROWS = "data.prompt_column data.answer_column data.verifier_column"
-OWN_ROUNDS = ("reinforce_ada_pos", "reinforce_ada_balance")
-OWN_NUMBERS = (*OWN_ROUNDS, "reinforce_ada_est", "rollout_gdro", "knapsack", "gvm_two_stage")
-"""Policies that read no budget but the number of rollouts."""
 
 
 def unused_keys(config: Config) -> Iterator[str]:
@@ -93,26 +91,27 @@ def _verifier(config: Config) -> Iterator[Row]:
 
 def _allocation(config: Config) -> Iterator[Row]:
     a = config.allocation
+    does = Capabilities() if ":" in a.policy else capabilities_of(a)  # a user's class is not imported here
     budgets = {"tokens": "tokens_per_prompt", "variance": "relative_variance", "price": "price"}
     amounts = " ".join(f"allocation.{key}" for key in budgets.values())
-    yield f"allocation.budget {amounts}", a.policy in OWN_NUMBERS, "with {allocation.policy}, which counts rollouts"
+    yield f"allocation.budget {amounts}", does.counts_rollouts, "with {allocation.policy}, which counts rollouts"
     for budget, key in budgets.items():
         yield f"allocation.{key}", a.budget != budget, f'with {{allocation.budget}}; it is for "{budget}"'
     yield "allocation.objective_power", a.objective != "power", 'with {allocation.objective}; it is for "power"'
     retirement = "allocation.dead_below allocation.solved_above allocation.readmit_versions"
     yield retirement, not a.retire_alpha, "with {allocation.retire_alpha}, which retires no prompt"
     yield "allocation.keep", a.keep >= a.max_rollouts, "with {allocation.max_rollouts}, as no group is larger"
-    yield "allocation.shadow_uniform", a.policy == "uniform", "with {allocation.policy}, as all groups have one size"
-    own_rounds = a.policy in OWN_ROUNDS and not a.shadow_uniform
+    yield "allocation.shadow_uniform", does.is_control, "with {allocation.policy}, as all groups have one size"
+    own_rounds = does.own_rounds and not a.shadow_uniform
     yield "allocation.rollouts_per_prompt", own_rounds, "with {allocation.policy}, whose rounds allocation.options set"
     if ":" not in a.policy:
-        yield "allocation.prompt_token_cost", a.policy != "cochran", 'with {allocation.policy}; it is for "cochran"'
-        yield "allocation.rounds_ahead", not _has_rounds(a), "with {allocation.policy} in a design without rounds"
-
-
-def _has_rounds(a: AllocationSection) -> bool:
-    design = make_policy(a.policy, a.options).designs[0] if a.design == "auto" else a.design
-    return design == "sequential" or a.policy in OWN_ROUNDS
+        yield (
+            "allocation.prompt_token_cost",
+            not does.sets_prompt_count,
+            'with {allocation.policy}; it is for "cochran"',
+        )
+        has_rounds = does.design == "sequential" or does.own_rounds
+        yield "allocation.rounds_ahead", not has_rounds, "with {allocation.policy} in a design without rounds"
 
 
 def _learner(config: Config) -> Iterator[Row]:

@@ -199,7 +199,7 @@ class Learning(ReplayBuffer):
     def _wrap(self, trainer: Any) -> None:
         config, roles = trainer.config, trainer.config.actor_rollout_ref
         settings, _ = read_options(config)  # the manager is made only after the models are loaded
-        if settings.policy == "elimination":
+        if settings.capabilities.draws_prompts:
             trainer._next_train_batch = partial(selected, trainer._next_train_batch, config.data)
         trainer._save_checkpoint = partial(save_checkpoint, trainer._save_checkpoint, trainer)
         trainer._compute_advantage = partial(weighted, trainer._compute_advantage, config.algorithm.adv_estimator)

@@ -183,6 +183,8 @@ class AllocationReport(TypedDict):
     gain_measure: NotRequired[Literal["signal", "variance"] | None]
     """What the gain holds equal: the reward variance to learn from (`signal`) or the variance of the gradient. Null if
     the control groups are like all others."""
+    selects_prompts: NotRequired[bool]
+    """Whether the policy draws prompts by their sampling probabilities, as `elimination` does."""
     calibration: NotRequired[list[dict[str, float]]]
     """Pass rates `expected` and `observed`, with the number of `rollouts`, for each bin of the expected one."""
     price: float | None

@@ -9,6 +9,7 @@ import gvm_stream.allocator.policies.upfront  # noqa: F401
 from gvm_stream.allocator.apportionment import Plan
 from gvm_stream.allocator.policies.base import (
     POLICIES,
+    Capabilities,
     Coefficient,
     Design,
     Outcomes,
@@ -18,4 +19,15 @@ from gvm_stream.allocator.policies.base import (
     register,
 )
 
-__all__ = ["POLICIES", "Coefficient", "Design", "Outcomes", "Plan", "Policy", "PromptStats", "make_policy", "register"]
+__all__ = [
+    "POLICIES",
+    "Capabilities",
+    "Coefficient",
+    "Design",
+    "Outcomes",
+    "Plan",
+    "Policy",
+    "PromptStats",
+    "make_policy",
+    "register",
+]

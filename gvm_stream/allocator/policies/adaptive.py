@@ -9,6 +9,7 @@ of p. `sequential` samples the same rollouts, with coefficients that are exact u
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import ClassVar
 
 import numpy as np
@@ -17,7 +18,7 @@ from gvm_stream.allocator.apportionment import Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget
 from gvm_stream.allocator.coefficients import pool_baseline
-from gvm_stream.allocator.policies.base import Design, Outcomes, Policy, PromptStats, register
+from gvm_stream.allocator.policies.base import Capabilities, Design, Outcomes, Policy, PromptStats, register
 from gvm_stream.allocator.stopping import Rule
 
 
@@ -37,6 +38,9 @@ class ReinforceAda(Policy, frozen=True, kw_only=True):
         if not 2 <= self.keep <= self.round_size:
             raise ValueError(f"keep = {self.keep} must be from 2 to round_size = {self.round_size}")
         self._rule()
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), counts_rollouts=True, own_rounds=True)
 
     def exit(self) -> tuple[int, int]:
         """Return the numbers of (successes, failures) that end a group."""

@@ -139,11 +139,67 @@ class Outcomes:
         return success_mask(self.rewards, self.successes)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Capabilities:
+    """What a policy does besides planning group sizes. Front ends read this, never the policy's name or class."""
+
+    design: Design = "planned"
+    """The design in use: the policy's default, unless `Settings.design` names another."""
+    picks_prompts: bool = False
+    """`select` picks the prompts of a batch from the whole pool."""
+    draws_prompts: bool = False
+    """Prompts are drawn from candidates with their own sampling probabilities. Only for subclasses of `Elimination`."""
+    curriculum: bool = False
+    """The draw has no importance weights, so it changes the objective, and its gain is measured in signal."""
+    sets_prompt_count: bool = False
+    """`prompts_of_step` decides how many prompts share a batch."""
+    two_stage: bool = False
+    """`second_stage` plans further rollouts after a pilot."""
+    refills: bool = False
+    """`refill` replaces finished groups by those of other prompts."""
+    equal_sizes: bool = False
+    """All groups of a batch have the same size."""
+    is_control: bool = False
+    """The policy is uniform allocation itself, so it needs no control groups."""
+    counts_rollouts: bool = False
+    """Of any budget, only the number of rollouts is read."""
+    own_rounds: bool = False
+    """The policy's options set its rounds, in every design and whatever the budget is."""
+    needs_entropies: bool = False
+    """Prompts are ranked by the entropies of their responses alone."""
+    learned_estimates: bool = False
+    """`estimates = "auto"` means the learned estimates."""
+
+    @property
+    def changes_plan(self) -> bool:
+        """True if outcomes of a batch change the plan of that same batch."""
+        return self.design != "planned" or self.two_stage or self.refills
+
+
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Base class of policies. The fields are hyper-parameters. Override the methods that differ."""
 
     designs: ClassVar[tuple[Design, ...]] = ("planned",)
     """Designs in which the policy can be used, the default first."""
+
+    def capabilities(self) -> Capabilities:
+        """Return what the policy does, inferred from the methods that its class overrides. A subclass declares more
+        with `dataclasses.replace(super().capabilities(), ...)`. A wrapper has the capabilities of `unwrapped()`, except
+        those that need a method which the wrapper does not forward."""
+
+        def overrides(method: str) -> bool:
+            return getattr(type(self), method) is not getattr(Policy, method)
+
+        inner = self.unwrapped()
+        return replace(
+            Capabilities(picks_prompts=overrides("select")) if inner is self else inner.capabilities(),
+            design=self.designs[0],
+            sets_prompt_count=overrides("prompts_of_step"),
+            two_stage=overrides("second_stage"),
+            refills=overrides("refill"),
+            is_control=False,
+            learned_estimates=False,
+        )
 
     def values(self, view: PromptStats) -> Floats:
         """Return the values [B], finite and >= 0. With n rollouts a prompt has the variance value / (n - offset)."""

@@ -4,13 +4,14 @@ allocation."""
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 
 from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price
-from gvm_stream.allocator.policies.base import PromptStats, register
+from gvm_stream.allocator.policies.base import Capabilities, PromptStats, register
 from gvm_stream.allocator.policies.cochran import accepted_rounds
 from gvm_stream.allocator.policies.upfront import Neyman
 from gvm_stream.allocator.statistics.grades import Grades
@@ -71,6 +72,9 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         for name in ("focus", "cost_power", "probe") if self.unbiased else ():
             if (value := getattr(self, name)) != getattr(Elimination(), name):
                 raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), draws_prompts=True, curriculum=not self.unbiased, learned_estimates=True)
 
     def states(self, posterior: Posterior, visits: Ints, grades: Grades | None = None) -> Ints:
         """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Literal
 
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.policies.base import Outcomes, PromptStats, register
+from gvm_stream.allocator.policies.base import Capabilities, Outcomes, PromptStats, register
 from gvm_stream.allocator.policies.upfront import Neyman, Uniform, check_edges
 from gvm_stream.allocator.statistics.posterior import Posterior
 
@@ -152,6 +153,9 @@ class ViCurl(Uniform, frozen=True, kw_only=True):
             raise ValueError(f"first_share = {self.first_share} must be above 0 and at most 1")
         if self.full_after is not None and self.full_after < 1:
             raise ValueError(f"full_after = {self.full_after} must be at least 1 batch")
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), needs_entropies=True)
 
     def share(self, view: PromptStats) -> float:
         """Return the share of prompts that the batch is drawn from. Raise ValueError if nothing says when it is 1."""

@@ -6,13 +6,14 @@ In the planned design none of them changes the objective, because the numbers de
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 
 from gvm_stream.allocator.apportionment import Plan, allocate, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.policies.base import Outcomes, Policy, PromptStats, register
+from gvm_stream.allocator.policies.base import Capabilities, Outcomes, Policy, PromptStats, register
 from gvm_stream.allocator.statistics.values import gvm_value
 from gvm_stream.allocator.stopping import PosteriorRule
 
@@ -45,6 +46,9 @@ class Uniform(Policy, frozen=True, kw_only=True):
 
     Raise ValueError if the bounds do not admit that number.
     """
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), equal_sizes=True, is_control=type(self) is Uniform)
 
     def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         count, offset = len(view.prompts), view.offset
@@ -168,6 +172,9 @@ class RolloutGdro(Policy, frozen=True, kw_only=True):
         if not self.most_times >= 1:
             raise ValueError(f"most_times = {self.most_times} must be at least 1")
 
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), counts_rollouts=True)
+
     def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         bins = np.digitize(view.posterior.mean(), self.edges)
         prompts = np.bincount(bins)
@@ -187,6 +194,9 @@ class Knapsack(Policy, frozen=True, kw_only=True):
     posterior mean is never 0, so rollouts that other prompts have no use for go to the hardest prompts by the same
     rule.
     """
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), counts_rollouts=True)
 
     def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         count, total = len(view.prompts), _total(view, budget)
@@ -220,6 +230,9 @@ class ReinforceAdaEst(Policy, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not (math.isfinite(self.eps) and self.eps > 0):
             raise ValueError(f"eps = {self.eps} must be a finite number above 0")
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), counts_rollouts=True)
 
     def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         return _shares(view, budget, 1 / np.sqrt(view.posterior.mean() + self.eps))
@@ -277,6 +290,9 @@ class GvmTwoStage(Policy, frozen=True, kw_only=True):
         _check_damping(self.alpha, self.beta)
         if self.pilot < 1:
             raise ValueError(f"pilot = {self.pilot} must be at least 1 rollout")
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), counts_rollouts=True)
 
     def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return the pilot. Raise ValueError if the budget leaves nothing for the second stage."""

@@ -33,10 +33,10 @@ def plan_step(
             return []
         selection = planner.draw(candidates, count, *prompts.strata.of(candidates), step, version)
         chosen = candidates[selection.indices].tolist()
-    elif planner.selects:
+    elif planner.capabilities.picks_prompts:
         chosen = planner.select(prompts.candidates(count, version, settings.readmit_versions, busy), step, version)
     if chosen is None:
-        if planner.spreads:
+        if planner.capabilities.sets_prompt_count:
             count, budget = planner.share(prompts.coming(SAMPLE), step, version)
         chosen = next_prompts(count)
         if budget is not None and 0 < len(chosen) < count:

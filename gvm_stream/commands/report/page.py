@@ -18,7 +18,7 @@ from gvm_stream.commands.report.census import census_charts
 from gvm_stream.commands.report.charts import Chart, ChartBin, Series, floats
 from gvm_stream.commands.report.objective import POINTS, implied
 from gvm_stream.commands.report.template import fill
-from gvm_stream.commands.report.verdicts import Z95, verdicts
+from gvm_stream.commands.report.verdicts import Z95, selects_prompts, verdicts
 from gvm_stream.commands.rollouts import ShownRollout, decoded, lines
 from gvm_stream.commands.terminal import SELECTED_REWARD, count, duration, share
 from gvm_stream.config import UNLIMITED_STEPS, Config
@@ -109,7 +109,7 @@ def _curves(report: RunReport) -> list[Chart]:
     variance = floats(noise["variance"] if noise else None for noise in noises)
     signal = floats(noise["signal"] if noise else None for noise in noises)
     error = floats(noise["standard_error"] if noise else None for noise in noises)
-    selects = report["allocation"]["policy"] == "elimination"
+    selects = selects_prompts(report)
     measured = [i for i, value in enumerate(variance) if math.isfinite(value)]
     variance = [max(value, 0.0) for value in variance]  # noise can take an unbiased estimate below 0
     measured_batch = [batch[i] for i in measured]

@@ -109,11 +109,16 @@ def allocation_helps(report: RunReport) -> Conclusion:
     )  # fmt: skip
 
 
+def selects_prompts(report: RunReport) -> bool:
+    """Return whether the policy drew its prompts. Older reports only have its name."""
+    return report["allocation"].get("selects_prompts", report["allocation"]["policy"] == "elimination")
+
+
 def _all_alike(report: RunReport) -> bool:
     """Return whether all prompts had their turn with a single rollout, which shadow visits have, too."""
     allocation, settings = report["allocation"], report["config"]["allocation"]
     visits, rollouts = (sum(row[key] for row in allocation.get("by_acceptance", [])) for key in ("visits", "rollouts"))
-    return allocation["policy"] != "elimination" and settings["rollouts_per_prompt"] == 1 and 0 < rollouts <= visits
+    return not selects_prompts(report) and settings["rollouts_per_prompt"] == 1 and 0 < rollouts <= visits
 
 
 def bottleneck(report: RunReport) -> Conclusion:

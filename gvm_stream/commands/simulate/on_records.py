@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 from threadpoolctl import threadpool_limits
 
-from gvm_stream.allocator import OnlineAllocator, Settings
+from gvm_stream.allocator import Settings
 from gvm_stream.allocator.policies.elimination import Elimination
 from gvm_stream.commands.simulate.records import Records, read_records
 from gvm_stream.commands.simulate.replay import carry_over, oracle, replay, sample_rows
@@ -75,10 +75,10 @@ def _settings(name: str, configure: Configure) -> Settings:
     if wanted and not wanted.isdecimal():
         raise ConfigError(f"policy {name}: expected a whole number of rollouts after @")
     settings = of(int(wanted or GROUP))
-    planner = OnlineAllocator(settings, seed=0).planner
-    if planner.design != "planned" or planner.refills:
+    does = settings.capabilities
+    if does.changes_plan:
         raise ConfigError(f"policy {name} changes its plan during a visit; --records takes planned designs only")
-    return of(1) if not wanted and (planner.selects or planner.selector or policy == "uniform") else settings
+    return of(1) if not wanted and (does.picks_prompts or does.draws_prompts or does.is_control) else settings
 
 
 def _figures(gains: list[float], columns: dict[str, int]) -> dict[str, Any]:

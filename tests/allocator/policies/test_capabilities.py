@@ -1,0 +1,63 @@
+"""A policy says once what it does, and every front end follows that, refuses it or warns."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from gvm_stream.allocator import BatchAllocator, Capabilities, FixedGroups, Settings
+from gvm_stream.allocator.fixed_n import Multiples
+from gvm_stream.allocator.policies.cochran import Cochran
+from gvm_stream.allocator.policies.elimination import Elimination
+from gvm_stream.allocator.policies.upfront import Neyman
+
+IDS = [str(i) for i in range(32)]
+
+
+class Picking(Neyman, frozen=True):
+    def select(self, view, count):
+        return view.prompts[:count]
+
+
+class Staged(Neyman, frozen=True):
+    def second_stage(self, view, pilot, budget):
+        return np.full(len(pilot), 2)
+
+
+class Eliminating(Elimination, frozen=True):
+    pass
+
+
+def test_capabilities_are_inferred_from_methods_and_inherited():
+    assert Neyman().capabilities() == Capabilities()
+    assert Picking().capabilities() == Capabilities(picks_prompts=True)
+    assert Staged().capabilities() == Capabilities(two_stage=True)
+    assert Settings(policy=f"{__name__}:Eliminating").capabilities == Settings(policy="elimination").capabilities
+    assert [Eliminating(unbiased=form).capabilities().curriculum for form in (False, True)] == [True, False]
+
+
+def test_a_wrapper_has_the_capabilities_that_it_forwards():
+    assert Multiples(of=Picking(), n=2).capabilities().picks_prompts
+    assert Multiples(of=Eliminating(), n=2).capabilities().draws_prompts
+    assert not Multiples(of=Cochran(), n=2).capabilities().sets_prompt_count
+
+
+def test_the_settings_resolve_the_design():
+    assert Settings(policy="raft_risk", coefficient="raft").capabilities.design == "sequential"
+    assert [Settings(design=design).capabilities.changes_plan for design in (None, "sequential")] == [False, True]
+
+
+@pytest.mark.parametrize(("policy", "lost"), [("cochran", "how many prompts"), (f"{__name__}:Staged", "second stage")])
+def test_fixed_groups_warn_of_what_they_leave_out_and_the_batch_allocator_refuses_it(policy, lost):
+    with pytest.warns(UserWarning, match=lost):
+        groups = FixedGroups(Settings(policy=policy), 2, IDS, seed=0)
+    assert len(groups.step()) == 128
+    with pytest.raises(ValueError, match="decides more than the sizes"):
+        BatchAllocator(Settings(policy=policy), seed=0)
+
+
+def test_fixed_groups_warn_if_a_policy_lacks_its_entropies():
+    groups = FixedGroups(Settings(policy="vi_curl", steps=2), 2, IDS, seed=0)
+    shape = len(groups.step()), 2
+    with pytest.warns(UserWarning, match="at random, because it gets no entropies"):
+        groups.finish(np.ones(shape), np.ones(shape, int))
