@@ -21,7 +21,8 @@ from gvm_stream.allocator.learned.estimates import population_of
 from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.selector import Selection
+from gvm_stream.allocator.selection.base import Selection
+from gvm_stream.allocator.selection.draw import WeightedDraw
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import PromptId
 
@@ -84,7 +85,7 @@ class BatchAllocator:
     def candidates_for(self, count: int) -> int:
         """Return how many candidates to offer to `select` to get `count` prompts. With more candidates, even the best
         prompts are sometimes skipped; with fewer, worse prompts have to be taken."""
-        return self._planner.selector.candidates_for(count) if self._planner.selector else count
+        return self._planner.selector.candidates_for(count)
 
     def select(
         self, candidates: Sequence[PromptId], count: int | None = None, *, strata: Sequence[str] | None = None
@@ -105,7 +106,7 @@ class BatchAllocator:
             raise ValueError(f"{len(strata)} strata with count = {count}, expected {offered} and a count")
         with self._lock:
             asked, selector = np.array(self._positions(candidates), np.int64), self._planner.selector
-            if selector is None or count == 0 or not offered:
+            if not isinstance(selector, WeightedDraw) or count == 0 or not offered:
                 return np.arange(offered)[:count]
             self._draws += 1
             rng = np.random.default_rng((self._seed, self._draws, 5))
@@ -115,7 +116,7 @@ class BatchAllocator:
             else:
                 of = np.unique([""] * offered if strata is None else list(map(str, strata)), return_inverse=True)[1]
                 drawn = selector.select(self._planner.view(asked, self.version, rng), count, of)
-            if selector.policy.unbiased:
+            if selector.elimination.unbiased:
                 self._weights.update(zip(asked[drawn.indices].tolist(), drawn.weights.tolist(), strict=True))
             return drawn.indices
 
@@ -205,7 +206,7 @@ class BatchAllocator:
                 "recent": list(self._recent),
                 "version": self.version,
                 "selection": {
-                    "selector": self._planner.selector and self._planner.selector.state_dict(),
+                    "selector": self._planner.selector.state_dict() or None,
                     "draws": self._draws,
                     "offered": list(self._offered),
                     "weights": list(self._weights.items()),
@@ -222,10 +223,10 @@ class BatchAllocator:
             self._prompts.add(state["ids"])
             self._estimates.load_state_dict(state["estimates"])
             self._recent, self.version = dict.fromkeys(state["recent"]), state["version"]
-            if (saved := state.get("selection")) and saved["selector"] and self._planner.selector:
+            if (saved := state.get("selection")) and saved["selector"] and self.settings.capabilities.draws_prompts:
                 self._planner.selector.load_state_dict(saved["selector"])
                 self._draws, self._offered = saved["draws"], list(saved["offered"])
-                self._weights = dict(saved["weights"]) if self._planner.selector.policy.unbiased else {}
+                self._weights = dict(saved["weights"]) if self._planner.selector.elimination.unbiased else {}
 
     def _begin(self) -> None:
         self._estimates = self.settings.make_estimates()

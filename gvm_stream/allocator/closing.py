@@ -12,7 +12,6 @@ from gvm_stream.allocator.coefficients import FIXED, accepted, class_conditional
 from gvm_stream.allocator.open_group import OpenGroup
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.statistics.confidence import excludes
 from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.allocator.types import ClosedGroup, Exit, Member, PromptId, Scored
 
@@ -111,17 +110,8 @@ def learn(group: OpenGroup, planner: Planner, prompts: Prompts, version: int) ->
     grad_sq_norms = [(o.accepted, o.tokens, o.energy) for o in known if o.energy is not None]
     if grad_sq_norms:
         estimates.observe_grad_sq_norms(group.prompt, grad_sq_norms)
-    if judged and planner.settings.retire_alpha and group.prompt not in prompts.retired:
-        _retire_if_shown(group.prompt, planner, prompts, version)
-
-
-def _retire_if_shown(prompt: int, planner: Planner, prompts: Prompts, version: int) -> None:
-    s = planner.settings
-    successes, failures = planner.estimates.evidence(prompt)
-    rate = successes / (successes + failures)
-    dead = rate < s.dead_below and excludes(successes, failures, s.dead_below, s.retire_alpha)
-    solved = rate > s.solved_above and excludes(successes, failures, s.solved_above, s.retire_alpha)
-    if dead or solved:
-        prompts.retire(prompt, version)
+    may_retire = judged and prompts.retirement.alpha and group.prompt not in prompts.retired
+    if may_retire and prompts.retirement.is_due(*estimates.evidence(group.prompt)):
+        prompts.retire(group.prompt, version)
         # When the prompt comes back, the policy has changed, so the new outcomes are judged by themselves.
-        planner.estimates.forget_evidence(prompt)
+        estimates.forget_evidence(group.prompt)

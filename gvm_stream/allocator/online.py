@@ -36,8 +36,6 @@ from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.selection.census import Census, count_states
-from gvm_stream.allocator.selection.steps import SAMPLE as SAMPLE
-from gvm_stream.allocator.selection.steps import plan_step
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.calibration import Calibration
 from gvm_stream.allocator.statistics.gain import Gain
@@ -68,7 +66,7 @@ class OnlineAllocator:
         """Use `policy`, if it is given, instead of the one that the settings name."""
         self.settings = settings
         self.estimates = settings.make_estimates()
-        self.prompts = Prompts(seed, self.estimates.grow, self.estimates.reset)
+        self.prompts = Prompts(seed, self.estimates.grow, self.estimates.reset, settings.make_retirement())
         self.planner = Planner(settings, self.estimates, seed, policy)
         self.ledger = Ledger()
         self.account = TokenAccount()
@@ -299,7 +297,7 @@ class OnlineAllocator:
         prompts, selector = count_states(self.planner, len(self.prompts.ids), self._versions[-1]), self.planner.selector
         return Census(
             prompts=prompts,
-            skipped_tokens={state: round(selector.skipped_tokens[state]) if selector else 0 for state in prompts},
+            skipped_tokens={state: round(selector.skipped_tokens[state]) for state in prompts},
             calibration_error=self.calibration.error(),
             variance=None if math.isnan(self.variance) else self.variance,
             variance_target=self.variance_target,
@@ -411,7 +409,7 @@ class OnlineAllocator:
         settings, step = self.settings, self._next_step()
         if step is None:
             return False
-        planned = plan_step(self.planner, self.prompts, step, self._versions[-1], self._scheduler.is_busy)
+        planned = self.planner.plan_batch(self.prompts, step, self._versions[-1], self._scheduler.is_busy)
         if not planned:
             return False
         # The oldest policy that may sample is that after step - max_lag batches, or the first one.
@@ -420,8 +418,7 @@ class OnlineAllocator:
         return True
 
     def _replacement(self, exclude: frozenset[int]) -> list[int]:
-        readmit_after = self.settings.readmit_versions
-        return self.prompts.next(1, self._versions[-1], readmit_after, self._scheduler.is_busy, exclude)
+        return self.prompts.next(1, self._versions[-1], self._scheduler.is_busy, exclude)
 
 
 @lru_cache(maxsize=256)

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import math
+import warnings
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
 from gvm_stream.allocator.apportionment import SLACK
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.learned.estimates import population_of
 from gvm_stream.allocator.learned.features import Encoded
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.policies.elimination import Elimination
-from gvm_stream.allocator.selection.selector import Selection, Selector
+from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.selection.base import PolicyPick, PromptSelector, Selection, SelectionRequest
+from gvm_stream.allocator.selection.draw import WeightedDraw
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.grades import Grades
@@ -49,9 +53,8 @@ class Planner:
         """Use `policy`, if it is given, instead of that of the settings."""
         self.settings = settings
         self.policy: Policy = policy or settings.make_policy()
-        self.capabilities = does = settings.capabilities_of(policy) if policy else settings.capabilities
-        inner = cast("Elimination", self.policy.unwrapped())
-        self.selector = Selector(inner, settings.budget.rollouts) if does.draws_prompts else None
+        self.capabilities = settings.capabilities_of(policy) if policy else settings.capabilities
+        self.selector = self._make_selector()
         self.variance_target: float | None = None
         """Planned variance of the mean gradient of the newest step whose prompts were selected."""
         self.steps = settings.steps
@@ -70,7 +73,7 @@ class Planner:
     def gain_measure(self) -> Literal["signal", "variance"] | None:
         """The quantity by which the gain over uniform allocation is measured; None if the control (shadow-uniform)
         groups do not differ from the others."""
-        if self.selector is not None:
+        if self.capabilities.draws_prompts:
             return "signal" if self.capabilities.curriculum and self.selector.has_skipped else "variance"
         settings, budget = self.settings, self.settings.budget
         bound = isinstance(budget, Rollouts) and budget.rollouts in (settings.min_rollouts, settings.max_rollouts)
@@ -79,29 +82,20 @@ class Planner:
 
     def describe(self, prompts: Ints, features: Encoded) -> None:
         population_of(self.estimates).describe(prompts, features)
-        if self.selector is not None and features.logits is not None:
+        if self.capabilities.draws_prompts and features.logits is not None:
             self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
-    def select(self, usable: Ints, step: int, version: int) -> list[int] | None:
-        """Return the prompts of a step if the policy chooses them, otherwise None."""
-        if not len(usable):
-            return []
-        count = min(self.settings.prompts_per_step, len(usable))
-        chosen = self.policy.select(self.view(usable, version, self._rng(step, 1), step), count)
-        return None if chosen is None else chosen.tolist()
+    def plan_batch(self, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]) -> list[PlannedGroup]:
+        """Select the prompts of a batch and return their groups; none if no prompt can be sampled. `busy` tells whether
+        a prompt has an open group."""
 
-    def draw(self, candidates: Ints, count: int, strata: Ints, shares: Floats, step: int, version: int) -> Selection:
-        """Return `count` of the candidates, as `Selector.select` draws them."""
-        assert self.selector is not None
-        view = self.view(candidates, version, self._rng(step, 1), step)
-        return self.selector.select(view, count, strata, shares, self._shadow_share)
+        def stats(positions: Ints, stream: int) -> PromptStats:
+            return self.view(positions, version, self._rng(step, stream), step)
 
-    def share(self, some: Ints, step: int, version: int) -> tuple[int, AnyBudget]:
-        """Return how many prompts should share a step, and the budget for each, estimated from the sample `some`."""
-        budget, prompts = self._known(self.settings.budget), self.settings.prompts_per_step
-        if not (self.capabilities.sets_prompt_count and len(some)):
-            return prompts, budget
-        return self.policy.prompts_of_step(self.view(some, version, self._rng(step, 4), step), budget, prompts)
+        count, budget = self.settings.prompts_per_step, self._known(self.settings.budget)
+        request = SelectionRequest(prompts, count, budget, version, busy, stats, self._shadow_share)
+        chosen = self.selector.choose(request)
+        return self.plan(chosen.positions, step, version, chosen.budget, chosen.selection) if chosen.positions else []
 
     def plan(
         self,
@@ -206,6 +200,15 @@ class Planner:
     def grades(self, prompts: Ints) -> Grades | None:
         return self.estimates.rewards.grades(prompts) if self.settings.coefficient == "rloo" else None
 
+    def _make_selector(self) -> PromptSelector:
+        does = self.capabilities
+        if not does.draws_prompts:
+            return PolicyPick(self.policy) if does.picks_prompts else PromptSelector(self.policy)
+        if does.picks_prompts or does.sets_prompt_count:
+            unused = "select" if does.picks_prompts else "prompts_of_step"
+            warnings.warn(f"policy {self.settings.policy!r} draws its prompts: `{unused}` has no effect", stacklevel=4)
+        return WeightedDraw(cast("Elimination", self.policy.unwrapped()), self.settings.budget.rollouts)
+
     def _target(self, view: PromptStats, rollouts: Ints) -> float:
         """Return the variance that the budget asks for, or else the one that it is expected to buy."""
         budget, variance = self._known(self.settings.budget), view.variance() / len(rollouts) ** 2
@@ -234,12 +237,12 @@ class Planner:
         return np.random.default_rng((self._seed, step, purpose))
 
     def state_dict(self) -> dict[str, Any]:
-        selector = {} if self.selector is None else {"selector": self.selector.state_dict()}
-        return {"price": self.price, "price_factor": self.price_factor, **selector}
+        selector = self.selector.state_dict()
+        return {"price": self.price, "price_factor": self.price_factor} | ({"selector": selector} if selector else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.price, self.price_factor = state["price"], state["price_factor"]
-        if self.selector is not None and "selector" in state:
+        if "selector" in state:
             self.selector.load_state_dict(state["selector"])
 
 

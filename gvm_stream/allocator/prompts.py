@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
-from gvm_stream.allocator.prompt_sampler import WeightedPromptSampler
+from gvm_stream.allocator.selection.prompt_sampler import WeightedPromptSampler
+from gvm_stream.allocator.selection.retirement import NEVER, Retirement
 from gvm_stream.allocator.selection.strata import Strata
 from gvm_stream.allocator.types import PromptId
 
@@ -19,9 +20,12 @@ class Prompts:
     """Prompts by position 0..P-1. An epoch samples each usable prompt once, in an order drawn from (seed, epoch). If
     prompts have different frequencies, `WeightedPromptSampler` gives the order instead."""
 
-    def __init__(self, seed: int, grow: Callable[[int], None], reset: Callable[[int], None]) -> None:
+    def __init__(
+        self, seed: int, grow: Callable[[int], None], reset: Callable[[int], None], retirement: Retirement = NEVER
+    ) -> None:
         """`grow(count)` makes room for `count` more positions elsewhere; `reset(position)` clears one for reuse."""
         self._seed, self._grow, self._reset = seed, grow, reset
+        self.retirement = retirement
         self.ids: list[PromptId] = []
         self.position: dict[PromptId, int] = {}
         self.quarantined: set[int] = set()
@@ -65,13 +69,13 @@ class Prompts:
         self._source, self._window = islice(source, self._drawn, None), window
 
     def next(
-        self, count: int, version: int, readmit_after: int, busy: Callable[[int], bool], exclude: frozenset[int]
+        self, count: int, version: int, busy: Callable[[int], bool], exclude: frozenset[int] = frozenset()
     ) -> list[int]:
         """Return the positions of up to `count` different prompts to sample, none of them in `exclude`. New prompts
         from the source come first. Raise ValueError for a prompt from the source that exists already or is not a
         string."""
         chosen = self._from_source(count, busy)
-        self._readmit(version, readmit_after)
+        self._readmit(version)
         taken = {*exclude, *chosen}
         if self._sampler is not None:
             usable = self.usable()
@@ -88,11 +92,11 @@ class Prompts:
                 taken.add(position)
         return chosen
 
-    def candidates(self, count: int, version: int, readmit_after: int, busy: Callable[[int], bool]) -> Ints:
+    def candidates(self, count: int, version: int, busy: Callable[[int], bool]) -> Ints:
         """Return the positions of all prompts that may be sampled, including up to `count` new ones from the source.
         Raise ValueError like `next`."""
         self._from_source(count, busy)
-        self._readmit(version, readmit_after)
+        self._readmit(version)
         return self.usable()
 
     def coming(self, max_prompts: int) -> Ints:
@@ -131,13 +135,8 @@ class Prompts:
     def _is_usable(self, position: int) -> bool:
         return position not in self.quarantined and position not in self.retired
 
-    def _readmit(self, version: int, after: int) -> None:
-        while self.retired:
-            position, since = next(iter(self.retired.items()))
-            # If all prompts are retired, they come back early, because there is nothing else to sample.
-            if version - since < after and self.num_usable:
-                break
-            del self.retired[position]
+    def _readmit(self, version: int) -> None:
+        self.retirement.readmit(self.retired, version, len(self.ids) - len(self.quarantined))
 
     def _begin_epoch(self, taken: set[int]) -> None:
         order = np.arange(len(self.ids))

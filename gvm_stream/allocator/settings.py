@@ -17,6 +17,7 @@ from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
 from gvm_stream.allocator.learned.estimates import LearnedEstimates
 from gvm_stream.allocator.objectives import Objective, Own
 from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Policy, PromptStats, make_policy
+from gvm_stream.allocator.selection.retirement import Retirement
 from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.rewards import SUCCESS_REWARD
@@ -189,6 +190,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if stated.shape != rewards.shape or not np.all(np.isin(stated, (0, 1)) | np.isnan(rewards)):
             raise ValueError(f"successes must be true or false, of the shape {rewards.shape}: one for each reward")
         return stated.astype(bool)
+
+    def make_retirement(self) -> Retirement:
+        return Retirement(self.retire_alpha, self.dead_below, self.solved_above, self.readmit_versions)
 
     def make_policy(self) -> Policy:
         return make_policy(self.policy, self.options)

@@ -64,7 +64,7 @@ MOVED = {
     "allocator.visit": "allocator.open_group",
     "allocator.planning": "allocator.apportionment",
     "allocator.policies.planned": "allocator.policies.upfront",
-    "allocator.turns": "allocator.prompt_sampler",
+    "allocator.turns": "allocator.selection.prompt_sampler",
     "allocator.statistics.energy": "allocator.statistics.grad_norm",
     "producers.energy": "producers.grad_norm_proxy",
     "verify.workers": "verify.processes",
@@ -86,6 +86,9 @@ MOVED = {
     "learner.logprobs": "models.logprobs",
     "learner.optimizers.rates": "learner.optimizers.lr_schedule",
     "producers.extra_answers": "producers.extra_requests",
+    "allocator.selection.selector": "allocator.selection.draw",
+    "allocator.prompt_sampler": "allocator.selection.prompt_sampler",
+    "allocator.selection.steps": "allocator.selection.base",
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -96,6 +99,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "allocator.explain": {"OpenVisit": "GroupProgress"},
     "allocator.ledger": {"Settlement": "Receipt", "Ledger.attempt_of": "compat.removed.attempt_of"},
     "allocator.online": {
+        "SAMPLE": "allocator.selection.base.SAMPLE",
         "Told": "TellResult",
         "OnlineAllocator.roster": "prompts",
         "OnlineAllocator.settle": "commit",
@@ -107,7 +111,9 @@ RENAMED: dict[str, dict[str, str]] = {
     "allocator.planner": {"PlannedVisit": "PlannedGroup"},
     "allocator.policies": {"View": "PromptStats"},
     "allocator.policies.base": {"View": "PromptStats"},
-    "allocator.prompt_sampler": {"Turns": "WeightedPromptSampler"},
+    "allocator.selection.base": {"plan_step": "compat.removed.plan_step"},
+    "allocator.selection.draw": {"Selector": "WeightedDraw"},
+    "allocator.selection.prompt_sampler": {"Turns": "WeightedPromptSampler"},
     "allocator.prompts": {"Roster": "Prompts"},
     "allocator.scheduler": {"Visits": "GroupScheduler"},
     "allocator.statistics.estimates": {

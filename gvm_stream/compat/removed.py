@@ -5,13 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from torch import Tensor
     from transformers import PreTrainedModel
 
     from gvm_stream.allocator.arrays import Ints
     from gvm_stream.allocator.ledger import Ledger
+    from gvm_stream.allocator.planner import PlannedGroup, Planner
+    from gvm_stream.allocator.prompts import Prompts
     from gvm_stream.allocator.statistics.estimates import Estimates
     from gvm_stream.allocator.stopping import StoppingRule
     from gvm_stream.config import Config, LearnerSection
@@ -54,6 +56,12 @@ def last_version(estimates: Estimates, prompts: Ints) -> Ints:
     from gvm_stream.allocator.statistics.estimates import VERSION
 
     return estimates._columns(prompts, VERSION, 1)[0].astype("int64")
+
+
+def plan_step(
+    planner: Planner, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]
+) -> list[PlannedGroup]:
+    return planner.plan_batch(prompts, step, version, busy)
 
 
 def expected_rollouts(rule: StoppingRule, p: float) -> float:

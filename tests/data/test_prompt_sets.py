@@ -135,7 +135,7 @@ def drawn(frequencies: list[tuple[int, float]], batches: int, size: int, seed: i
     prompts = Prompts(seed, lambda count: None, lambda position: None)
     for n, (count, frequency) in enumerate(frequencies):
         prompts.add([f"{n}-{i}" for i in range(count)], frequency)
-    return [prompts.next(size, 0, 1, lambda position: False, frozenset()) for _ in range(batches)]
+    return [prompts.next(size, 0, lambda position: False) for _ in range(batches)]
 
 
 @given(st.integers(0, 9), st.floats(0.1, 8), st.integers(20, 60))
@@ -162,9 +162,9 @@ def test_a_prompt_that_was_away_does_not_make_up_for_what_it_missed() -> None:
     prompts.add(["a", "b", "c", "d"], 2.0)
     prompts.retire(0, 0)
     for _ in range(100):
-        assert 0 not in prompts.next(1, 0, 9, lambda position: False, frozenset())
+        assert 0 not in prompts.next(1, 0, lambda position: False)
     prompts.retired.clear()
-    after = [prompts.next(1, 0, 9, lambda position: False, frozenset())[0] for _ in range(40)]
+    after = [prompts.next(1, 0, lambda position: False)[0] for _ in range(40)]
     assert after.count(0) <= 12
 
 
@@ -176,7 +176,7 @@ def test_the_order_goes_on_after_a_restart() -> None:
         return prompts
 
     def step(prompts: Prompts) -> list[int]:
-        return prompts.next(7, 0, 1, lambda position: False, frozenset())
+        return prompts.next(7, 0, lambda position: False)
 
     first, second = made(), made()
     for _ in range(5):
@@ -195,7 +195,7 @@ def test_a_run_visits_its_sets_by_their_shares(tmp_path: Path) -> None:
     config = load_config(folder_with(tmp_path), ["allocation.prompts_per_step=8", "allocation.max_lag=0"])
     train = [f"train-sums-{i}" for i in range(300)] + [f"train-more-{i}" for i in range(500)]
     prompts = RunState(config, train, []).allocator.prompts
-    visited = [prompts.ids[p] for _ in range(100) for p in prompts.next(8, 0, 1, lambda position: False, frozenset())]
+    visited = [prompts.ids[p] for _ in range(100) for p in prompts.next(8, 0, lambda position: False)]
     assert np.mean([set_of(prompt) == "sums" for prompt in visited]) == pytest.approx(0.75, abs=0.02)
 
 

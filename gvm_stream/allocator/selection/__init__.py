@@ -1,1 +1,1 @@
-"""Prompt selection: subsamples each step's candidate prompts, and measures the tokens that this saves."""
+"""Prompt selection: which prompts a batch samples, and which are retired."""

@@ -9,7 +9,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.planner import Planner
-from gvm_stream.allocator.policies.elimination import STATES, Elimination
+from gvm_stream.allocator.policies.elimination import STATES
 
 MAX_COUNTED = 8192
 """Maximum number of prompts that are counted. Of a larger pool, a fixed sample of this size is used."""
@@ -29,8 +29,7 @@ class Census(msgspec.Struct, frozen=True, kw_only=True):
 
 def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:
     """Return the index into `STATES` of each prompt. Under another policy, it is what `elimination` would say."""
-    policy = planner.selector.policy if planner.selector else Elimination()
-    return policy.states(
+    return planner.selector.elimination.states(
         planner.estimates.posterior(prompts, version), planner.estimates.visits(prompts), planner.grades(prompts)
     )
 

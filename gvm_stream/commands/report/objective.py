@@ -75,8 +75,8 @@ def _emphasis(settings: Settings) -> Floats:
     planner = Planner(settings, settings.make_estimates(), seed=0)
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)
-    if planner.selector is not None and planner.capabilities.curriculum:
-        return planner.selector.policy.chances(replace(planner.view(np.arange(len(POINTS)), 0), posterior=known))
+    if planner.capabilities.curriculum:
+        return planner.selector.elimination.chances(replace(planner.view(np.arange(len(POINTS)), 0), posterior=known))
     return np.ones(len(POINTS)) * planner.policy.objective_factors(known)
 
 

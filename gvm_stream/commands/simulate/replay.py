@@ -10,7 +10,6 @@ import numpy as np
 from gvm_stream.allocator import OnlineAllocator, Settings
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.elimination import Elimination
-from gvm_stream.allocator.selection.steps import plan_step
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.commands.simulate.records import Records
 
@@ -33,7 +32,7 @@ def replay(records: Records, rows: Ints, settings: Settings, budgets: list[float
     observe, spent, step, gains = allocator.estimates.observe, np.zeros(len(rows)), 0, []
     for budget in budgets:
         while spent.sum() < budget * len(rows):
-            planned = plan_step(allocator.planner, allocator.prompts, step, step, lambda _: False)
+            planned = allocator.planner.plan_batch(allocator.prompts, step, step, lambda _: False)
             prompts, sizes = np.array([visit[:2] for visit in planned]).T
             spent[prompts] += sizes
             outcomes = prompts, sizes, rng.binomial(sizes, rates[prompts]), np.rint(sizes * costs[prompts])

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies import PromptStats
 from gvm_stream.allocator.policies.elimination import STATES, Elimination
+from gvm_stream.allocator.selection.base import (
+    SELECTION_STREAM,
+    ChosenPrompts,
+    PromptSelector,
+    Selection,
+    SelectionRequest,
+)
 from gvm_stream.allocator.selection.inclusion import capped_shares, systematic_sample
 
 MIN_CANDIDATES = 8
@@ -21,44 +28,37 @@ MIN_QUOTA = 0.1
 """Minimum fraction of its share that a stratum gets in a step, while other strata make up for a deficit."""
 
 
-class Selection(NamedTuple):
-    """The selected candidates. Arrays are [B]."""
+class WeightedDraw(PromptSelector):
+    """Draws from candidates in the order of the epoch, with the sampling probabilities of `Elimination`."""
 
-    indices: Ints
-    chances: Floats
-    """Inclusion probability, divided by that of a uniform draw from the same stratum."""
-    weights: Floats
-    """Importance weights: 1 / `chances` with `unbiased`, otherwise 1."""
-    shadows: int
-    """Number of leading entries that were drawn uniformly, as control groups. Their importance weight is 1."""
-
-
-class Selector:
     def __init__(self, policy: Elimination, rollouts: float) -> None:
         """`rollouts` is the mean group size."""
-        self.policy, self._rollouts = policy, rollouts
+        super().__init__(policy)
+        self.elimination, self._rollouts = policy, rollouts
         self._mean_chance = 1.0
         """Moving average of the candidates' mean sampling probability, minimum over strata. It sizes the candidate
         pool."""
         self._owed: Floats = np.zeros(0)
         """Deficit of each stratum against its share, in groups, from steps in which it had too few candidates."""
-        self.skipped_tokens = dict.fromkeys(STATES, 0.0)
-        """Expected tokens of the groups that skipped candidates would have had, by the state of the prompt."""
+
+    def choose(self, request: SelectionRequest) -> ChosenPrompts:
+        candidates = np.array(request.next(self.candidates_for(request.count)), np.int64)
+        if not len(candidates):
+            return ChosenPrompts([])
+        view, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
+        selection = self.select(view, request.count, strata, shares, request.shadow_share)
+        return ChosenPrompts(candidates[selection.indices].tolist(), selection=selection)
 
     def candidates_for(self, count: int) -> int:
         """Return the size of the candidate pool at which the best candidates are almost certain to be among the `count`
         selected prompts."""
         return max(math.ceil(round(count * min(1 / self._mean_chance, MAX_CANDIDATES), 6)), MIN_CANDIDATES)
 
-    @property
-    def has_skipped(self) -> bool:
-        return any(self.skipped_tokens.values())
-
     def expect(self, view: PromptStats) -> None:
         """Initialise the size of the candidate pool from a sample of prompts. Do nothing once a candidate has been
         skipped."""
         if not self.has_skipped and len(view.prompts):
-            self._mean_chance = float(self.policy.chances(view).mean())
+            self._mean_chance = float(self.elimination.chances(view).mean())
 
     def select(
         self, view: PromptStats, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
@@ -76,7 +76,7 @@ class Selector:
         means = []
         for stratum in np.flatnonzero(quotas):
             members = np.flatnonzero(strata == stratum)
-            wanted[members] = self.policy.chances(view.take(members))
+            wanted[members] = self.elimination.chances(view.take(members))
             if len(members) >= MIN_CANDIDATES:
                 means.append(float(wanted[members].mean()))
             free = members[members >= shadows]
@@ -89,20 +89,20 @@ class Selector:
         order = shadows + np.lexsort((wanted[shadows:], strata[shadows:]))
         drawn = order[systematic_sample(inclusion[order], view.rng.random())]
         indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
-        states = np.delete(self.policy.states(view.posterior, view.visits, view.grades), indices)
+        states = np.delete(self.elimination.states(view.posterior, view.visits, view.grades), indices)
         costs = np.delete(view.cost, indices)
         for state, tokens in zip(STATES, np.bincount(states, costs, len(STATES)).tolist(), strict=True):
             self.skipped_tokens[state] += self._rollouts * tokens
-        weights = np.where(self.policy.unbiased & (indices >= shadows), 1 / chances[indices], 1.0)
+        weights = np.where(self.elimination.unbiased & (indices >= shadows), 1 / chances[indices], 1.0)
         return Selection(indices, chances[indices], weights, shadows)
 
     def thin(self, view: PromptStats, offered: int) -> Selection:
         """Draw each of the first `offered` prompts in `view` independently, with its sampling probability. The other
         prompts only serve to normalise these probabilities."""
-        wanted = self.policy.chances(view)
+        wanted = self.elimination.chances(view)
         indices = np.flatnonzero(view.rng.random(offered) < wanted[:offered])
         chances = wanted[indices] / wanted.mean()
-        return Selection(indices, chances, np.where(self.policy.unbiased, 1 / chances, 1.0), shadows=0)
+        return Selection(indices, chances, np.where(self.elimination.unbiased, 1 / chances, 1.0), shadows=0)
 
     def _quotas(self, count: int, taken: Ints, free: Ints, shares: Floats) -> Floats:
         """Return the expected number of prompts [S] to draw from each stratum."""
