@@ -3,9 +3,9 @@
 
 from gvm_stream.allocator.batches import BatchAllocator, CommittedBatch
 from gvm_stream.allocator.budget import Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.explain import Explanation
 from gvm_stream.allocator.fixed_n import Finished, FixedGroups
-from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.objectives import Log, Mean, Own, Power
 from gvm_stream.allocator.online import OnlineAllocator, TellResult

@@ -17,8 +17,8 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED, down_sample
-from gvm_stream.allocator.learned.estimates import population_of
-from gvm_stream.allocator.learned.features import Features
+from gvm_stream.allocator.estimates.features import Features
+from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import Selection
@@ -79,7 +79,7 @@ class BatchAllocator:
         """Set the features of prompts, so that each gets its prior from similar prompts. Raise ValueError, without
         changing anything, for bad features or unless the estimates are learned."""
         with self._lock:
-            encoded = population_of(self._estimates).encode(features, len(prompts))
+            encoded = self._estimates.population.encode(features, len(prompts))
             self._planner.describe(np.array(self._positions(prompts), np.int64), encoded)
 
     def candidates_for(self, count: int) -> int:
@@ -165,7 +165,7 @@ class BatchAllocator:
         """
         reward, length = np.asarray(rewards, np.float64), np.asarray(tokens)
         grad_sq_norm = None if grad_sq_norms is None else np.asarray(grad_sq_norms, np.float64)
-        self._check(prompts, reward, length, grad_sq_norm)
+        check_arrays((len(prompts),), self.settings.reward_range, reward, length, grad_sq_norms=grad_sq_norm)
         succeeded = self.settings.succeeded(reward, successes)
         advantages, weights = np.zeros(len(reward)), np.zeros(len(reward))
         with self._lock:
@@ -181,18 +181,16 @@ class BatchAllocator:
                 if len(scored):
                     advantages[scored] = mean * weight * self._coefficients(reward[scored], won)
                     weights[scored] = mean * weight / len(scored)
-                self._estimates.rewards.observe(position, reward[scored].tolist(), won.tolist())
-                self._estimates.observe(
+                norms = [] if grad_sq_norm is None else grad_sq_norm[scored].tolist()
+                self._estimates.observe_group(
                     position,
-                    successes=int(won.sum()),
-                    failures=int((~won).sum()),
+                    successes=won.tolist(),
+                    rewards=reward[scored].tolist(),
                     tokens=int(length[rows].sum()),
                     completed=len(rows),
                     version=sampled,
+                    grad_sq_norms=list(zip(won.tolist(), length[scored].tolist(), norms, strict=False)),
                 )
-                if grad_sq_norm is not None and len(scored):
-                    known = zip(won.tolist(), length[scored].tolist(), grad_sq_norm[scored].tolist(), strict=True)
-                    self._estimates.observe_grad_sq_norms(position, list(known))
             self.version = max(self.version, sampled + (version is None))
         return CommittedBatch(advantages, weights)
 
@@ -253,18 +251,3 @@ class BatchAllocator:
     def _coefficients(self, rewards: Floats, won: Bools) -> Floats:
         chosen = FIXED[self.settings.coefficient](rewards, won)
         return chosen if self.settings.keep is None else down_sample(chosen, rewards, self.settings.keep, won)
-
-    def _check(self, prompts: Sequence[PromptId], rewards: Floats, tokens: Ints, grad_sq_norms: Floats | None) -> None:
-        shape = (len(prompts),)
-        for name, values in (("rewards", rewards), ("tokens", tokens), ("grad_sq_norms", grad_sq_norms)):
-            if values is not None and values.shape != shape:
-                raise ValueError(f"{name} have the shape {values.shape}, expected {shape}: one for each rollout")
-        low, high = self.settings.reward_range or (-np.inf, np.inf)
-        if not np.all(np.isnan(rewards) | (np.isfinite(rewards) & (low <= rewards) & (rewards <= high))):
-            raise ValueError(f"a reward must be a finite number from {low:g} to {high:g}, or NaN for no verdict")
-        if len(tokens) and (tokens.dtype.kind not in "iu" or np.any(tokens < 0)):
-            raise ValueError("a number of tokens must be an integer of at least 0")
-        if grad_sq_norms is not None and not np.all(
-            np.isnan(rewards) | (np.isfinite(grad_sq_norms) & (grad_sq_norms >= 0))
-        ):
-            raise ValueError("grad_sq_norms must have a finite number of at least 0 for every scored rollout")

@@ -94,22 +94,16 @@ def learn(group: OpenGroup, planner: Planner, prompts: Prompts, version: int) ->
         return
     estimates = planner.estimates
     judged = [] if group.assisted else known
-    won = [outcome.accepted for outcome in judged]
-    successes = sum(won)
-    if planner.settings.coefficient == "rloo":
-        estimates.rewards.observe(group.prompt, _rewards(judged, planner), won)
-    estimates.observe(
+    estimates.observe_group(
         group.prompt,
-        successes=successes,
-        failures=len(judged) - successes,
+        successes=[outcome.accepted for outcome in judged],
+        rewards=_rewards(judged, planner) if planner.settings.coefficient == "rloo" else None,
         tokens=sum([outcome.tokens + round(outcome.extra_cost) for outcome in known]),
         completed=len(known),
         version=max([outcome.oldest_version for outcome in known]),
         entropies=[outcome.entropy for outcome in known if outcome.entropy is not None],
+        grad_sq_norms=[(o.accepted, o.tokens, o.energy) for o in known if o.energy is not None],
     )
-    grad_sq_norms = [(o.accepted, o.tokens, o.energy) for o in known if o.energy is not None]
-    if grad_sq_norms:
-        estimates.observe_grad_sq_norms(group.prompt, grad_sq_norms)
     may_retire = judged and prompts.retirement.alpha and group.prompt not in prompts.retired
     if may_retire and prompts.retirement.is_due(*estimates.evidence(group.prompt)):
         prompts.retire(group.prompt, version)

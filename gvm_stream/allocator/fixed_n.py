@@ -23,8 +23,9 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator.apportionment import Plan, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
-from gvm_stream.allocator.learned.features import Features
+from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
+from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
@@ -120,20 +121,9 @@ class FixedGroups:
         if not self._sampling:
             raise ValueError("there is no step to finish")
         shape = (self.groups_per_step, self.n)
-        if rewards.shape != shape or tokens.shape != shape:
-            raise ValueError(f"rewards are {rewards.shape} and tokens {tokens.shape}, expected {shape}")
         allocator = self.allocator
-        low, high = allocator.settings.reward_range or (-np.inf, np.inf)
-        if not np.all(np.isnan(rewards) | (np.isfinite(rewards) & (low <= rewards) & (rewards <= high))):
-            raise ValueError(f"a reward must be a finite number from {low:g} to {high:g}, or NaN for no verdict")
-        if tokens.dtype.kind not in "iu" or np.any(tokens < 0):
-            raise ValueError("a number of tokens must be an integer of at least 0")
-        if entropies is None:
-            known: Sequence[float | None] = [None] * rewards.size
-        elif entropies.shape != shape or not np.all(np.isnan(rewards) | (np.isfinite(entropies) & (entropies >= 0))):
-            raise ValueError(f"entropies must be finite numbers of at least 0, of the shape {shape}")
-        else:
-            known = entropies.astype(np.float64).ravel().tolist()
+        check_arrays(shape, allocator.settings.reward_range, rewards, tokens, entropies=entropies)
+        known = [None] * rewards.size if entropies is None else entropies.astype(np.float64).ravel().tolist()
         won = allocator.settings.succeeded(rewards, successes).ravel().tolist()
         if entropies is None and allocator.settings.capabilities.needs_entropies:
             policy = allocator.settings.policy

@@ -26,9 +26,8 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.account import ByAcceptance, TokenAccount
+from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.explain import Explanation, explain
-from gvm_stream.allocator.learned.estimates import population_of
-from gvm_stream.allocator.learned.features import Features
 from gvm_stream.allocator.ledger import Ledger, Reception
 from gvm_stream.allocator.outcome_check import grad_sq_norm_problem, outcome_problem
 from gvm_stream.allocator.planner import Planner
@@ -115,7 +114,7 @@ class OnlineAllocator:
         Raise ValueError for an unknown prompt, for bad features, or unless the estimates are learned.
         Nothing has changed then.
         """
-        population = population_of(self.estimates)
+        population = self.estimates.population
         if unknown := [prompt for prompt in prompts if prompt not in self.prompts.position]:
             raise ValueError(f"prompt {unknown[0]!r} has features, but was not added")
         positions = np.array([self.prompts.position[prompt] for prompt in prompts], np.int64)

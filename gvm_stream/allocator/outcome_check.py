@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.types import Outcome, Scored, Unscorable
 
 NUMBERS = (float, int)
@@ -40,6 +43,29 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
     if outcome.newest_version is not None and outcome.newest_version < outcome.oldest_version:
         return f"newest version {outcome.newest_version} is older than the oldest, {outcome.oldest_version}"
     return ""
+
+
+def check_arrays(
+    shape: tuple[int, ...],
+    reward_range: tuple[float, float] | None,
+    rewards: Floats,
+    tokens: Ints,
+    **quantities: Floats | None,
+) -> None:
+    """Raise ValueError unless all arrays have this shape and usable values. A reward of NaN means no verdict. The
+    `quantities` that are given must be finite and at least 0 wherever there is a verdict."""
+    given = {name: values for name, values in quantities.items() if values is not None}
+    for name, array in (("rewards", rewards), ("tokens", tokens), *given.items()):
+        if array.shape != shape:
+            raise ValueError(f"{name} have the shape {array.shape}, expected {shape}: one for each rollout")
+    (low, high), unscored = reward_range or (-np.inf, np.inf), np.isnan(rewards)
+    if not np.all(unscored | (np.isfinite(rewards) & (low <= rewards) & (rewards <= high))):
+        raise ValueError(f"a reward must be a finite number from {low:g} to {high:g}, or NaN for no verdict")
+    if tokens.size and (tokens.dtype.kind not in "iu" or np.any(tokens < 0)):
+        raise ValueError("a number of tokens must be an integer of at least 0")
+    for name, values in given.items():
+        if not np.all(unscored | (np.isfinite(values) & (values >= 0))):
+            raise ValueError(f"{name} must have a finite number of at least 0 for every scored rollout")
 
 
 def grad_sq_norm_problem(grad_sq_norm: float) -> str:

@@ -13,8 +13,8 @@ import numpy as np
 from gvm_stream.allocator.apportionment import SLACK
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.learned.estimates import population_of
-from gvm_stream.allocator.learned.features import Encoded
+from gvm_stream.allocator.estimates.features import Encoded
+from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.policies.elimination import Elimination
@@ -22,7 +22,6 @@ from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import PolicyPick, PromptSelector, Selection, SelectionRequest
 from gvm_stream.allocator.selection.draw import WeightedDraw
 from gvm_stream.allocator.settings import Settings
-from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.stopping import StoppingRule
 
@@ -81,7 +80,7 @@ class Planner:
         return None if alike and not self.capabilities.changes_plan else "variance"
 
     def describe(self, prompts: Ints, features: Encoded) -> None:
-        population_of(self.estimates).describe(prompts, features)
+        self.estimates.population.describe(prompts, features)
         if self.capabilities.draws_prompts and features.logits is not None:
             self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 

@@ -14,11 +14,10 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator import budget as budgets
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
-from gvm_stream.allocator.learned.estimates import LearnedEstimates
+from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own
 from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Policy, PromptStats, make_policy
 from gvm_stream.allocator.selection.retirement import Retirement
-from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.rewards import SUCCESS_REWARD
 
@@ -198,12 +197,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return make_policy(self.policy, self.options)
 
     def make_estimates(self) -> Estimates:
-        if self.learns:
-            return LearnedEstimates(memory=self.memory_versions, prior=self.prior, max_tokens=self.max_tokens)
         return Estimates(
             memory=self.memory_versions,
             prior=self.prior,
             learn_prior=self.learn_prior,
             change_point=self.change_point,
             max_tokens=self.max_tokens,
+            learned=self.learns,
         )

@@ -9,7 +9,7 @@ def _folder(old: str, new: str, names: str) -> dict[str, str]:
 
 
 MOVED = {
-    **_folder("allocator.", "allocator.statistics", "confidence estimates gain posterior prior risk values"),
+    **_folder("allocator.", "allocator.statistics", "confidence gain posterior prior risk values"),
     "allocator.by_acceptance": "allocator.account",
     "allocator.learning": "allocator.closing",
     "allocator.roster": "allocator.prompts",
@@ -89,6 +89,13 @@ MOVED = {
     "allocator.selection.selector": "allocator.selection.draw",
     "allocator.prompt_sampler": "allocator.selection.prompt_sampler",
     "allocator.selection.steps": "allocator.selection.base",
+    "allocator.learned.population": "allocator.estimates.population",
+    "allocator.learned.regression": "allocator.estimates.regression",
+    "allocator.learned.design": "allocator.estimates.design",
+    "allocator.learned.features": "allocator.estimates.features",
+    "allocator.learned": "allocator.estimates",
+    "allocator.learned.estimates": "allocator.estimates.learned",
+    "allocator.statistics.estimates": "allocator.estimates.table",
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -96,6 +103,17 @@ RENAMED: dict[str, dict[str, str]] = {
     "allocator": {"View": "PromptStats", "Told": "TellResult", "Settled": "CommittedBatch", "Fate": "Disposition"},
     "allocator.batches": {"Settled": "CommittedBatch", "BatchAllocator.settle": "commit"},
     "allocator.closing": {"close_visit": "close_group"},
+    "allocator.estimates": {
+        "Estimates": "allocator.estimates.table.Estimates",
+        "SHRINK_COST": "allocator.estimates.table.SHRINK_COST",
+        "GLOBAL_MEMORY": "allocator.estimates.table.GLOBAL_MEMORY",
+        "MAX_LOG_ODDS": "allocator.estimates.forgetting.MAX_LOG_ODDS",
+        "SUCCESS_REWARD": "rewards.SUCCESS_REWARD",
+    },
+    "allocator.estimates.learned": {
+        "LearnedEstimates": "compat.removed.learned_estimates",
+        "population_of": "compat.removed.population_of",
+    },
     "allocator.explain": {"OpenVisit": "GroupProgress"},
     "allocator.ledger": {"Settlement": "Receipt", "Ledger.attempt_of": "compat.removed.attempt_of"},
     "allocator.online": {
@@ -116,8 +134,9 @@ RENAMED: dict[str, dict[str, str]] = {
     "allocator.selection.prompt_sampler": {"Turns": "WeightedPromptSampler"},
     "allocator.prompts": {"Roster": "Prompts"},
     "allocator.scheduler": {"Visits": "GroupScheduler"},
-    "allocator.statistics.estimates": {
+    "allocator.estimates.table": {
         "SUCCESS_REWARD": "rewards.SUCCESS_REWARD",
+        **{name: f"allocator.estimates.forgetting.{name}" for name in ("MIN_SURPRISE", "MAX_LOG_ODDS")},
         "Estimates.last_version": "compat.removed.last_version",
     },
     "allocator.statistics.grad_norm": {"EnergyModel": "GradNormModel", "Energy": "GradNormObservation"},

@@ -11,10 +11,11 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from gvm_stream.allocator.arrays import Ints
+    from gvm_stream.allocator.estimates.population import Population
+    from gvm_stream.allocator.estimates.table import Estimates
     from gvm_stream.allocator.ledger import Ledger
     from gvm_stream.allocator.planner import PlannedGroup, Planner
     from gvm_stream.allocator.prompts import Prompts
-    from gvm_stream.allocator.statistics.estimates import Estimates
     from gvm_stream.allocator.stopping import StoppingRule
     from gvm_stream.config import Config, LearnerSection
     from gvm_stream.estimators.base import Advantage
@@ -53,9 +54,19 @@ def attempt_of(ledger: Ledger, rollout_id: int) -> int | None:
 
 def last_version(estimates: Estimates, prompts: Ints) -> Ints:
     """Return the policy version of the latest visit [len(prompts)], or -1 if there was none."""
-    from gvm_stream.allocator.statistics.estimates import VERSION
+    from gvm_stream.allocator.estimates.table import VERSION
 
-    return estimates._columns(prompts, VERSION, 1)[0].astype("int64")
+    return estimates._table[prompts, VERSION].astype("int64")
+
+
+def learned_estimates(*, memory: tuple[float, float], prior: tuple[float, float], max_tokens: int | None) -> Estimates:
+    from gvm_stream.allocator.estimates.table import Estimates
+
+    return Estimates(memory=memory, prior=prior, learn_prior=False, change_point=0, max_tokens=max_tokens, learned=True)
+
+
+def population_of(estimates: Estimates) -> Population:
+    return estimates.population
 
 
 def plan_step(

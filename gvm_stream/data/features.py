@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.learned.features import MAX_MAGNITUDE, MAX_VECTOR_SIZE, Features
+from gvm_stream.allocator.estimates.features import MAX_MAGNITUDE, MAX_VECTOR_SIZE, Features
 from gvm_stream.config import DataSection
 from gvm_stream.data.columns import cell
 from gvm_stream.data.files import Row, read_json_rows

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.learned.design import DesignMatrix
-from gvm_stream.allocator.learned.features import Encoded, Features, encode
-from gvm_stream.allocator.learned.regression import Regression
+from gvm_stream.allocator.estimates.design import DesignMatrix
+from gvm_stream.allocator.estimates.features import Encoded, Features, encode
+from gvm_stream.allocator.estimates.regression import Regression
 
 MEMORY = 4096
 """Number of groups after which the weight of one has decayed to 1/e."""

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gvm_stream.allocator.arrays import Floats, Ints, pack, unpack, with_room
-from gvm_stream.allocator.learned.features import CHUNK, Encoded
+from gvm_stream.allocator.estimates.features import CHUNK, Encoded
 
 MAX_FEATURES = 24
 MAX_LABELS = 4096

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.statistics.confidence import interval
-from gvm_stream.allocator.statistics.estimates import Estimates
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.prior import OnlinePrior, log_marginal
 

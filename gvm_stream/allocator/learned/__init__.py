@@ -1,2 +1,0 @@
-"""Learned estimates of acceptance rate and cost: shared between prompts through their features, and discounted as the
-policy changes."""
