@@ -15,7 +15,6 @@ fixed set of prompts: a slow (long, hard) visit is waited for, never replaced by
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -25,19 +24,21 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.account import ByAcceptance, TokenAccount
+from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.estimates.features import Features
-from gvm_stream.allocator.explain import Explanation, explain
 from gvm_stream.allocator.ledger import Ledger, Reception
+from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
+from gvm_stream.allocator.monitoring.calibration import Calibration
+from gvm_stream.allocator.monitoring.census import Census
+from gvm_stream.allocator.monitoring.explain import Explanation
+from gvm_stream.allocator.monitoring.gain import Gain
+from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.outcome_check import grad_sq_norm_problem, outcome_problem
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
-from gvm_stream.allocator.selection.census import Census, count_states
 from gvm_stream.allocator.settings import Settings
-from gvm_stream.allocator.statistics.calibration import Calibration
-from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
 
 STATE_FORMAT = 4
@@ -69,8 +70,11 @@ class OnlineAllocator:
         self.planner = Planner(settings, self.estimates, seed, policy)
         self.ledger = Ledger()
         self.account = TokenAccount()
+        self.monitor = Monitor(self.planner, self.prompts)
         self.committed_steps = 0
-        self._scheduler = GroupScheduler(self.planner, self.prompts, self.ledger, self.account, self._replacement)
+        self._scheduler = GroupScheduler(
+            self.planner, self.prompts, self.ledger, self.account, self.monitor, self._replacement
+        )
         self._versions = deque([0], maxlen=settings.max_lag + 1)
         """Policy versions after each of the newest committed batches."""
         self._retry: list[tuple[int, int, WorkItem]] = []
@@ -289,22 +293,15 @@ class OnlineAllocator:
 
     def explain(self, prompt: PromptId) -> Explanation:
         """Return what is known of a prompt and why it gets its rollouts. Raise KeyError for an unknown prompt."""
-        return explain(prompt, self.planner, self.prompts, self._scheduler)
+        return self.monitor.explain(prompt, self._scheduler.visits.values(), self._scheduler.version)
 
     def census(self) -> Census:
         """Return how many prompts are active, solved and hopeless, and what selecting them has saved."""
-        prompts, selector = count_states(self.planner, len(self.prompts.ids), self._versions[-1]), self.planner.selector
-        return Census(
-            prompts=prompts,
-            skipped_tokens={state: round(selector.skipped_tokens[state]) for state in prompts},
-            calibration_error=self.calibration.error(),
-            variance=None if math.isnan(self.variance) else self.variance,
-            variance_target=self.variance_target,
-        )
+        return self.monitor.census(self._versions[-1])
 
     @property
     def calibration(self) -> Calibration:
-        return self._scheduler.calibration
+        return self.monitor.calibration
 
     @property
     def quarantined(self) -> list[PromptId]:
@@ -324,12 +321,12 @@ class OnlineAllocator:
     @property
     def gain(self) -> Gain:
         """What the policy has saved over uniform allocation so far, measured by the shadow-uniform visits."""
-        return (self._scheduler.signal if self.planner.gain_measure == "signal" else self._scheduler.gain).estimate()
+        return self.monitor.gain()
 
     @property
     def by_acceptance(self) -> ByAcceptance:
         """Rollouts, tokens and successes of visits, by the acceptance rate that was expected before them."""
-        return self._scheduler.by_acceptance
+        return self.monitor.by_acceptance
 
     @property
     def price(self) -> float:
@@ -341,12 +338,12 @@ class OnlineAllocator:
         """Variance of the mean gradient of the newest committed batch, in the unit of the squared norms. It is computed
         from the squared norms and coefficients of the rollouts. NaN before the first committed batch, and after
         `load_state_dict` until the next one."""
-        return self._scheduler.variance
+        return self.monitor.variance
 
     @property
     def variance_target(self) -> float | None:
         """What `variance` was planned to be; None unless the policy is `elimination`."""
-        return self._scheduler.variance_target
+        return self.monitor.variance_target
 
     # --- state ---
 
@@ -360,7 +357,7 @@ class OnlineAllocator:
             "planner": self.planner.state_dict(),
             "ledger": self.ledger.state_dict(),
             "account": self.account.state_dict(),
-            "visits": self._scheduler.state_dict(),
+            "visits": self._scheduler.state_dict() | self.monitor.state_dict(),
             "settled_steps": self.committed_steps,
             "versions": list(self._versions),
             "retry": msgspec.to_builtins(self._retry),
@@ -378,6 +375,7 @@ class OnlineAllocator:
         self.ledger.load_state_dict(state["ledger"])
         self.account.load_state_dict(state["account"])
         self._scheduler.load_state_dict(state["visits"])
+        self.monitor.load_state_dict(state["visits"])
         self.committed_steps = state["settled_steps"]
         self._versions = deque(state["versions"], maxlen=self.settings.max_lag + 1)
         self._retry = msgspec.convert(state["retry"], list[tuple[int, int, WorkItem]])

@@ -6,24 +6,20 @@ estimates. Once its batch is committed, its error and its cost go into the measu
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from typing import Any
 
 import msgspec
-import numpy as np
 
-from gvm_stream.allocator.account import ByAcceptance, TokenAccount
+from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.closing import close_group, learn
 from gvm_stream.allocator.ledger import Ledger
+from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.signal import SignalMeter
-from gvm_stream.allocator.statistics.calibration import Calibration
-from gvm_stream.allocator.statistics.gain import GainMeter
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
@@ -31,7 +27,6 @@ from gvm_stream.allocator.types import (
     Exit,
     Expired,
     Failed,
-    Member,
     Outcome,
     Scored,
     Unscorable,
@@ -60,12 +55,13 @@ class GroupScheduler:
         prompts: Prompts,
         ledger: Ledger,
         account: TokenAccount,
+        monitor: Monitor,
         replacement: Callable[[frozenset[int]], list[int]],
     ) -> None:
         """`replacement(exclude)` returns a prompt to visit in place of one without signal; [] if there is none."""
         self._settings, self._capabilities = planner.settings, planner.capabilities
         self._planner, self._prompts, self._ledger, self._account = planner, prompts, ledger, account
-        self._replacement = replacement
+        self._monitor, self._replacement = monitor, replacement
         self.version = 0
         """Policy version after the newest committed batch."""
         self.steps: dict[int, OpenBatch] = {}
@@ -80,13 +76,6 @@ class GroupScheduler:
         """Heap of (step, group) of the groups with rollouts to issue. The oldest step is the most urgent."""
         self._pending: dict[int, tuple[int, float | None]] = {}
         """Id of a scored rollout without a disposition -> (group, squared gradient norm if reported later)."""
-        self.gain = GainMeter()
-        self.signal = SignalMeter()
-        self.calibration = Calibration()
-        self.by_acceptance = ByAcceptance()
-        self.variance = math.nan
-        """Variance of the mean gradient of the newest committed batch, by its gradient norms and coefficients."""
-        self.variance_target: float | None = None
 
     # --- opening and launching ---
 
@@ -191,10 +180,6 @@ class GroupScheduler:
             # change the state.
             "launch": [list(entry) for entry in sorted({e for e in self._launch if self._wants_launch(e[1])})],
             "pending": [[rollout_id, *entry] for rollout_id, entry in self._pending.items()],
-            "gain": msgspec.to_builtins(self.gain),
-            "signal": msgspec.to_builtins(self.signal),
-            "calibration": msgspec.to_builtins(self.calibration),
-            "by_acceptance": msgspec.to_builtins(self.by_acceptance),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -206,10 +191,6 @@ class GroupScheduler:
         self._launch = [(step, number) for step, number in state["launch"]]
         self._pending = {rollout_id: (number, grad_sq_norm) for rollout_id, number, grad_sq_norm in state["pending"]}
         self._busy = Counter(group.prompt for group in self.visits.values())
-        self.gain = msgspec.convert(state["gain"], GainMeter)
-        self.signal = msgspec.convert(state.get("signal", {}), SignalMeter)
-        self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
-        self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)
 
     def redo(self) -> None:
         """Start every uncommitted batch again, with the same prompts and plans."""
@@ -354,41 +335,9 @@ class GroupScheduler:
         self._busy[group.prompt] -= 1
 
     def _measure(self, step: OpenBatch) -> None:
-        """Add the errors and costs of a batch's groups to the measured gain, and adjust the price to what they took."""
-        visits = rollouts = tokens = 0
-        variance = 0.0
-        for number in step.visits:
-            group = self.visits[number]
-            if group.state is GroupState.COMPLETE:
-                error = self._error(group, self._closed[number].members)
-                variance += error
-                if self._capabilities.curriculum:
-                    self.signal.observe(self._closed[number], group.chance, graded=self._settings.coefficient == "rloo")
-                self.gain.observe(group.shadow, error + group.spread, group.tokens + self._visit_cost(group))
-                self.by_acceptance.observe(self._closed[number], group.tokens)
-                if not group.assisted:
-                    self.calibration.observe(self._closed[number], group.first)
-            if group.rule is not None:
-                visits, rollouts, tokens = visits + 1, rollouts + len(group.rollout_ids), tokens + group.tokens
-        self.variance = variance / len(step.visits) ** 2 if step.visits else math.nan
-        self.variance_target = step.variance_target
-        if visits and self._capabilities.design == "sequential":
-            self._planner.spent(visits, rollouts, tokens)
-
-    def _visit_cost(self, group: OpenGroup) -> float:
-        """Return the cost of a group before its first rollout. It is 0 unless the policy chooses the number of prompts,
-        because it makes no difference otherwise."""
-        if not self._capabilities.sets_prompt_count:
-            return 0.0
-        return float(self._planner.estimates.visit_costs(np.array([group.prompt]))[0])
-
-    def _error(self, group: OpenGroup, members: tuple[Member, ...]) -> float:
-        error = 0.0
-        for member in members:
-            entry = group.entries[member.index]
-            assert isinstance(entry, Scored)
-            grad_sq_norm = entry.grad_sq_norm
-            if grad_sq_norm is None:
-                grad_sq_norm = self._pending[member.rollout_id][1]
-            error += member.coefficient**2 * (member.tokens if grad_sq_norm is None else grad_sq_norm)
-        return group.weight**2 * error / (self._planner.estimates.rewards.unit or 1)
+        """Give a batch to the monitor, and adjust the price to what its groups under stopping rules took."""
+        groups = [self.visits[number] for number in step.visits]
+        complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
+        self._monitor.observe_batch(step, complete, lambda rollout_id: self._pending[rollout_id][1])
+        if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
+            self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))

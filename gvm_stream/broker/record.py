@@ -13,7 +13,7 @@ import msgspec
 import zmq
 
 from gvm_stream.allocator.account import TokenAccount
-from gvm_stream.allocator.selection.census import Census
+from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.evaluation import EvalRound

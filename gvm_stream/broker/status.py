@@ -9,9 +9,9 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
+from gvm_stream.allocator.monitoring.census import Census, counted
+from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.online import OnlineAllocator
-from gvm_stream.allocator.selection.census import Census, counted
-from gvm_stream.allocator.statistics.gain import Gain
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.record import build_report, environment
 from gvm_stream.metrics import Metrics

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.monitoring.census import states_of
 from gvm_stream.allocator.policies.elimination import STATES
-from gvm_stream.allocator.selection.census import states_of
 from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.resuming import SPOOL, read_config
 from gvm_stream.broker.run_state import recover

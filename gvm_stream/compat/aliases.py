@@ -9,8 +9,9 @@ def _folder(old: str, new: str, names: str) -> dict[str, str]:
 
 
 MOVED = {
-    **_folder("allocator.", "allocator.statistics", "confidence gain posterior prior risk values"),
-    "allocator.by_acceptance": "allocator.account",
+    **_folder("allocator.", "allocator.statistics", "confidence posterior prior risk values"),
+    "allocator.by_acceptance": "allocator.monitoring.by_acceptance",
+    "allocator.gain": "allocator.monitoring.gain",
     "allocator.learning": "allocator.closing",
     "allocator.roster": "allocator.prompts",
     **_folder("allocator.", "broker", "broker dispatcher evaluation joining journal main payload_files peers record"),
@@ -96,11 +97,21 @@ MOVED = {
     "allocator.learned": "allocator.estimates",
     "allocator.learned.estimates": "allocator.estimates.learned",
     "allocator.statistics.estimates": "allocator.estimates.table",
+    "allocator.statistics.gain": "allocator.monitoring.gain",
+    "allocator.statistics.calibration": "allocator.monitoring.calibration",
+    "allocator.selection.signal": "allocator.monitoring.signal",
+    "allocator.selection.census": "allocator.monitoring.census",
+    "allocator.explain": "allocator.monitoring.explain",
 }
 """Old path -> new path, both within gvm_stream."""
 
 RENAMED: dict[str, dict[str, str]] = {
     "allocator": {"View": "PromptStats", "Told": "TellResult", "Settled": "CommittedBatch", "Fate": "Disposition"},
+    "allocator.account": {
+        "BINS": "allocator.monitoring.by_acceptance.BINS",
+        "Bin": "allocator.monitoring.by_acceptance.Bin",
+        "ByAcceptance": "allocator.monitoring.by_acceptance.ByAcceptance",
+    },
     "allocator.batches": {"Settled": "CommittedBatch", "BatchAllocator.settle": "commit"},
     "allocator.closing": {"close_visit": "close_group"},
     "allocator.estimates": {
@@ -114,7 +125,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "LearnedEstimates": "compat.removed.learned_estimates",
         "population_of": "compat.removed.population_of",
     },
-    "allocator.explain": {"OpenVisit": "GroupProgress"},
+    "allocator.monitoring.explain": {"OpenVisit": "GroupProgress"},
     "allocator.ledger": {"Settlement": "Receipt", "Ledger.attempt_of": "compat.removed.attempt_of"},
     "allocator.online": {
         "SAMPLE": "allocator.selection.base.SAMPLE",

@@ -12,7 +12,7 @@ from typing import Literal
 
 import msgspec
 
-from gvm_stream.allocator.selection.census import Census
+from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.types import Cancelled, Failed, HasRolloutId, Scored, Unscorable
 from gvm_stream.rewards import is_success
 

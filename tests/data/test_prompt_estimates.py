@@ -13,7 +13,7 @@ from rich.console import Console
 
 from examples.arithmetic.model import build_tokenizer
 from gvm_stream import cli
-from gvm_stream.allocator.selection.census import Census
+from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.broker.sqlite_spool import SqliteSpool

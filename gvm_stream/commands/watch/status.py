@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from gvm_stream.allocator.selection.census import Census
+from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.commands import terminal
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError, plain

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.open_group import GroupState
+from gvm_stream.allocator.open_group import GroupState, OpenGroup
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.scheduler import GroupScheduler
 from gvm_stream.allocator.statistics.confidence import interval
 from gvm_stream.allocator.types import PromptId
 
@@ -52,10 +53,12 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     open_visits: tuple[GroupProgress, ...]
 
 
-def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: GroupScheduler) -> Explanation:
+def explain(
+    prompt: PromptId, planner: Planner, prompts: Prompts, groups: Iterable[OpenGroup], version: int
+) -> Explanation:
     """Return the `Explanation` of a prompt. Raise KeyError for an unknown prompt."""
     position = prompts.position[prompt]
-    view = planner.view(np.array([position]), visits.version)
+    view = planner.view(np.array([position]), version)
     status = (
         "quarantined" if position in prompts.quarantined else "retired" if position in prompts.retired else "active"
     )
@@ -76,7 +79,7 @@ def explain(prompt: PromptId, planner: Planner, prompts: Prompts, visits: GroupS
             GroupProgress(
                 step=group.step, rollouts=group.target, ended=group.ended, shadow=group.shadow, closed=group.over
             )
-            for group in visits.visits.values()
+            for group in groups
             if group.prompt == position and group.state is not GroupState.COMMITTED
         ),
     )

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from gvm_stream.allocator.statistics.gain import MIN_VISITS, Gain, GainMeter
+from gvm_stream.allocator.monitoring.gain import MIN_VISITS, Gain, GainMeter
 from tests.support.allocator_host import allocator, run_steps, scored, tell_all, train
 
 
@@ -76,7 +76,7 @@ def test_a_batch_is_measured_by_coefficients_energies_and_all_its_tokens() -> No
         sum(m.coefficient**2 * (7.0 if m.index == 0 else energies.get(m.work, 5.0)) for m in group.members)
         for group in groups
     ]
-    arm = a._scheduler.gain.allocated
+    arm = a.monitor.gain_meter.allocated
     assert (arm.visits, arm.t) == (2, 30)
     assert arm.x == pytest.approx(sum(error))
 
@@ -92,7 +92,7 @@ def test_what_a_place_in_the_batch_took_counts_with_the_prompts_that_were_left_o
 
     run_steps(a, 1, lambda item: scored(third_prompt_has_signal(item.prompt, item.index)))
     assert len(last) == 3
-    assert a._scheduler.gain.allocated.t == 90
+    assert a.monitor.gain_meter.allocated.t == 90
 
 
 def test_a_dropped_visit_is_not_measured() -> None:

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from gvm_stream.allocator import Log
-from gvm_stream.allocator.explain import GroupProgress
+from gvm_stream.allocator.monitoring.explain import GroupProgress
 from tests.support.allocator_host import allocator, run_steps, scored, sequential, tell, tell_all, train
 
 

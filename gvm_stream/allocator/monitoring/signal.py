@@ -18,7 +18,7 @@ import math
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.statistics.gain import MIN_VISITS, Z95, Gain
+from gvm_stream.allocator.monitoring.gain import MIN_VISITS, Z95, Gain
 from gvm_stream.allocator.types import ClosedGroup
 
 

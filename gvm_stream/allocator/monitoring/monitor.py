@@ -1,0 +1,101 @@
+"""`Monitor` holds all meters of an allocator, and feeds them with every committed batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
+from gvm_stream.allocator.monitoring.calibration import Calibration
+from gvm_stream.allocator.monitoring.census import Census, count_states
+from gvm_stream.allocator.monitoring.explain import Explanation, explain
+from gvm_stream.allocator.monitoring.gain import Gain, GainMeter
+from gvm_stream.allocator.monitoring.signal import SignalMeter
+from gvm_stream.allocator.open_group import OpenBatch, OpenGroup
+from gvm_stream.allocator.planner import Planner
+from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.types import ClosedGroup, PromptId, Scored
+
+LateNorm = Callable[[int], float | None]
+"""Maps a rollout id to the squared gradient norm that was reported after its verdict, if any."""
+
+
+class Monitor:
+    def __init__(self, planner: Planner, prompts: Prompts) -> None:
+        self._planner, self._prompts = planner, prompts
+        self.gain_meter = GainMeter()
+        self.signal_meter = SignalMeter()
+        self.calibration = Calibration()
+        self.by_acceptance = ByAcceptance()
+        self.variance = math.nan
+        """Variance of the mean gradient of the newest committed batch, by its gradient norms and coefficients."""
+        self.variance_target: float | None = None
+
+    def observe_batch(
+        self, batch: OpenBatch, complete: Iterable[tuple[OpenGroup, ClosedGroup]], late_norm: LateNorm
+    ) -> None:
+        """Measure a committed batch. `complete` has those of its groups that were not dropped."""
+        planner, variance = self._planner, 0.0
+        for group, closed in complete:
+            error = self._error(group, closed, late_norm)
+            variance += error
+            if planner.capabilities.curriculum:
+                self.signal_meter.observe(closed, group.chance, graded=planner.settings.coefficient == "rloo")
+            self.gain_meter.observe(group.shadow, error + group.spread, group.tokens + self._group_cost(group))
+            self.by_acceptance.observe(closed, group.tokens)
+            if not group.assisted:
+                self.calibration.observe(closed, group.first)
+        self.variance = variance / len(batch.visits) ** 2 if batch.visits else math.nan
+        self.variance_target = batch.variance_target
+
+    def gain(self) -> Gain:
+        return (self.signal_meter if self._planner.gain_measure == "signal" else self.gain_meter).estimate()
+
+    def census(self, version: int) -> Census:
+        return Census(
+            prompts=count_states(self._planner, len(self._prompts.ids), version),
+            skipped_tokens={state: round(tokens) for state, tokens in self._planner.selector.skipped_tokens.items()},
+            calibration_error=self.calibration.error(),
+            variance=None if math.isnan(self.variance) else self.variance,
+            variance_target=self.variance_target,
+        )
+
+    def explain(self, prompt: PromptId, groups: Iterable[OpenGroup], version: int) -> Explanation:
+        return explain(prompt, self._planner, self._prompts, groups, version)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "gain": msgspec.to_builtins(self.gain_meter),
+            "signal": msgspec.to_builtins(self.signal_meter),
+            "calibration": msgspec.to_builtins(self.calibration),
+            "by_acceptance": msgspec.to_builtins(self.by_acceptance),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.gain_meter = msgspec.convert(state["gain"], GainMeter)
+        self.signal_meter = msgspec.convert(state.get("signal", {}), SignalMeter)
+        self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
+        self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)
+
+    def _group_cost(self, group: OpenGroup) -> float:
+        """Return the cost of a group before its first rollout. It is 0 unless the policy chooses the number of prompts,
+        because it makes no difference otherwise."""
+        if not self._planner.capabilities.sets_prompt_count:
+            return 0.0
+        return float(self._planner.estimates.visit_costs(np.array([group.prompt]))[0])
+
+    def _error(self, group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> float:
+        """Return the group's term of the gradient variance. Tokens stand in for squared norms that are not known."""
+        error = 0.0
+        for member in closed.members:
+            entry = group.entries[member.index]
+            assert isinstance(entry, Scored)
+            grad_sq_norm = entry.grad_sq_norm
+            if grad_sq_norm is None:
+                grad_sq_norm = late_norm(member.rollout_id)
+            error += member.coefficient**2 * (member.tokens if grad_sq_norm is None else grad_sq_norm)
+        return group.weight**2 * error / (self._planner.estimates.rewards.unit or 1)
