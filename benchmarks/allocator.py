@@ -55,7 +55,7 @@ def outcomes(version: list[int]) -> Iterator[Scored]:
     energies = rng.lognormal(3, 0.5, 4096).tolist()
     while True:
         for reward, length, energy in zip(rewards, tokens, energies, strict=True):
-            yield Scored(reward=reward, tokens=length, seconds=1.0, oldest_version=version[0], energy=energy)
+            yield Scored(reward=reward, tokens=length, seconds=1.0, oldest_version=version[0], grad_sq_norm=energy)
 
 
 def pairs_per_second(a: OnlineAllocator, pairs: int) -> float:
@@ -65,13 +65,13 @@ def pairs_per_second(a: OnlineAllocator, pairs: int) -> float:
     started = 0.0
     while done < pairs or not started:
         for item in a.ask(SLOTS, version[0]):
-            a.tell(item.work, item.attempt, next(stream))
+            a.tell(item.rollout_id, item.attempt, next(stream))
             done += 1
         groups = a.batch(a.committed_steps)
         if groups is not None:
             version[0] += 1
-            fates = {Disposition.TRAINED: [member.work for group in groups for member in group.members]}
-            a.commit(a.committed_steps, version[0], fates)
+            dispositions = {Disposition.TRAINED: [member.rollout_id for group in groups for member in group.members]}
+            a.commit(a.committed_steps, version[0], dispositions)
             if not started:  # the first batch warms up
                 started, done = time.process_time(), 0
     return done / (time.process_time() - started)
@@ -86,7 +86,7 @@ def pairs_per_second_at_once(a: OnlineAllocator, pairs: int, rollouts: float) ->
     done = 0
     while done < pairs:
         for item in items:
-            a.tell(item.work, item.attempt, next(stream))
+            a.tell(item.rollout_id, item.attempt, next(stream))
         done += len(items)
         items = a.ask(SLOTS, 0)
     return 1 / ((planned - started) / rollouts + (time.process_time() - planned) / done)

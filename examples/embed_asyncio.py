@@ -36,7 +36,7 @@ class Host:
             while self.allocator.committed_steps < STEPS:
                 self.more_to_launch.clear()
                 for item in self.allocator.ask(SLOTS - len(self.running), self.policy.version):
-                    task = self.running[item.work, item.attempt] = rollouts.create_task(self.roll(item))
+                    task = self.running[item.rollout_id, item.attempt] = rollouts.create_task(self.roll(item))
                     # A callback: a task that is cancelled before it has begun runs nothing of its own.
                     task.add_done_callback(partial(self.ended, item))
                 await self.more_to_launch.wait()
@@ -46,15 +46,15 @@ class Host:
             response = self.policy.sample(item)
         except EngineError as error:
             return Failed(reason=str(error))
-        while self.generated[item.work] < response.tokens:
+        while self.generated[item.rollout_id] < response.tokens:
             await asyncio.sleep(0)  # stands for a step of the engine
-            self.generated[item.work] += 1
+            self.generated[item.rollout_id] += 1
         return self.policy.verify(item, response)
 
     def ended(self, item: WorkItem, task: asyncio.Task[Outcome]) -> None:
-        del self.running[item.work, item.attempt]
-        cancelled = Cancelled(reason="its visit is over", tokens=self.generated.pop(item.work, 0))
-        told = self.allocator.tell(item.work, item.attempt, cancelled if task.cancelled() else task.result())
+        del self.running[item.rollout_id, item.attempt]
+        cancelled = Cancelled(reason="its visit is over", tokens=self.generated.pop(item.rollout_id, 0))
+        told = self.allocator.tell(item.rollout_id, item.attempt, cancelled if task.cancelled() else task.result())
         self.policy.forget(item, told)
         for key in told.cancel:
             self.running[key].cancel()

@@ -41,7 +41,7 @@ class Host:
         tokens = 0
         outcome: Outcome
         with trio.CancelScope() as scope:
-            self.running[item.work, item.attempt] = scope
+            self.running[item.rollout_id, item.attempt] = scope
             try:
                 response = self.policy.sample(item)
                 while tokens < response.tokens:
@@ -52,8 +52,8 @@ class Host:
                 outcome = Failed(reason=str(error))
         if scope.cancelled_caught:
             outcome = Cancelled(reason="its visit is over", tokens=tokens)
-        del self.running[item.work, item.attempt]
-        told = self.allocator.tell(item.work, item.attempt, outcome)
+        del self.running[item.rollout_id, item.attempt]
+        told = self.allocator.tell(item.rollout_id, item.attempt, outcome)
         self.policy.forget(item, told)
         for key in told.cancel:
             self.running[key].cancel()

@@ -40,7 +40,7 @@ class TinyPolicy:
         """Maps work items to the answers of their responses, while they may still be trained on."""
 
     def sample(self, item: WorkItem) -> Response:
-        rng = np.random.default_rng((item.work, item.attempt))
+        rng = np.random.default_rng((item.rollout_id, item.attempt))
         if rng.random() < 0.02:
             raise EngineError("out of memory")
         answer = int(rng.choice(10, p=self._probabilities(item.prompt)))
@@ -48,34 +48,36 @@ class TinyPolicy:
         return Response(answer, int(rng.geometric(0.05)), self.version, energy)
 
     def verify(self, item: WorkItem, response: Response) -> Scored:
-        self.answers[item.work] = response.answer
+        self.answers[item.rollout_id] = response.answer
         return Scored(
             reward=float(response.answer == self.right[item.prompt]),
             tokens=response.tokens,
             seconds=0.0,
             oldest_version=response.version,
-            energy=response.energy,
+            grad_sq_norm=response.energy,
         )
 
     def forget(self, item: WorkItem, told: TellResult) -> None:
         """Remove the answers that will not be trained on."""
         unused = {work for group in told.closed for work in group.unused}
-        for work in unused if told.kept else unused | {item.work}:
+        for work in unused if told.kept else unused | {item.rollout_id}:
             self.answers.pop(work, None)
 
     def train(self, groups: tuple[ClosedGroup, ...]) -> dict[Disposition, list[int]]:
         """Make one step along the mean gradient of the groups, and return what became of each rollout. A learner whose
         rollouts are sampled far ahead would also correct for their age."""
         gradient = np.zeros_like(self.weights)
-        fates: dict[Disposition, list[int]] = {Disposition.TRAINED: [], Disposition.ZERO_SIGNAL: []}
+        dispositions: dict[Disposition, list[int]] = {Disposition.TRAINED: [], Disposition.ZERO_SIGNAL: []}
         for group in groups:
             for member in group.members:
-                score = self._score(group.prompt, self.answers.pop(member.work))
+                score = self._score(group.prompt, self.answers.pop(member.rollout_id))
                 gradient += group.weight * member.coefficient * score
-                fates[Disposition.TRAINED if member.coefficient else Disposition.ZERO_SIGNAL].append(member.work)
+                dispositions[Disposition.TRAINED if member.coefficient else Disposition.ZERO_SIGNAL].append(
+                    member.rollout_id
+                )
         self.weights += LEARNING_RATE * gradient / max(len(groups), 1)
         self.version += 1
-        return fates
+        return dispositions
 
     def mean_reward(self) -> float:
         return float(np.mean([self._probabilities(prompt)[right] for prompt, right in self.right.items()]))
@@ -91,8 +93,8 @@ class TinyPolicy:
 
 def report(allocator: OnlineAllocator, before: float, after: float) -> None:
     gain = allocator.gain
-    fates = ", ".join(f"{count} {fate.value}" for fate, count in allocator.account.rollouts.items() if count)
+    dispositions = ", ".join(f"{count} {fate.value}" for fate, count in allocator.account.rollouts.items() if count)
     print(f"mean reward: {before:.3f} before, {after:.3f} after {allocator.committed_steps} steps")
-    print(f"rollouts: {fates}")
+    print(f"rollouts: {dispositions}")
     print(f"gain over uniform: {gain.gain:.2f}, 95 % interval {gain.low:.2f} to {gain.high:.2f}")
     print(allocator.explain("prompt-0"))

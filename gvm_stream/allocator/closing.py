@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 import numpy as np
+from msgspec import structs
 
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import FIXED, accepted, class_conditional, down_sample
@@ -14,6 +15,9 @@ from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.allocator.types import ClosedGroup, Exit, Member, PromptId, Scored
+
+_BLANK = Member(work=0, index=0, reward=0.0, tokens=0, oldest_version=0, coefficient=0.0)
+"""Template of members: `replace` is faster than the constructor, which translates keywords."""
 
 
 def close_group(
@@ -28,7 +32,8 @@ def close_group(
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
     coefficients = _coefficients(group, np.array(rewards, float), np.array(won), planner) if scored else []
     members = [
-        Member(
+        structs.replace(
+            _BLANK,
             work=rollout_id,
             index=index,
             reward=reward,
@@ -102,7 +107,7 @@ def learn(group: OpenGroup, planner: Planner, prompts: Prompts, version: int) ->
         completed=len(known),
         version=max([outcome.oldest_version for outcome in known]),
         entropies=[outcome.entropy for outcome in known if outcome.entropy is not None],
-        grad_sq_norms=[(o.accepted, o.tokens, o.energy) for o in known if o.energy is not None],
+        grad_sq_norms=[(o.accepted, o.tokens, o.grad_sq_norm) for o in known if o.grad_sq_norm is not None],
     )
     may_retire = judged and prompts.retirement.alpha and group.prompt not in prompts.retired
     if may_retire and prompts.retirement.is_due(*estimates.evidence(group.prompt)):

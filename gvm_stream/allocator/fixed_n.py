@@ -162,7 +162,7 @@ class FixedGroups:
         """Continue from a saved state, given the same settings, prompts and seed. `step` begins with the oldest step
         that was not finished. Raise ValueError if the state does not fit."""
         self.allocator.load_state_dict(state)
-        self.allocator.redo_unsettled()
+        self.allocator.redo_uncommitted()
         self._sampling.clear()
 
 

@@ -14,6 +14,7 @@ from itertools import count
 from typing import Any, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Expired, Outcome, PromptId, Struct, WorkItem
 
@@ -23,6 +24,8 @@ MAX_EXPIRED = 100_000
 
 NAMES: dict[type[Outcome], str] = {kind: kind.__struct_config__.tag for kind in get_args(Outcome)}
 """Names of the terminal states in a saved state."""
+_BLANK = WorkItem(work=0, attempt=0, group=0, prompt="", index=0, step=0, min_version=0, reason="")
+"""Template of work items: `replace` is faster than the constructor, which translates keywords."""
 
 
 class Reception(StrEnum):
@@ -69,9 +72,9 @@ class Ledger:
         """Issue rollouts of one group. `reasons` has the reason of each index."""
         items = []
         for rollout_id, index in zip(count(self._next, self._stride), indices):
-            item = self._running[rollout_id] = WorkItem(
+            item = self._running[rollout_id] = replace(
+                _BLANK,
                 work=rollout_id,
-                attempt=0,
                 group=group,
                 prompt=prompt,
                 index=index,
@@ -89,7 +92,7 @@ class Ledger:
         if item.rollout_id in self._running:
             running = self._running[item.rollout_id].attempt
             raise ValueError(f"rollout {item.rollout_id} is still running as attempt {running}")
-        again = msgspec.structs.replace(item, attempt=item.attempt + 1, reason=f"attempt {item.attempt + 2}")
+        again = replace(item, attempt=item.attempt + 1, reason=f"attempt {item.attempt + 2}")
         self._running[again.rollout_id] = again
         self.issued += 1
         return again

@@ -86,12 +86,12 @@ class OnlineAllocator:
     def add(
         self,
         prompts: Iterable[PromptId],
-        visit_costs: Iterable[float] | None = None,
+        group_costs: Iterable[float] | None = None,
         *,
         frequency: float = 1.0,
         stratum: str = "",
     ) -> None:
-        """Add prompts, which take part from the next epoch on. `visit_costs` says what a visit to each prompt costs
+        """Add prompts, which take part from the next epoch on. `group_costs` says what a visit to each prompt costs
         before its first rollout, in generated tokens, for policies that choose how many prompts share a step. Prompts
         with `frequency` 2 are visited twice as often as those with 1. `elimination` moves visits only between prompts
         of the same frequency and `stratum`, so each such set keeps its share.
@@ -102,15 +102,15 @@ class OnlineAllocator:
         """
         if frequency != 1 and self.planner.capabilities.picks_prompts:
             raise ValueError(f"frequency = {frequency:g}: policy {self.settings.policy!r} chooses the prompts itself")
-        if visit_costs is None:
+        if group_costs is None:
             self.prompts.add(prompts, frequency, stratum)
             return
-        prompts, costs = list(prompts), np.array(list(visit_costs), np.float64)
+        prompts, costs = list(prompts), np.array(list(group_costs), np.float64)
         if costs.shape != (len(prompts),) or not np.all(np.isfinite(costs) & (costs >= 0)):
-            raise ValueError(f"visit_costs must be {len(prompts)} finite numbers of at least 0, one for each prompt")
+            raise ValueError(f"group_costs must be {len(prompts)} finite numbers of at least 0, one for each prompt")
         first = len(self.prompts.ids)
         self.prompts.add(prompts, frequency, stratum)
-        self.estimates.set_visit_costs(first, costs)
+        self.estimates.set_group_costs(first, costs)
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
         """Give features of prompts that were added, so that each gets its prior from prompts like it.
@@ -160,7 +160,7 @@ class OnlineAllocator:
                 if self._scheduler.is_open(item.group):
                     items.append(self.ledger.reissue(item))
             elif group := self._scheduler.next_to_launch():
-                min_version = self._scheduler.steps[group.step].min_version
+                min_version = self._scheduler.batches[group.step].min_version
                 if min_version > version:
                     break
                 # The rollouts of a prompt are issued together, so that samplers can share the work on the prompt.
@@ -182,15 +182,15 @@ class OnlineAllocator:
         if self._retry and self._retry[0][-1].min_version <= version:
             return True
         if group := self._scheduler.next_to_launch():
-            return self._scheduler.steps[group.step].min_version <= version
+            return self._scheduler.batches[group.step].min_version <= version
         return self._next_step() is not None
 
     def assist(self, group: int) -> None:
         """Note that the rollouts of an open visit are given a part of the answer, so that its successes and failures do
         not count in the estimate of the prompt. Raise KeyError for a group that is not known (any more)."""
-        self._scheduler.visits[group].assisted = True
+        self._scheduler.groups[group].assisted = True
 
-    def tell(self, work: int, attempt: int, outcome: Outcome) -> TellResult:
+    def tell(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
         """Take the outcome of an attempt. Outcomes may come in any order, twice, or late; those that do not count are
         recorded in the ledger and otherwise ignored.
 
@@ -199,12 +199,12 @@ class OnlineAllocator:
         types than Python's (numpy's would only be refused when the state is saved). Nothing has changed then.
         """
         if problem := outcome_problem(outcome, self.settings.reward_range):
-            raise ValueError(f"rollout {work}: {problem}")
-        return self.take(work, attempt, outcome)
+            raise ValueError(f"rollout {rollout_id}: {problem}")
+        return self._take(rollout_id, attempt, outcome)
 
-    def take(self, work: int, attempt: int, outcome: Outcome) -> TellResult:
+    def take(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
         """Do the same as `tell`, for an outcome that `outcome_check.outcome_problem` has found good already."""
-        receipt = self.ledger.finish(work, attempt, outcome)
+        receipt = self.ledger.finish(rollout_id, attempt, outcome)
         reception, item = receipt.reception, receipt.item
         if item is None:
             self.account.extend(Disposition.FAILED, receipt.tokens)
@@ -218,6 +218,8 @@ class OnlineAllocator:
             return TellResult(reception)
         kept, closed = self._scheduler.record(item, outcome)
         return TellResult(reception, kept, closed)
+
+    _take = take  # without the wrapper that accepts the released keyword
 
     def _may_retry(self, item: WorkItem) -> bool:
         return item.attempt + 1 < self.settings.max_attempts and self._scheduler.is_open(item.group)
@@ -254,7 +256,7 @@ class OnlineAllocator:
 
     def prompts_in(self, step: int) -> int:
         """Return how many prompts share a batch. Raise KeyError unless it is planned and not committed."""
-        return len(self._scheduler.steps[step].visits)
+        return len(self._scheduler.batches[step].groups)
 
     def commit(self, step: int, version: int, dispositions: Mapping[Disposition, Iterable[int]]) -> None:
         """Record that the learner has finished batch `step` and that its policy is `version`. `dispositions` names
@@ -265,7 +267,7 @@ class OnlineAllocator:
         """
         groups = self.batch(step)
         if step != self.committed_steps or groups is None:
-            raise ValueError(f"batch {step} cannot be settled: the next complete one would be {self.committed_steps}")
+            raise ValueError(f"batch {step} cannot be committed: the next complete one would be {self.committed_steps}")
         if version < self._versions[-1]:
             raise ValueError(f"policy version {version} is older than {self._versions[-1]}")
         if Disposition.PENDING in dispositions:
@@ -293,7 +295,7 @@ class OnlineAllocator:
 
     def explain(self, prompt: PromptId) -> Explanation:
         """Return what is known of a prompt and why it gets its rollouts. Raise KeyError for an unknown prompt."""
-        return self.monitor.explain(prompt, self._scheduler.visits.values(), self._scheduler.version)
+        return self.monitor.explain(prompt, self._scheduler.groups.values(), self._scheduler.version)
 
     def census(self) -> Census:
         """Return how many prompts are active, solved and hopeless, and what selecting them has saved."""
@@ -381,7 +383,7 @@ class OnlineAllocator:
         self._retry = msgspec.convert(state["retry"], list[tuple[int, int, WorkItem]])
         self._ended = state["ended"]
 
-    def redo_unsettled(self) -> None:
+    def redo_uncommitted(self) -> None:
         """Make all rollouts of the uncommitted batches again. Call this after `load_state_dict` if running and scored
         rollouts were lost. The batches keep their prompts and plans."""
         for item in self.ledger.running():
@@ -396,7 +398,7 @@ class OnlineAllocator:
 
     def _next_step(self) -> int | None:
         """Return the number of the batch to plan next, or None if no further batch may be planned."""
-        settings, step = self.settings, self.committed_steps + len(self._scheduler.steps)
+        settings, step = self.settings, self.committed_steps + len(self._scheduler.batches)
         if step > self.committed_steps + settings.max_lag or (settings.steps is not None and step >= settings.steps):
             return None
         return step
@@ -411,7 +413,7 @@ class OnlineAllocator:
             return False
         # The oldest policy that may sample is that after step - max_lag batches, or the first one.
         behind = min(self.committed_steps - (step - settings.max_lag), len(self._versions) - 1)
-        self._scheduler.open_step(step, self._versions[-1 - behind], planned)
+        self._scheduler.open_batch(step, self._versions[-1 - behind], planned)
         return True
 
     def _replacement(self, exclude: frozenset[int]) -> list[int]:

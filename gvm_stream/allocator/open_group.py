@@ -232,7 +232,7 @@ class OpenBatch(msgspec.Struct):
     number: int
     min_version: int
     """Oldest policy version that may sample the batch."""
-    visits: list[int] = []
+    groups: list[int] = msgspec.field(default_factory=list, name="visits")
     open: int = 0
     """Number of groups that have not ended."""
     piloting: int = 0

@@ -152,16 +152,16 @@ class Planner:
         assert rollouts is not None, "two_stage says that the policy has one"
         return [int(n) for n in rollouts]
 
-    def spent(self, visits: int, rollouts: int, tokens: int) -> None:
+    def spent(self, groups: int, rollouts: int, tokens: int) -> None:
         """Sequential design: adjust the price to the budget, given what the groups of a step under rules took. Nothing
         is adjusted if the policy chooses the number of prompts, which then follows the budget."""
         if self.capabilities.sets_prompt_count:
             return
         match self.settings.budget:
             case Rollouts(rollouts=per_prompt):
-                ratio = rollouts / (per_prompt * visits)
+                ratio = rollouts / (per_prompt * groups)
             case Tokens(tokens=per_prompt):
-                ratio = tokens / (per_prompt * visits)
+                ratio = tokens / (per_prompt * groups)
             case _:
                 return
         low, high = PRICE_FACTOR_RANGE
@@ -177,19 +177,19 @@ class Planner:
         return PromptStats(
             prompts=prompts,
             posterior=posterior,
-            energy_success=success,
-            energy_failure=failure,
+            grad_sq_norm_success=success,
+            grad_sq_norm_failure=failure,
             cost=cost,
             weight=weights(s.objective, posterior.mean(), s.coefficient)
             * self.policy.unwrapped().objective_factors(posterior),
-            visits=e.visits(prompts),
+            groups=e.groups(prompts),
             version=version,
             coefficient=s.coefficient,
-            least=s.min_rollouts,
-            most=s.max_rollouts,
+            min_rollouts=s.min_rollouts,
+            max_rollouts=s.max_rollouts,
             price_factor=self.price_factor,
             rng=rng or self._rng(0, 3),
-            visit_cost=e.visit_costs(prompts),
+            group_cost=e.group_costs(prompts),
             entropy=e.entropies(prompts),
             step=step,
             steps=self.steps,

@@ -64,9 +64,9 @@ class GroupScheduler:
         self._monitor, self._replacement = monitor, replacement
         self.version = 0
         """Policy version after the newest committed batch."""
-        self.steps: dict[int, OpenBatch] = {}
+        self.batches: dict[int, OpenBatch] = {}
         """Batches that are not committed, by number."""
-        self.visits: dict[int, OpenGroup] = {}
+        self.groups: dict[int, OpenGroup] = {}
         """Groups that are not committed or have rollouts running, by number."""
         self._closed: dict[int, ClosedGroup] = {}
         self._next_group = 0
@@ -79,24 +79,24 @@ class GroupScheduler:
 
     # --- opening and launching ---
 
-    def open_step(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
-        step = self.steps[number] = OpenBatch(number=number, min_version=min_version)
-        step.variance_target = self._planner.variance_target
+    def open_batch(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
+        batch = self.batches[number] = OpenBatch(number=number, min_version=min_version)
+        batch.variance_target = self._planner.variance_target
         for p in planned:
             if p.rollouts:
-                self._open(step, p)
+                self._open(batch, p)
 
     def next_to_launch(self) -> OpenGroup | None:
         """Return the group whose rollouts are issued next, or None if there is nothing to issue."""
         while self._launch:
             number = self._launch[0][1]
             if self._wants_launch(number):
-                return self.visits[number]
+                return self.groups[number]
             heappop(self._launch)
         return None
 
     def is_open(self, number: int) -> bool:
-        group = self.visits.get(number)
+        group = self.groups.get(number)
         return group is not None and not group.over
 
     def is_busy(self, prompt: int) -> bool:
@@ -107,7 +107,7 @@ class GroupScheduler:
 
     def record(self, item: WorkItem, outcome: Outcome) -> tuple[bool, tuple[ClosedGroup, ...]]:
         """Record the end of a rollout's last attempt. Return whether it is kept, and the groups that it has closed."""
-        group = self.visits[item.group]
+        group = self.groups[item.group]
         if group.over:
             self._straggler(group, item, outcome)
             return False, ()
@@ -124,13 +124,13 @@ class GroupScheduler:
     def attempt_failed(self, item: WorkItem, outcome: Outcome) -> None:
         """Record the end of an attempt that will be followed by another one."""
         self._account.add(DISPOSITION_OF[type(outcome)], outcome.tokens)
-        self.visits[item.group].tokens += outcome.tokens
+        self.groups[item.group].tokens += outcome.tokens
 
     def observe_grad_sq_norm(self, rollout_id: int, grad_sq_norm: float) -> bool:
         if rollout_id not in self._pending:
             return False
         number, known = self._pending[rollout_id]
-        group = self.visits[number]
+        group = self.groups[number]
         entry = group.entries[group.rollout_ids.index(rollout_id)]
         if known is not None or not isinstance(entry, Scored) or entry.grad_sq_norm is not None:
             return False
@@ -141,7 +141,7 @@ class GroupScheduler:
     def drop(self, number: int, reason: str) -> tuple[ClosedGroup, ...]:
         if not self.is_open(number):
             raise KeyError(f"group {number} is not open")
-        group = self.visits[number]
+        group = self.groups[number]
         piloting = self._is_pilot(group) and group.left > 0
         closed: tuple[ClosedGroup, ...] = self._close(group, "dropped", reason, dropped=True)
         return closed + self._pilot_ended(group) if piloting else closed
@@ -149,22 +149,22 @@ class GroupScheduler:
     # --- batches ---
 
     def batch(self, step: int) -> tuple[ClosedGroup, ...] | None:
-        if step not in self.steps or self.steps[step].open:
+        if step not in self.batches or self.batches[step].open:
             return None
-        closed = (self._closed[number] for number in self.steps[step].visits)
+        closed = (self._closed[number] for number in self.batches[step].groups)
         return tuple(group for group in closed if group.members)
 
     def commit(self, step: int, version: int, dispositions: list[tuple[Disposition, int, int]]) -> None:
         """`dispositions` has (disposition, rollout id, tokens) of every rollout of the batch."""
-        self._measure(self.steps[step])
+        self._measure(self.batches[step])
         for _, rollout_id, _ in dispositions:
             del self._pending[rollout_id]
         for disposition in dict.fromkeys(disposition for disposition, _, _ in dispositions):
             tokens = [tokens for of, _, tokens in dispositions if of is disposition]
             self._account.move(Disposition.PENDING, disposition, sum(tokens), len(tokens))
-        for number in self.steps.pop(step).visits:
+        for number in self.batches.pop(step).groups:
             del self._closed[number]
-            self._committed(self.visits[number])
+            self._committed(self.groups[number])
         self.version = version
 
     # --- state ---
@@ -172,8 +172,8 @@ class GroupScheduler:
     def state_dict(self) -> dict[str, Any]:
         return {
             "version": self.version,
-            "steps": msgspec.to_builtins(list(self.steps.values())),
-            "visits": [group.state_dict() for group in self.visits.values()],
+            "steps": msgspec.to_builtins(list(self.batches.values())),
+            "visits": [group.state_dict() for group in self.groups.values()],
             "closed": msgspec.to_builtins(list(self._closed.values())),
             "next_visit": self._next_group,
             # `next_to_launch` removes outdated entries. They are left out here, because reading the queue must not
@@ -184,44 +184,44 @@ class GroupScheduler:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.version = state["version"]
-        self.steps = {step.number: step for step in msgspec.convert(state["steps"], list[OpenBatch])}
-        self.visits = {group.number: group for group in map(OpenGroup.from_state, state["visits"])}
+        self.batches = {batch.number: batch for batch in msgspec.convert(state["steps"], list[OpenBatch])}
+        self.groups = {group.number: group for group in map(OpenGroup.from_state, state["visits"])}
         self._closed = {group.group: group for group in msgspec.convert(state["closed"], list[ClosedGroup])}
         self._next_group = state["next_visit"]
         self._launch = [(step, number) for step, number in state["launch"]]
         self._pending = {rollout_id: (number, grad_sq_norm) for rollout_id, number, grad_sq_norm in state["pending"]}
-        self._busy = Counter(group.prompt for group in self.visits.values())
+        self._busy = Counter(group.prompt for group in self.groups.values())
 
     def redo(self) -> None:
         """Start every uncommitted batch again, with the same prompts and plans."""
-        lost, self.visits = self.visits, {}
+        lost, self.groups = self.groups, {}
         self._closed.clear()
         self._launch.clear()
         self._pending.clear()
         self._busy.clear()
-        for step in self.steps.values():
-            numbers, step.visits = step.visits, []
-            step.open = step.piloting = 0
-            for v in map(lost.__getitem__, numbers):
-                self._open(step, v.plan(), v.tried)
+        for batch in self.batches.values():
+            numbers, batch.groups = batch.groups, []
+            batch.open = batch.piloting = 0
+            for group in map(lost.__getitem__, numbers):
+                self._open(batch, group.plan(), group.tried)
 
     # --- inside ---
 
     def _wants_launch(self, number: int) -> bool:
         """Return whether the group is open and has rollouts to issue."""
-        return self.is_open(number) and len(self.visits[number].rollout_ids) < self.visits[number].target
+        return self.is_open(number) and len(self.groups[number].rollout_ids) < self.groups[number].target
 
-    def _open(self, step: OpenBatch, plan: PlannedGroup, tried: int = 0) -> OpenGroup:
-        group = OpenGroup(self._next_group, step.number, plan, tried)
+    def _open(self, batch: OpenBatch, plan: PlannedGroup, tried: int = 0) -> OpenGroup:
+        group = OpenGroup(self._next_group, batch.number, plan, tried)
         if group.rule is not None:
             group.extend(group.wanted(self._settings.rounds_ahead))
         self._next_group += 1
-        self.visits[group.number] = group
+        self.groups[group.number] = group
         self._busy[group.prompt] += 1
-        step.visits.append(group.number)
-        step.open += 1
-        step.piloting += self._capabilities.two_stage and not group.shadow
-        heappush(self._launch, (step.number, group.number))
+        batch.groups.append(group.number)
+        batch.open += 1
+        batch.piloting += self._capabilities.two_stage and not group.shadow
+        heappush(self._launch, (batch.number, group.number))
         return group
 
     def _advance(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
@@ -252,16 +252,16 @@ class GroupScheduler:
         return self._capabilities.two_stage and not group.shadow and not group.pilot
 
     def _pilot_ended(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        step = self.steps[group.step]
-        step.piloting -= 1
-        visits = [v for v in map(self.visits.__getitem__, step.visits) if not (v.shadow or v.over)]
-        return self._second_stage(step, visits) if visits and not step.piloting else ()
+        batch = self.batches[group.step]
+        batch.piloting -= 1
+        groups = [group for group in map(self.groups.__getitem__, batch.groups) if not (group.shadow or group.over)]
+        return self._second_stage(batch, groups) if groups and not batch.piloting else ()
 
-    def _second_stage(self, step: OpenBatch, visits: list[OpenGroup]) -> tuple[ClosedGroup, ...]:
-        prompts, pilot = [v.prompt for v in visits], tuple(v.outcomes() for v in visits)
-        sizes = self._planner.second_stage(prompts, pilot, step.number, self.version)
+    def _second_stage(self, batch: OpenBatch, groups: list[OpenGroup]) -> tuple[ClosedGroup, ...]:
+        prompts, pilot = [group.prompt for group in groups], tuple(group.outcomes() for group in groups)
+        sizes = self._planner.second_stage(prompts, pilot, batch.number, self.version)
         closed: tuple[ClosedGroup, ...] = ()
-        for group, size in zip(visits, sizes, strict=True):
+        for group, size in zip(groups, sizes, strict=True):
             group.begin_second_stage(size)
             if size:
                 heappush(self._launch, (group.step, group.number))
@@ -274,16 +274,16 @@ class GroupScheduler:
 
     def _refill(self, group: OpenGroup) -> bool:
         """Open a group of another prompt in place of this one. Return False if there is no other prompt."""
-        step = self.steps[group.step]
-        exclude = frozenset(self.visits[number].prompt for number in step.visits) | {group.prompt}
+        batch = self.batches[group.step]
+        exclude = frozenset(self.groups[number].prompt for number in batch.groups) | {group.prompt}
         prompts = self._replacement(exclude)
         if not prompts:
             return False
-        position = step.visits.index(group.number)
+        position = batch.groups.index(group.number)
         stand_in = self._planner.stand_in(prompts[0], group.first, self.version)
         # The measured gain counts the tokens of the replaced group as a cost of the new one.
-        self._open(step, stand_in, group.tried + 1).tokens = group.tokens
-        step.visits[position] = step.visits.pop()
+        self._open(batch, stand_in, group.tried + 1).tokens = group.tokens
+        batch.groups[position] = batch.groups.pop()
         return True
 
     def _close(self, group: OpenGroup, exit: Exit, reason: str, *, dropped: bool = False) -> tuple[ClosedGroup]:
@@ -296,13 +296,13 @@ class GroupScheduler:
             for rollout_id in unused:
                 del self._pending[rollout_id]
             self._account.move(Disposition.PENDING, Disposition.ZERO_SIGNAL, group.tokens_of(unused), len(unused))
-        step = self.steps[group.step]
-        step.open -= 1
+        batch = self.batches[group.step]
+        batch.open -= 1
         if not (drain and running):
             learn(group, self._planner, self._prompts, self.version)
         if group.failed and group.failed == group.ended >= group.first:  # `target` may count running rollouts, too
             self._prompts.quarantine(group.prompt)
-        if dropped and group.number not in step.visits:
+        if dropped and group.number not in batch.groups:
             self._committed(group)
         else:
             self._closed[group.number] = closed
@@ -331,13 +331,13 @@ class GroupScheduler:
             self._forget(group)
 
     def _forget(self, group: OpenGroup) -> None:
-        del self.visits[group.number]
+        del self.groups[group.number]
         self._busy[group.prompt] -= 1
 
-    def _measure(self, step: OpenBatch) -> None:
+    def _measure(self, batch: OpenBatch) -> None:
         """Give a batch to the monitor, and adjust the price to what its groups under stopping rules took."""
-        groups = [self.visits[number] for number in step.visits]
+        groups = [self.groups[number] for number in batch.groups]
         complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
-        self._monitor.observe_batch(step, complete, lambda rollout_id: self._pending[rollout_id][1])
+        self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))

@@ -165,16 +165,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         view = PromptStats(
             prompts=zero,
             posterior=Posterior.of(a * one, b * one),
-            energy_success=one,
-            energy_failure=one,
+            grad_sq_norm_success=one,
+            grad_sq_norm_failure=one,
             # No response length is known yet. This cost makes a budget in tokens pay for `rollouts`.
             cost=self.budget.tokens / self.budget.rollouts * one if isinstance(self.budget, Tokens) else one,
             weight=one,
-            visits=zero,
+            groups=zero,
             version=0,
             coefficient=self.coefficient,
-            least=self.min_rollouts,
-            most=self.max_rollouts,
+            min_rollouts=self.min_rollouts,
+            max_rollouts=self.max_rollouts,
             price_factor=1.0,
             rng=np.random.default_rng(0),
         )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 import msgspec
 
@@ -21,11 +21,31 @@ class Struct(msgspec.Struct, frozen=True, gc=False):
     """Base class of structs that never form reference cycles, so that the garbage collector need not track them."""
 
 
+class StoredFields(msgspec.StructMeta):
+    """Metaclass of structs whose fields keep the names under which they are stored and sent. Their constructors also
+    take today's names, which `_stored_as` maps to the fields. `msgspec.structs.replace` takes the fields only."""
+
+    _stored_as: ClassVar[dict[str, str]]
+
+    if not TYPE_CHECKING:
+
+        def __call__(cls, *values: object, **fields: object) -> object:
+            for name, stored in cls._stored_as.items():
+                if name in fields:
+                    if stored in fields:
+                        raise TypeError(f"{cls.__name__} got both {name} and {stored}, which are the same")
+                    fields[stored] = fields.pop(name)
+            return _construct(cls, *values, **fields)
+
+
+_construct = msgspec.StructMeta.__call__
+
+
 class HasRolloutId:
-    """Adds the property `rollout_id` to structs with the field `work`, which keeps that name in messages, saved states
-    and constructors."""
+    """Adds the property `rollout_id` to structs with the field `work`, its name in messages and saved states."""
 
     __slots__ = ()
+    _stored_as: ClassVar = {"rollout_id": "work"}
     if TYPE_CHECKING:
 
         @property
@@ -35,11 +55,11 @@ class HasRolloutId:
         rollout_id = property(attrgetter("work"), doc="Identity of the rollout, the same for all attempts at it.")
 
 
-class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False):
+class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
     """One rollout to make: attempt number `attempt` at rollout `index` of `group`."""
 
     work: int
-    """Rollout id; also readable as `rollout_id`."""
+    """Stored name of `rollout_id`; the constructor takes either."""
     attempt: int
     """0 for the first attempt."""
     group: int
@@ -54,7 +74,7 @@ class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False):
     """Human-readable reason why this rollout was requested."""
 
 
-class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
+class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
     """A rollout with a verdict. A response that was truncated at `max_tokens` is scored, too."""
 
     reward: float
@@ -67,7 +87,7 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
     """Policy version that sampled the newest of its tokens; None if it is `oldest_version`."""
     truncated: bool = False
     energy: float | None = None
-    """Squared gradient norm ||grad log pi(response)||^2, or a proxy, in any unit; None while it is not known."""
+    """Stored name of `grad_sq_norm`; the constructor takes either."""
     extra_cost: float = 0.0
     """Further cost of the rollout, such as the time of its tool calls, expressed in tokens. The allocator plans with
     the sum of both."""
@@ -76,9 +96,12 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False):
     success: bool | None = None
     """Whether the response is right. None leaves it to `Settings.success_threshold`."""
 
-    @property
-    def grad_sq_norm(self) -> float | None:
-        return self.energy
+    _stored_as: ClassVar = {"grad_sq_norm": "energy"}
+    if TYPE_CHECKING:
+        grad_sq_norm: float | None = None
+        """Squared gradient norm ||grad log pi(response)||^2, or a proxy, in any unit; None while it is not known."""
+    else:
+        grad_sq_norm = property(attrgetter("energy"))
 
     @property
     def accepted(self) -> bool:
@@ -144,10 +167,11 @@ Exit = Literal["all_ended", "rule", "no_signal", "missing_verdicts", "empty_stag
 """
 
 
-class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False):
+class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
     """A scored rollout of a closed group."""
 
     work: int
+    """Stored name of `rollout_id`; the constructor takes either."""
     index: int
     reward: float
     tokens: int

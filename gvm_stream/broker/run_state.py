@@ -360,7 +360,7 @@ class RunState:
             self.last = None
         if self.allocator.planner.capabilities.two_stage != before.allocator.planner.capabilities.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
-            self.allocator.redo_unsettled()
+            self.allocator.redo_uncommitted()
             self.owners = {rollout_id: owner for rollout_id, owner in self.owners.items() if is_evaluation(rollout_id)}
 
     # --- internal ---

@@ -152,7 +152,7 @@ def comparable_gain(allocator: OnlineAllocator) -> Gain:
     because its noise is then not comparable with that of uniform sampling, or if shadow visits are like all others."""
     gain = allocator.gain
     if allocator.planner.capabilities.design == "reference" or allocator.planner.gain_measure is None:
-        return Gain(None, None, None, gain.uniform_visits, gain.allocated_visits)
+        return Gain(None, None, None, gain.uniform_groups, gain.allocated_groups)
     return gain
 
 
@@ -279,7 +279,7 @@ def _export_difficulty(allocator: OnlineAllocator, version: int, metrics: Metric
         metrics.set("gvm_prompts", round(number * len(usable) / max(len(means), 1)), label=label)
     bins = allocator.by_acceptance.bins
     rates = (np.arange(len(bins)) + 0.5) / len(bins)
-    for label, visits in by_acceptance(rates, [found.visits for found in bins]).items():
+    for label, visits in by_acceptance(rates, [found.groups for found in bins]).items():
         metrics.total("gvm_visits", visits, label=label)
     for label, rollouts in by_acceptance(rates, [found.rollouts for found in bins]).items():
         metrics.total("gvm_visit_rollouts", rollouts, label=label)

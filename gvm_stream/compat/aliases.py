@@ -125,9 +125,15 @@ RENAMED: dict[str, dict[str, str]] = {
         "LearnedEstimates": "compat.removed.learned_estimates",
         "population_of": "compat.removed.population_of",
     },
+    "allocator.monitoring.by_acceptance": {"Bin.visits": "groups"},
     "allocator.monitoring.explain": {"OpenVisit": "GroupProgress"},
     "allocator.ledger": {"Settlement": "Receipt", "Ledger.attempt_of": "compat.removed.attempt_of"},
+    "allocator.monitoring.gain": {"MIN_VISITS": "MIN_GROUPS", "Arm.visits": "groups"},
     "allocator.online": {
+        "OnlineAllocator.redo_unsettled": "redo_uncommitted",
+        "OnlineAllocator.add": "add",
+        "OnlineAllocator.tell": "tell",
+        "OnlineAllocator.take": "take",
         "SAMPLE": "allocator.selection.base.SAMPLE",
         "Told": "TellResult",
         "OnlineAllocator.roster": "prompts",
@@ -135,17 +141,38 @@ RENAMED: dict[str, dict[str, str]] = {
         "OnlineAllocator.settled_steps": "committed_steps",
         "OnlineAllocator.observe_energy": "observe_grad_sq_norm",
     },
-    "allocator.open_group": {"Visit": "OpenGroup", "Step": "OpenBatch", "State": "GroupState"},
+    "allocator.open_group": {
+        "OpenBatch.visits": "groups",
+        "Visit": "OpenGroup",
+        "Step": "OpenBatch",
+        "State": "GroupState",
+    },
     "allocator.outcome_check": {"energy_problem": "grad_sq_norm_problem"},
     "allocator.planner": {"PlannedVisit": "PlannedGroup"},
     "allocator.policies": {"View": "PromptStats"},
-    "allocator.policies.base": {"View": "PromptStats"},
+    "allocator.policies.base": {
+        "PromptStats.energy_success": "grad_sq_norm_success",
+        "PromptStats.energy_failure": "grad_sq_norm_failure",
+        "PromptStats.visits": "groups",
+        "PromptStats.least": "min_rollouts",
+        "PromptStats.most": "max_rollouts",
+        "PromptStats.visit_cost": "group_cost",
+        "PromptStats.__init__": "__init__",
+        "View": "PromptStats",
+    },
     "allocator.selection.base": {"plan_step": "compat.removed.plan_step"},
     "allocator.selection.draw": {"Selector": "WeightedDraw"},
     "allocator.selection.prompt_sampler": {"Turns": "WeightedPromptSampler"},
     "allocator.prompts": {"Roster": "Prompts"},
-    "allocator.scheduler": {"Visits": "GroupScheduler"},
+    "allocator.scheduler": {
+        "GroupScheduler.visits": "groups",
+        "GroupScheduler.steps": "batches",
+        "Visits": "GroupScheduler",
+    },
     "allocator.estimates.table": {
+        "Estimates.visits": "groups",
+        "Estimates.visit_costs": "group_costs",
+        "Estimates.set_visit_costs": "set_group_costs",
         "SUCCESS_REWARD": "rewards.SUCCESS_REWARD",
         **{name: f"allocator.estimates.forgetting.{name}" for name in ("MIN_SURPRISE", "MAX_LOG_ODDS")},
         "Estimates.last_version": "compat.removed.last_version",
@@ -243,9 +270,22 @@ RENAMED: dict[str, dict[str, str]] = {
 """Module -> old name -> what stands for it: a name in the same module, or a path within gvm_stream. `Class.name` is a
 member, for which the new one is in the same class."""
 
-PARAMETERS = {
+PARAMETERS: dict[str, dict[str, str]] = {
+    "OnlineAllocator.add": {"group_costs": "visit_costs"},
+    "OnlineAllocator.tell": {"rollout_id": "work"},
+    "OnlineAllocator.take": {"rollout_id": "work"},
+    "OnlineAllocator.redo_unsettled": {},
+    "PromptStats.__init__": {
+        "grad_sq_norm_success": "energy_success",
+        "grad_sq_norm_failure": "energy_failure",
+        "groups": "visits",
+        "min_rollouts": "least",
+        "max_rollouts": "most",
+        "group_cost": "visit_cost",
+    },
     "OnlineAllocator.settle": {"dispositions": "fates"},
     "OnlineAllocator.observe_energy": {"rollout_id": "work", "grad_sq_norm": "energy"},
     "BatchAllocator.settle": {"grad_sq_norms": "energies"},
 }
-"""Old method -> parameter of the new one -> its name in the old."""
+"""Old method -> parameter of the new one -> its name in the old. A method that has kept its name takes both.
+Structs keep their stored names as fields, and take the new ones through `allocator.types.StoredFields`."""

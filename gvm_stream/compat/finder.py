@@ -9,7 +9,7 @@ from importlib import import_module
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
-from inspect import signature
+from inspect import Parameter, signature
 from types import CodeType, ModuleType
 
 from gvm_stream.compat.aliases import MOVED, PARAMETERS, RENAMED
@@ -82,9 +82,14 @@ def _method(new: Callable[..., object], old_names: dict[str, str]) -> object:
 
     @wraps(new)
     def method(*arguments: object, **keywords: object) -> object:
-        return new(*arguments, **{new_names.get(name, name): value for name, value in keywords.items()})
+        if not keywords:
+            return new(*arguments)
+        # The old keyword wins: `dataclasses.replace` passes it beside the unchanged value under the new one.
+        kept = {name: value for name, value in keywords.items() if name not in new_names}
+        return new(*arguments, **kept | {new_names[old]: keywords[old] for old in keywords.keys() & new_names})
 
     parameters = [one.replace(name=old_names.get(name, name)) for name, one in signature(new).parameters.items()]
+    parameters += [Parameter(name, Parameter.KEYWORD_ONLY, default=None) for name in old_names]
     vars(method)["__signature__"] = signature(new).replace(parameters=parameters)
     return method
 

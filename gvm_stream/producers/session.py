@@ -318,7 +318,7 @@ class Session:
                 oldest_version=min(versions),
                 newest_version=max(versions),
                 truncated=truncated,
-                energy=grad_sq_norm_proxy(completion.sampled),
+                grad_sq_norm=grad_sq_norm_proxy(completion.sampled),
                 extra_cost=completion.extra_cost + extra,
             ),
             payload=payload,

@@ -105,7 +105,7 @@ def test_a_curriculum_by_entropy_learns_it_from_the_finished_groups() -> None:
     for _ in range(30):
         sure = np.array([int(prompt.split("-")[1]) < 6 for prompt in groups.step()])
         entropies = np.where(sure, 0.1, 0.9)[:, None] * np.ones(shape)
-        with pytest.raises(ValueError, match=r"entropies must be finite numbers of at least 0, of the shape \(12, 4\)"):
+        with pytest.raises(ValueError, match=r"entropies (have the shape|must have a finite number of at least 0)"):
             groups.finish(np.ones(shape), np.full(shape, 9), entropies=-entropies)
         groups.finish(np.ones(shape), np.full(shape, 9), entropies=entropies)
     assert sure.all()
@@ -191,7 +191,7 @@ def test_a_loaded_state_begins_with_the_step_that_was_not_finished() -> None:
 @pytest.mark.parametrize(
     ("rewards", "tokens", "message"),
     [
-        (np.zeros((12, 3)), np.zeros((12, 4), np.int64), r"rewards are \(12, 3\) and tokens \(12, 4\), expected"),
+        (np.zeros((12, 3)), np.zeros((12, 4), np.int64), r"rewards have the shape \(12, 3\), expected"),
         (np.full((12, 4), np.inf), np.zeros((12, 4), np.int64), "finite number from -inf to inf"),
         (np.zeros((12, 4)), np.full((12, 4), -1), "tokens must be an integer of at least 0"),
         (np.zeros((12, 4)), cast("Ints", np.ones((12, 4))), "tokens must be an integer of at least 0"),

@@ -43,24 +43,24 @@ class Reports(RuleBasedStateMachine):
     @rule(target=items)
     def issue(self) -> WorkItem:
         item = issue(self.ledger)
-        assert item.work not in self.latest
-        self.latest[item.work] = item
+        assert item.rollout_id not in self.latest
+        self.latest[item.rollout_id] = item
         return item
 
     @rule(target=items, item=items)
     def try_again(self, item: WorkItem) -> object:
-        latest = self.latest[item.work]
+        latest = self.latest[item.rollout_id]
         if (latest.work, latest.attempt) not in self.ended:
             with pytest.raises(ValueError, match="still running"):
                 self.ledger.reissue(latest)
             return multiple()
-        again = self.latest[item.work] = self.ledger.reissue(latest)
+        again = self.latest[item.rollout_id] = self.ledger.reissue(latest)
         assert (again.work, again.attempt) == (latest.work, latest.attempt + 1)
         return again
 
     @rule(item=items, outcome=outcomes)
     def report(self, item: WorkItem, outcome: Outcome) -> None:
-        attempt = (item.work, item.attempt)
+        attempt = (item.rollout_id, item.attempt)
         settlement = self.ledger.finish(*attempt, outcome)
         self.counted += settlement.tokens
         before = self.ended.get(attempt)
@@ -81,8 +81,8 @@ class Reports(RuleBasedStateMachine):
 
     @rule(item=items, outcome=outcomes)
     def report_an_attempt_of_the_future(self, item: WorkItem, outcome: Outcome) -> None:
-        attempt = self.latest[item.work].attempt + 1
-        assert self.ledger.finish(item.work, attempt, outcome) == Receipt(Reception.DUPLICATE, None, 0)
+        attempt = self.latest[item.rollout_id].attempt + 1
+        assert self.ledger.finish(item.rollout_id, attempt, outcome) == Receipt(Reception.DUPLICATE, None, 0)
 
     @invariant()
     def conserved(self) -> None:
@@ -90,8 +90,8 @@ class Reports(RuleBasedStateMachine):
         assert ledger.conserved()
         assert ledger.issued == sum(item.attempt + 1 for item in self.latest.values())
         assert sum(ledger.ended.values()) == len(self.ended)
-        running = [item for item in self.latest.values() if (item.work, item.attempt) not in self.ended]
-        assert sorted(item.work for item in ledger.running()) == [item.work for item in running]
+        running = [item for item in self.latest.values() if (item.rollout_id, item.attempt) not in self.ended]
+        assert sorted(item.rollout_id for item in ledger.running()) == [item.rollout_id for item in running]
 
     @invariant()
     def every_token_counts_once(self) -> None:
@@ -192,6 +192,6 @@ def test_only_so_many_expired_attempts_are_remembered(monkeypatch: pytest.Monkey
     ledger = Ledger()
     items = [issue(ledger) for _ in range(3)]
     for item in items:
-        ledger.finish(item.work, 0, Expired(reason="silent", tokens=5))
-    late = [ledger.finish(item.work, 0, Cancelled(reason="late", tokens=8)).tokens for item in items]
+        ledger.finish(item.rollout_id, 0, Expired(reason="silent", tokens=5))
+    late = [ledger.finish(item.rollout_id, 0, Cancelled(reason="late", tokens=8)).tokens for item in items]
     assert late == [0, 3, 3]

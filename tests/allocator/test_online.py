@@ -88,7 +88,7 @@ def test_the_oldest_batch_is_served_first() -> None:
     items = a.ask(12, 0)
     for item in reversed(items):
         tell(a, item, Failed(reason="crash"))
-    assert [item.work for item in a.ask(6, 0)] == [item.work for item in items[:6]]
+    assert [item.rollout_id for item in a.ask(6, 0)] == [item.rollout_id for item in items[:6]]
 
 
 def test_a_sampler_with_old_weights_still_gets_what_it_may_make() -> None:
@@ -150,7 +150,7 @@ def test_shadow_visits_are_a_random_share_of_the_same_size() -> None:
     assert abs(share - 0.25) < 5 * (0.25 * 0.75 / 1000) ** 0.5
     assert {group.planned for group in groups if group.shadow} == {3}
     assert len({group.planned for group in groups if not group.shadow}) > 1
-    assert (a.gain.uniform_visits, a.gain.allocated_visits) == (round(share * 1000), 1000 - round(share * 1000))
+    assert (a.gain.uniform_groups, a.gain.allocated_groups) == (round(share * 1000), 1000 - round(share * 1000))
 
 
 def test_a_down_sampled_group_keeps_all_members_but_trains_on_few() -> None:
@@ -172,9 +172,9 @@ def test_an_energy_may_come_after_the_verdict_and_until_the_batch_is_settled() -
     assert not a.observe_grad_sq_norm(items[0].work, 4.0)  # no verdict yet
     tell_all(a, items[:3], scored(energy=None))
     tell_all(a, items[3:], scored(energy=1.0))
-    before = a.explain(items[0].prompt).energy_success
+    before = a.explain(items[0].prompt).grad_sq_norm_success
     assert a.observe_grad_sq_norm(items[0].work, 400.0)
-    assert a.explain(items[0].prompt).energy_success > before
+    assert a.explain(items[0].prompt).grad_sq_norm_success > before
     assert not a.observe_grad_sq_norm(items[0].work, 4.0)
     assert not a.observe_grad_sq_norm(items[3].work, 4.0)
     train(a, 1)
@@ -195,16 +195,16 @@ def test_a_closed_allocator_issues_nothing_and_names_what_still_runs() -> None:
 
 def test_what_was_lost_is_made_again_by_the_same_plan() -> None:
     a = allocator(policy="neyman", shadow_uniform=0.5, max_lag=1)
-    run_steps(a, 2, lambda item: scored(float(item.work % 2)))
+    run_steps(a, 2, lambda item: scored(float(item.rollout_id % 2)))
     items = a.ask(100, 2)
     planned = [(item.step, item.prompt, item.index, item.min_version) for item in items]
     tell_all(a, items[:4], scored(version=2))
     resumed = allocator(0, policy="neyman", shadow_uniform=0.5, max_lag=1)
     resumed.load_state_dict(msgspec.msgpack.decode(state(a)))
-    resumed.redo_unsettled()
+    resumed.redo_uncommitted()
     again = resumed.ask(100, 2)
     assert [(item.step, item.prompt, item.index, item.min_version) for item in again] == planned
-    assert {item.work for item in again}.isdisjoint(item.work for item in items)
+    assert {item.rollout_id for item in again}.isdisjoint(item.rollout_id for item in items)
     assert resumed.account.tokens[Disposition.CANCELLED] == a.account.tokens[Disposition.PENDING] == 40
     # A sampler that outlived the allocator reports what it made: its tokens count, its verdict does not.
     assert tell(resumed, items[5], scored(tokens=9)) == TellResult(Reception.DUPLICATE)

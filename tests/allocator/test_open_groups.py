@@ -34,7 +34,7 @@ def test_groups_close_with_their_last_rollout_and_keep_launch_order() -> None:
     a = allocator(max_lag=0)
     items = a.ask(6, 0)
     assert [(item.index, item.group) for item in items] == [(i, g) for g in (0, 1) for i in range(3)]
-    told = [tell(a, item, scored(item.index / 2, tokens=item.work)).closed for item in reversed(items)]
+    told = [tell(a, item, scored(item.index / 2, tokens=item.rollout_id)).closed for item in reversed(items)]
     assert [len(closed) for closed in told] == [0, 0, 1] * 2
     assert a.batch(0) == told[5] + told[2]
     for group in a.batch(0) or ():
@@ -53,7 +53,9 @@ def test_a_failed_rollout_is_tried_again_and_then_counts_as_failed() -> None:
         assert a.batch(0) is None
         told = a.tell(items[0].work, attempt, Failed(reason="error", tokens=4))
         again = a.ask(10, 0)
-        assert [(item.work, item.attempt) for item in again] == ([(items[0].work, attempt + 1)] if attempt < 2 else [])
+        assert [(item.rollout_id, item.attempt) for item in again] == (
+            [(items[0].work, attempt + 1)] if attempt < 2 else []
+        )
     (group,) = told.closed
     assert [m.index for m in group.members] == [1, 2]
     assert a.tell(items[0].work, 2, scored()).reception is Reception.DUPLICATE
@@ -169,7 +171,7 @@ def test_a_group_without_signal_gives_its_place_to_another_prompt_with_a_weight_
     weights = {prompt: a.explain(prompt).weight for prompt in a.prompts.ids}
     assert weights["train-0"] > 1.5 * weights["train-1"]
     (left_out,) = tell_all(a, items, scored(1.0))
-    assert (left_out.members, left_out.unused) == ((), tuple(item.work for item in items))
+    assert (left_out.members, left_out.unused) == ((), tuple(item.rollout_id for item in items))
     others = a.ask(9, a.committed_steps)
     tell_all(a, others[:2], scored(0.0))
     (group,) = tell(a, others[2], scored(1.0)).closed

@@ -71,7 +71,7 @@ def test_what_was_not_settled_can_be_made_again(plan: dict[str, Any], seed: int)
     for _ in range(chance.randrange(150)):
         world.act()
     a = reloaded(world.allocator, seed, False)
-    a.redo_unsettled()
+    a.redo_uncommitted()
     assert a.account.generated == world.allocator.account.generated
     assert a.account.tokens[Disposition.PENDING] == a.ledger.num_running == 0
     redone = World(a, chance)
@@ -96,8 +96,8 @@ def in_order(a: OnlineAllocator, chance: random.Random | None) -> list[ClosedGro
         outcome: Outcome = Scored(reward=reward, tokens=tokens, seconds=1.0, oldest_version=0, energy=2.0)
         if faulty:
             outcome = Unscorable(reason="?", tokens=tokens, seconds=1.0)
-        told = a.tell(item.work, 0, outcome)
-        running = [item for item in running if (item.work, 0) not in told.cancel]
+        told = a.tell(item.rollout_id, 0, outcome)
+        running = [item for item in running if (item.rollout_id, 0) not in told.cancel]
     return list(groups)
 
 

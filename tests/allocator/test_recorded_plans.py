@@ -89,7 +89,7 @@ def online(settings, world):
             for item in allocator.ask(16, step):
                 reward, tokens, norm, entropy = world.rollout(item.prompt)
                 spent = {"tokens": tokens, "seconds": 0.0}
-                scored = Scored(reward=reward, oldest_version=step, energy=norm, entropy=entropy, **spent)
+                scored = Scored(reward=reward, oldest_version=step, grad_sq_norm=norm, entropy=entropy, **spent)
                 allocator.tell(item.rollout_id, 0, Unscorable(reason="", **spent) if math.isnan(reward) else scored)
         for group in groups:
             whole = [group.prompt, group.planned, group.shadow, group.exit, [m.rollout_id for m in group.members]]

@@ -29,7 +29,7 @@ def test_groups_rollouts_and_outcomes_are_saved_under_their_released_keys():
         *(kind(reason="") for kind in (Cancelled, Failed, Expired)),
     )
     for item, outcome in zip(allocator.ask(8, 0), outcomes, strict=False):
-        allocator.tell(item.work, item.attempt, outcome)
+        allocator.tell(item.rollout_id, item.attempt, outcome)
     keys = [set(table) for table in tables(allocator.state_dict())]
     assert OPEN_GROUP in keys
     assert WORK_ITEM in keys

@@ -237,7 +237,7 @@ def test_energies_come_from_the_learner_or_from_producers_never_from_both() -> N
         told = dict.fromkeys(works, 7.0) | {works[0]: math.nan}
         d.dispatcher.commit(msgspec.structs.replace(done(batch, 1), energies=told), 1.0)
         assert d.counted("gvm_messages_refused_total") == 1
-        seen[energies] = d.state.allocator.explain(batch.groups[0].prompt).energy_success
+        seen[energies] = d.state.allocator.explain(batch.groups[0].prompt).grad_sq_norm_success
     assert seen["off"] > 1e5
     assert seen["lm_head"] < 20
 

@@ -33,7 +33,7 @@ def tell_all(e: Evaluation, items: list[WorkItem], *outcomes: Outcome) -> list[E
     """The rounds that these complete."""
     finished = []
     for item, outcome in zip(items, outcomes, strict=True):
-        reception, completed = e.tell(item.work, item.attempt, outcome)
+        reception, completed = e.tell(item.rollout_id, item.attempt, outcome)
         assert reception is Reception.ACCEPTED
         finished += [] if completed is None else [completed]
     return finished
@@ -44,7 +44,7 @@ def test_a_round_samples_every_prompt_and_reports_mean_and_standard_error() -> N
     items = e.ask(3, 3)
     items += e.ask(9, 7)
     assert [item.prompt for item in items] == ["heldout-1", "heldout-1", "heldout-2", "heldout-2"]
-    assert [(item.work, item.min_version, item.step) for item in items] == [(-n, 3, 0) for n in (1, 2, 3, 4)]
+    assert [(item.rollout_id, item.min_version, item.step) for item in items] == [(-n, 3, 0) for n in (1, 2, 3, 4)]
     assert tell_all(e, items[:3], scored(1.0), scored(0.0), scored(0.0)) == []
     (result,) = tell_all(e, items[3:], scored(0.0))
     assert (result.step, result.version, result.accuracy) == (0, 3, 0.25)
@@ -105,7 +105,7 @@ def test_failures_are_tried_again_and_what_cannot_be_scored_does_not_count_as_wr
     items = e.ask(9, 0)
     tell_all(e, items, Expired(reason="dead", tokens=1), Failed(reason="error", tokens=2), scored(1.0), scored(1.0))
     again = e.ask(9, 0)
-    assert [(item.work, item.attempt) for item in again] == [(-1, 1), (-2, 1)]
+    assert [(item.rollout_id, item.attempt) for item in again] == [(-1, 1), (-2, 1)]
     (result,) = tell_all(e, again, Failed(reason="error", tokens=4), Unscorable(reason="?", tokens=8, seconds=1.0))
     assert (result.accuracy, len(result.rewards), result.planned) == (1.0, 2, 4)
     spent = {fate: n for fate, n in e._account.tokens.items() if n}
@@ -164,5 +164,5 @@ def test_a_question_is_answered_as_work_would_be_given_and_a_saved_round_goes_on
         if not items:
             assert e.state_dict() == before
         for item in e.ledger.running()[:2]:
-            e.tell(item.work, item.attempt, outcomes[kind])
+            e.tell(item.rollout_id, item.attempt, outcomes[kind])
         assert e.ledger.conserved()

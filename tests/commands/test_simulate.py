@@ -66,7 +66,7 @@ def test_every_batch_is_complete_whatever_the_number_of_slots(slots: int) -> Non
     for step in steps:
         assert sorted(group.prompt for group in step.groups) == sorted(world.ids)
         assert all(len(group.members) == group.planned for group in step.groups)
-        assert {member.work for group in step.groups for member in group.members} <= step.correct.keys()
+        assert {member.rollout_id for group in step.groups for member in group.members} <= step.correct.keys()
     assert allocator.account.generated == sum(rollout.tokens for rollout in world.made) == steps[-1].generated
 
 

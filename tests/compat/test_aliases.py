@@ -103,3 +103,36 @@ def test_the_released_batch_of_the_learner_works():
 
     shares = [balance(plan.rows, Ranks(rank, 2)) for rank in range(2)]
     assert [[row.work for row in share] for share in shares] == [[1], [-5]]
+
+
+def test_structs_take_either_keyword_and_keep_their_stored_fields():
+    from gvm_stream.allocator import Gain, Member, Scored, WorkItem
+
+    rest = {"reward": 1.0, "tokens": 3, "oldest_version": 0}
+    scored = Scored(grad_sq_norm=2.0, seconds=0.0, **rest)
+    assert scored == Scored(energy=2.0, seconds=0.0, **rest)
+    assert (scored.energy, scored.grad_sq_norm, msgspec.to_builtins(scored)["energy"]) == (2.0, 2.0, 2.0)
+    assert msgspec.structs.replace(scored, energy=3.0).grad_sq_norm == 3.0
+    with pytest.raises(TypeError, match="both grad_sq_norm and energy"):
+        Scored(grad_sq_norm=2.0, energy=2.0, seconds=0.0, **rest)
+    assert Member(rollout_id=7, index=0, coefficient=1.0, **rest).work == 7
+    assert WorkItem(rollout_id=7, attempt=0, group=0, prompt="", index=0, step=0, min_version=0, reason="").work == 7
+    assert Gain(None, None, None, uniform_groups=1, allocated_visits=2).allocated_groups == 2
+
+
+@pytest.mark.parametrize(("costs", "rollout"), [("visit_costs", "work"), ("group_costs", "rollout_id")])
+def test_methods_and_prompt_stats_take_either_keyword(costs, rollout):
+    from dataclasses import replace
+
+    import numpy as np
+
+    from gvm_stream.allocator import OnlineAllocator, Scored, Settings
+
+    allocator = OnlineAllocator(Settings(), seed=0)
+    allocator.add(["a"], **{costs: [5.0]})
+    outcome = Scored(reward=1.0, tokens=3, seconds=0.0, oldest_version=0)
+    assert allocator.tell(attempt=0, outcome=outcome, **{rollout: allocator.ask(1, 0)[0].work}).kept
+    view = replace(allocator.planner.view(np.arange(1), 0), least=3, max_rollouts=9, energy_success=np.full(1, 4.0))
+    assert (view.min_rollouts, view.most, view.grad_sq_norm_success[0], view.visit_cost[0]) == (3, 9, 4.0, 5.0)
+    known = allocator.explain("a")
+    assert (known.groups, known.open_groups) == (known.visits, known.open_visits)

@@ -21,8 +21,10 @@ def is_kept(line):
         if not name:
             return find_spec(module) is not None
         found = reduce(getattr, name.split("."), import_module(module))
-    except (ImportError, AttributeError):
+    except AttributeError:
         return False
+    except ImportError as error:  # it may need a package that is not installed
+        return not (error.name or "").startswith("gvm_stream")
     return not keywords or signature(found).parameters.keys() >= set(keywords)
 
 

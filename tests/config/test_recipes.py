@@ -57,7 +57,7 @@ def test_a_recipe_with_fixed_groups_gives_every_prompt_the_same(name: str, sizes
     while (groups := allocator.batch(0)) is None:
         for item in allocator.ask(slots=64, version=0):
             outcome = Scored(reward=float(chance.random() < 0.5), tokens=9, seconds=1.0, oldest_version=0)
-            allocator.tell(item.work, item.attempt, outcome)
+            allocator.tell(item.rollout_id, item.attempt, outcome)
     assert {len(group.members) for group in groups} == sizes
 
 

@@ -208,7 +208,7 @@ def evaluated(rewards: dict[str, list[float]], step: int = 0) -> EvalRow:
     left, finished = {prompt: list(found) for prompt, found in rewards.items()}, None
     for item in e.ask(99, 0):
         outcome = Scored(reward=left[item.prompt].pop(), tokens=1, seconds=1.0, oldest_version=0)
-        _, finished = e.tell(item.work, item.attempt, outcome)
+        _, finished = e.tell(item.rollout_id, item.attempt, outcome)
     assert finished is not None
     return Record().evaluated(finished, 1.0, TokenAccount())
 

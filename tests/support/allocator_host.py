@@ -39,7 +39,7 @@ def scored(reward: float = 1.0, *, tokens: int = 10, version: int = 0, energy: f
 
 
 def tell(a: OnlineAllocator, item: WorkItem, outcome: Outcome) -> TellResult:
-    return a.tell(item.work, item.attempt, outcome)
+    return a.tell(item.rollout_id, item.attempt, outcome)
 
 
 def tell_all(a: OnlineAllocator, items: list[WorkItem], outcome: Outcome) -> list[ClosedGroup]:

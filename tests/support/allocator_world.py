@@ -139,7 +139,7 @@ class World:
         for item in a.ask(self.chance.randrange(8) if slots is None else slots, version):
             assert newest <= item.step <= newest + a.settings.max_lag
             assert max(0, item.step - a.settings.max_lag) <= item.min_version <= version
-            key = (item.work, item.attempt)
+            key = (item.rollout_id, item.attempt)
             assert key not in self.running
             assert key not in self.ended
             self.running[key] = (item, version)
@@ -159,7 +159,7 @@ class World:
         assert told.reception is Reception.ACCEPTED
         assert not told.kept or isinstance(outcome, Scored)
         if told.kept:
-            self.kept[item.work] = outcome.tokens
+            self.kept[item.rollout_id] = outcome.tokens
         self.take(told)
 
     def take(self, told: TellResult) -> None:
@@ -219,8 +219,8 @@ class World:
         for group in groups:
             for member in group.members:
                 assert a.committed_steps - member.oldest_version <= a.settings.max_lag
-                fates[self.chance.choice(list(fates))].append(member.work)
-                assert self.kept.pop(member.work) == member.tokens
+                fates[self.chance.choice(list(fates))].append(member.rollout_id)
+                assert self.kept.pop(member.rollout_id) == member.tokens
         self.settled.append(groups)
         a.commit(a.committed_steps, a.committed_steps + 1, fates)
 
@@ -265,7 +265,7 @@ class World:
     def check(self) -> None:
         a = self.allocator
         assert a.ledger.conserved()
-        assert {(item.work, item.attempt) for item in a.ledger.running()} == self.running.keys()
+        assert {(item.rollout_id, item.attempt) for item in a.ledger.running()} == self.running.keys()
         assert a.account.generated == self.spent
         assert a.account.tokens[Disposition.PENDING] == sum(self.kept.values())
         assert a.account.rollouts[Disposition.PENDING] == len(self.kept)

@@ -37,8 +37,8 @@ def view(
     return PromptStats(
         prompts=np.arange(100, 100 + count),
         posterior=Posterior.of(a, b),
-        energy_success=ones(success),
-        energy_failure=ones(failure),
+        grad_sq_norm_success=ones(success),
+        grad_sq_norm_failure=ones(failure),
         cost=ones(cost),
         weight=ones(weight),
         visits=np.ones(count, np.int64),

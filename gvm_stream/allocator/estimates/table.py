@@ -1,4 +1,4 @@
-"""Per-prompt statistics of earlier groups, in one flat table: discounted counts, gradient norms, entropies and costs."""
+"""The table of per-prompt statistics from earlier groups: discounted counts, gradient norms, entropies and costs."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Estimates:
         self._max_tokens = max_tokens
         self._table: Floats = np.zeros((0, len(UNSEEN)))
         self._size = 0
-        self._visit_costs: Floats = np.zeros(0)
+        self._group_costs: Floats = np.zeros(0)
         """Fixed cost of a group in tokens (reading the prompt), for each row of the table."""
         self._tokens = 0.0
         """Discounted number of tokens over all prompts; `_completed` is that of completed rollouts."""
@@ -99,22 +99,22 @@ class Estimates:
             table = np.empty((max(size, len(self._table) * 3 // 2), len(UNSEEN)))
             table[: self._size] = self._table[: self._size]
             self._table = table
-            self._visit_costs = np.concatenate([self._visit_costs[: self._size], np.zeros(len(table) - self._size)])
+            self._group_costs = np.concatenate([self._group_costs[: self._size], np.zeros(len(table) - self._size)])
         self._table[self._size : size] = UNSEEN
-        self._visit_costs[self._size : size] = 0
+        self._group_costs[self._size : size] = 0
         self._size = size
         self._rule.grow(count)
 
     def reset(self, prompt: int) -> None:
         """Forget a prompt, so that its row can be used for another one."""
         self._table[prompt] = UNSEEN
-        self._visit_costs[prompt] = 0
+        self._group_costs[prompt] = 0
         self.rewards.reset(prompt)
         self._rule.reset(prompt)
 
-    def set_visit_costs(self, first: int, costs: Floats) -> None:
+    def set_group_costs(self, first: int, costs: Floats) -> None:
         """Set the fixed costs per group of prompt `first` and those after it."""
-        self._visit_costs[first : first + len(costs)] = costs
+        self._group_costs[first : first + len(costs)] = costs
 
     def observe_group(
         self,
@@ -241,11 +241,11 @@ class Estimates:
         cost: Floats = (weight * predicted + tokens) / (weight + completed)
         return np.minimum(cost, self._max_tokens or np.inf)
 
-    def visit_costs(self, prompts: Ints) -> Floats:
+    def group_costs(self, prompts: Ints) -> Floats:
         """Return the fixed cost of a group in tokens, which it takes before its first rollout [len(prompts)]."""
-        return np.asarray(self._visit_costs[prompts])
+        return np.asarray(self._group_costs[prompts])
 
-    def visits(self, prompts: Ints) -> Ints:
+    def groups(self, prompts: Ints) -> Ints:
         """Return the number of counted groups [len(prompts)]."""
         return self._table[prompts, GROUPS].astype(np.int64)
 
@@ -268,7 +268,7 @@ class Estimates:
             "prior": self.prior.state_dict(),
             "rewards": self.rewards.state_dict(),
             "change_points": self.change_points,
-            "visit_costs": self._visit_costs[: self._size].astype("<f8").tobytes(),
+            "visit_costs": self._group_costs[: self._size].astype("<f8").tobytes(),
             **self._rule.state_dict(),
         }
 
@@ -285,6 +285,6 @@ class Estimates:
         self.prior.load_state_dict(state["prior"])
         self.rewards.load_state_dict(state.get("rewards") or RewardModel().state_dict())
         self.change_points = state["change_points"]
-        costs = state.get("visit_costs", self._visit_costs[: self._size].astype("<f8").tobytes())
-        self._visit_costs = np.frombuffer(costs, "<f8").astype(np.float64)
+        costs = state.get("visit_costs", self._group_costs[: self._size].astype("<f8").tobytes())
+        self._group_costs = np.frombuffer(costs, "<f8").astype(np.float64)
         self._rule.load_state_dict(state)

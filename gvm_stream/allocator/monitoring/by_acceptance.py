@@ -12,7 +12,7 @@ BINS = 10
 class Bin(msgspec.Struct):
     """Sums over the groups in one range of expected acceptance rates."""
 
-    visits: int = 0
+    groups: int = msgspec.field(default=0, name="visits")
     rollouts: int = 0
     tokens: int = 0
     accepted: int = 0
@@ -30,11 +30,11 @@ class ByAcceptance(msgspec.Struct):
             return
         a, b = group.prior
         found = self.bins[min(int(a / (a + b) * BINS), BINS - 1)]
-        found.visits += 1
+        found.groups += 1
         found.rollouts += group.successes + group.failures
         found.tokens += tokens
         found.accepted += group.successes
 
     def table(self) -> list[dict[str, float]]:
         """Return one row for each range of acceptance rates, for report.json."""
-        return [{"low": i / BINS, "high": (i + 1) / BINS, **msgspec.structs.asdict(b)} for i, b in enumerate(self.bins)]
+        return [{"low": i / BINS, "high": (i + 1) / BINS, **msgspec.to_builtins(b)} for i, b in enumerate(self.bins)]

@@ -30,7 +30,7 @@ class Census(msgspec.Struct, frozen=True, kw_only=True):
 def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:
     """Return the index into `STATES` of each prompt. Under another policy, it is what `elimination` would say."""
     return planner.selector.elimination.states(
-        planner.estimates.posterior(prompts, version), planner.estimates.visits(prompts), planner.grades(prompts)
+        planner.estimates.posterior(prompts, version), planner.estimates.groups(prompts), planner.grades(prompts)
     )
 
 

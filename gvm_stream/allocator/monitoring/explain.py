@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import ClassVar
 
 import msgspec
 import numpy as np
@@ -11,7 +12,7 @@ from gvm_stream.allocator.open_group import GroupState, OpenGroup
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.confidence import interval
-from gvm_stream.allocator.types import PromptId
+from gvm_stream.allocator.types import PromptId, StoredFields
 
 
 class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,7 +26,7 @@ class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
     closed: bool
 
 
-class Explanation(msgspec.Struct, frozen=True, kw_only=True):
+class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFields):
     """A prompt's estimates from its earlier groups, and the weight, variance and price that decide its group size."""
 
     prompt: PromptId
@@ -52,6 +53,29 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """`active`, `retired` or `quarantined`."""
     open_visits: tuple[GroupProgress, ...]
 
+    _stored_as: ClassVar = {
+        "groups": "visits",
+        "grad_sq_norm_success": "energy_success",
+        "grad_sq_norm_failure": "energy_failure",
+        "open_groups": "open_visits",
+    }
+
+    @property
+    def groups(self) -> int:
+        return self.visits
+
+    @property
+    def grad_sq_norm_success(self) -> float:
+        return self.energy_success
+
+    @property
+    def grad_sq_norm_failure(self) -> float:
+        return self.energy_failure
+
+    @property
+    def open_groups(self) -> tuple[GroupProgress, ...]:
+        return self.open_visits
+
 
 def explain(
     prompt: PromptId, planner: Planner, prompts: Prompts, groups: Iterable[OpenGroup], version: int
@@ -64,12 +88,12 @@ def explain(
     )
     return Explanation(
         prompt=prompt,
-        visits=int(view.visits[0]),
+        visits=int(view.groups[0]),
         acceptance=float(view.posterior.mean()[0]),
         acceptance_interval=interval(*planner.estimates.evidence(position), 0.05),
         reward_variance=float(view.reward_variance()[0]),
-        energy_success=float(view.energy_success[0]),
-        energy_failure=float(view.energy_failure[0]),
+        energy_success=float(view.grad_sq_norm_success[0]),
+        energy_failure=float(view.grad_sq_norm_failure[0]),
         tokens=float(view.cost[0]),
         weight=float(view.weight[0]),
         variance=float(view.variance()[0]),

@@ -16,15 +16,18 @@ does not include the bias of RAFT, which leaves out prompts without an accepted 
 from __future__ import annotations
 
 import math
+from typing import ClassVar
 
 import msgspec
 
+from gvm_stream.allocator.types import StoredFields
+
 Z95 = 1.96
-MIN_VISITS = 8
+MIN_GROUPS = 8
 """Number of groups that each arm needs before a gain is given."""
 
 
-class Gain(msgspec.Struct, frozen=True):
+class Gain(msgspec.Struct, frozen=True, metaclass=StoredFields):
     """Estimated gain with its 95 % interval; all three are None while there are too few groups."""
 
     gain: float | None
@@ -33,11 +36,21 @@ class Gain(msgspec.Struct, frozen=True):
     uniform_visits: int
     allocated_visits: int
 
+    _stored_as: ClassVar = {"uniform_groups": "uniform_visits", "allocated_groups": "allocated_visits"}
+
+    @property
+    def uniform_groups(self) -> int:
+        return self.uniform_visits
+
+    @property
+    def allocated_groups(self) -> int:
+        return self.allocated_visits
+
 
 class Arm(msgspec.Struct):
     """Sums over the groups of one arm, where x is the error and t the number of tokens."""
 
-    visits: int = 0
+    groups: int = msgspec.field(default=0, name="visits")
     x: float = 0.0
     t: float = 0.0
     xx: float = 0.0
@@ -45,7 +58,7 @@ class Arm(msgspec.Struct):
     xt: float = 0.0
 
     def observe(self, error: float, tokens: float) -> None:
-        self.visits += 1
+        self.groups += 1
         self.x += error
         self.t += tokens
         self.xx += error * error
@@ -54,7 +67,7 @@ class Arm(msgspec.Struct):
 
     def log_product(self) -> tuple[float, float]:
         """Return log(mean x mean t) and its variance: that of x / mean x + t / mean t, over the number of groups."""
-        n, x, t = self.visits, self.x / self.visits, self.t / self.visits
+        n, x, t = self.groups, self.x / self.groups, self.t / self.groups
         second = self.xx / n / (x * x) + self.tt / n / (t * t) + 2 * self.xt / n / (x * t)
         return math.log(x * t), max(0.0, second - 4) / (n - 1)
 
@@ -69,9 +82,9 @@ class GainMeter(msgspec.Struct):
 
     def estimate(self) -> Gain:
         arms = (self.uniform, self.allocated)
-        visits = (self.uniform.visits, self.allocated.visits)
-        if min(visits) < MIN_VISITS or any(arm.x <= 0 or arm.t <= 0 for arm in arms):
-            return Gain(None, None, None, *visits)
+        groups = (self.uniform.groups, self.allocated.groups)
+        if min(groups) < MIN_GROUPS or any(arm.x <= 0 or arm.t <= 0 for arm in arms):
+            return Gain(None, None, None, *groups)
         (u, var_u), (a, var_a) = (arm.log_product() for arm in arms)
         half = Z95 * math.sqrt(var_u + var_a)
-        return Gain(math.exp(u - a), math.exp(u - a - half), math.exp(u - a + half), *visits)
+        return Gain(math.exp(u - a), math.exp(u - a - half), math.exp(u - a + half), *groups)

@@ -49,7 +49,7 @@ class Monitor:
             self.by_acceptance.observe(closed, group.tokens)
             if not group.assisted:
                 self.calibration.observe(closed, group.first)
-        self.variance = variance / len(batch.visits) ** 2 if batch.visits else math.nan
+        self.variance = variance / len(batch.groups) ** 2 if batch.groups else math.nan
         self.variance_target = batch.variance_target
 
     def gain(self) -> Gain:
@@ -86,7 +86,7 @@ class Monitor:
         because it makes no difference otherwise."""
         if not self._planner.capabilities.sets_prompt_count:
             return 0.0
-        return float(self._planner.estimates.visit_costs(np.array([group.prompt]))[0])
+        return float(self._planner.estimates.group_costs(np.array([group.prompt]))[0])
 
     def _error(self, group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> float:
         """Return the group's term of the gradient variance. Tokens stand in for squared norms that are not known."""

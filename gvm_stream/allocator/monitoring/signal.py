@@ -18,7 +18,7 @@ import math
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.monitoring.gain import MIN_VISITS, Z95, Gain
+from gvm_stream.allocator.monitoring.gain import MIN_GROUPS, Z95, Gain
 from gvm_stream.allocator.types import ClosedGroup
 
 
@@ -45,7 +45,7 @@ class SignalMeter(msgspec.Struct):
             self.products = (np.outer(terms, terms).ravel() + self.products).tolist()
 
     def estimate(self) -> Gain:
-        if self.mixed < MIN_VISITS or min(self.sums) <= 0:
+        if self.mixed < MIN_GROUPS or min(self.sums) <= 0:
             return Gain(None, None, None, self.shadows, self.others)
         signs = np.array([1.0, -1.0, -1.0, 1.0])
         log_gain, slopes = float(signs @ np.log(self.sums)), signs / self.sums

@@ -43,7 +43,7 @@ estimates that of log p by the mean over accepted rollouts (0 if there is none).
 accepted rollouts without a baseline, so that one rollout is enough."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class PromptStats:
     """What is known of the B prompts of a step. Arrays are [B]."""
 
@@ -51,23 +51,24 @@ class PromptStats:
     """Positions of the prompts."""
     posterior: Posterior
     """Posterior of the acceptance rates."""
-    energy_success: Floats
-    """Expected ||grad log pi||^2 of an accepted rollout; `energy_failure` is that of a rejected one."""
-    energy_failure: Floats
+    grad_sq_norm_success: Floats
+    """Expected ||grad log pi||^2 of an accepted rollout; `grad_sq_norm_failure` is that of a rejected one."""
+    grad_sq_norm_failure: Floats
     cost: Floats
     """Expected tokens of a rollout."""
     weight: Floats
     """Weight of the prompt in the objective, from earlier visits only."""
-    visits: Ints
+    groups: Ints
+    """Number of earlier groups."""
     version: int
     coefficient: Coefficient
-    least: int
-    most: int
-    """`least` and `most` are the bounds on the rollouts of a visit."""
+    min_rollouts: int
+    max_rollouts: int
+    """Upper bound on the rollouts of a group; `min_rollouts` is the lower one."""
     price_factor: float
     """Sequential design: the factor on the planned price that meets the budget, learned from earlier steps."""
     rng: np.random.Generator
-    visit_cost: Floats = field(default_factory=lambda: np.zeros(1))
+    group_cost: Floats = field(default_factory=lambda: np.zeros(1))
     """Expected tokens of a visit before its first rollout; [1] if they are the same for all prompts."""
     entropy: Floats = field(default_factory=lambda: np.full(1, np.nan))
     """Mean entropy of the policy in the responses, in nats per token; NaN where it is not known, [1] if nowhere."""
@@ -78,14 +79,6 @@ class PromptStats:
     grades: Grades | None = None
     """None if success alone decides the coefficients: rewards have two values, or the estimator has no baseline."""
 
-    @property
-    def min_rollouts(self) -> int:
-        return self.least
-
-    @property
-    def max_rollouts(self) -> int:
-        return self.most
-
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""
         between = self.posterior.reward_variance()
@@ -94,21 +87,23 @@ class PromptStats:
     def variance(self, alpha: float = 1e-3) -> Floats:
         """Return w^2 E[V], the posterior mean of the estimator's variance per rollout. `alpha` damps that of raft."""
         if self.coefficient == "raft":
-            v = raft_variance(self.posterior, self.energy_success, alpha)
+            v = raft_variance(self.posterior, self.grad_sq_norm_success, alpha)
         elif self.coefficient == "reinforce":
-            v = reinforce_variance(self.posterior, self.energy_success)
+            v = reinforce_variance(self.posterior, self.grad_sq_norm_success)
         else:
-            v = rloo_variance(self.posterior, self.energy_success, self.energy_failure)
+            v = rloo_variance(self.posterior, self.grad_sq_norm_success, self.grad_sq_norm_failure)
             if self.grades is not None:
                 p = self.posterior.mean()
-                v = self.grades.gap * v + self.grades.within * (p * self.energy_success + (1 - p) * self.energy_failure)
+                v = self.grades.gap * v + self.grades.within * (
+                    p * self.grad_sq_norm_success + (1 - p) * self.grad_sq_norm_failure
+                )
         return self.weight**2 * v
 
     def take(self, indices: Ints) -> PromptStats:
         """Return the view of some of the prompts."""
-        rows = ("prompts", "energy_success", "energy_failure", "cost", "weight", "visits")
+        rows = ("prompts", "grad_sq_norm_success", "grad_sq_norm_failure", "cost", "weight", "groups")
         taken = {name: getattr(self, name)[indices] for name in rows}
-        for name in ("visit_cost", "entropy"):
+        for name in ("group_cost", "entropy"):
             taken[name] = np.broadcast_to(getattr(self, name), len(self.prompts))[indices]
         grades = self.grades and Grades(self.grades.gap[indices], self.grades.within[indices])
         return replace(self, posterior=self.posterior.take(indices), grades=grades, **taken)

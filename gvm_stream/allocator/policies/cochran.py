@@ -72,7 +72,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
         signal = view.posterior.moment(2, 2)
         if view.grades is not None:
             signal = view.grades.gap * signal + view.grades.within / 4
-        return view.weight**2 * self.signal_share * signal * view.energy_success
+        return view.weight**2 * self.signal_share * signal * view.grad_sq_norm_success
 
     def prompts_of_step(self, view: PromptStats, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
         best = self._best(view)
@@ -117,7 +117,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
         beyond = np.sqrt(variance / (prices * cost)) + view.offset
         rollouts = beyond.clip(max(view.min_rollouts, view.offset + 1), view.max_rollouts)
         left = self._left(view, rollouts)
-        tokens = (view.visit_cost + rollouts * view.cost).mean(1)
+        tokens = (view.group_cost + rollouts * view.cost).mean(1)
         product = left * tokens
         best = np.flatnonzero(product <= FLAT * product.min())[-1]  # the higher the price, the fewer rollouts
         return _Best(float(rollouts[best].mean()), float(left[best]), float(tokens[best]))
@@ -129,7 +129,7 @@ class Cochran(Neyman, frozen=True, kw_only=True):
 
 def accepted_rounds(view: PromptStats, least_gain: Floats, round_size: int) -> Plan:
     """Return rules for `reinforce` that stop once a rollout would lower the variance by less than `least_gain` [B]."""
-    grad_sq_norm = view.weight**2 * view.energy_success
+    grad_sq_norm = view.weight**2 * view.grad_sq_norm_success
     threshold = np.full(len(grad_sq_norm), math.inf)
     np.divide(least_gain, grad_sq_norm, out=threshold, where=grad_sq_norm > 0)
     a, b = view.posterior.matched()

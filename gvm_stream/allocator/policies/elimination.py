@@ -76,22 +76,22 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     def capabilities(self) -> Capabilities:
         return replace(super().capabilities(), draws_prompts=True, curriculum=not self.unbiased, learned_estimates=True)
 
-    def states(self, posterior: Posterior, visits: Ints, grades: Grades | None = None) -> Ints:
+    def states(self, posterior: Posterior, groups: Ints, grades: Grades | None = None) -> Ints:
         """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""
-        p, margin = posterior.mean(), self.margin * np.where(visits < self.min_visits, EARLY_MARGIN, 1)
+        p, margin = posterior.mean(), self.margin * np.where(groups < self.min_visits, EARLY_MARGIN, 1)
         states = np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
         return states if grades is None else np.where(grades.within > margin * (1 - margin), ACTIVE, states)
 
     def chances(self, view: PromptStats) -> Floats:
         """Return the sampling probability q of each of these prompts, in (0, 1]."""
-        active = self.states(view.posterior, view.visits, view.grades) == ACTIVE
+        active = self.states(view.posterior, view.groups, view.grades) == ACTIVE
         if self.unbiased or not active.any():
             active[:] = True
         if self.unbiased:
             value, power, min_share = view.variance(self.alpha) / view.cost, 0.5, 1 / MAX_WEIGHT_RATIO
         else:
             # Hopeless prompts have the largest gradients, so a norm counts only as far as it is below the median.
-            grad_sq_norm = view.energy_success / view.cost
+            grad_sq_norm = view.grad_sq_norm_success / view.cost
             grad_sq_norm = np.minimum(grad_sq_norm, np.median(grad_sq_norm[active]))
             value = view.weight * view.reward_variance() * grad_sq_norm / view.cost**self.cost_power
             power, min_share = self.focus, self.probe

@@ -120,4 +120,4 @@ class RaftRisk(Policy, frozen=True, kw_only=True):
 
 
 def _scale(view: PromptStats) -> Floats:
-    return view.weight**2 * view.energy_success
+    return view.weight**2 * view.grad_sq_norm_success

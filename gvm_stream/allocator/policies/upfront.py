@@ -88,7 +88,7 @@ class Gvm(Policy, frozen=True, kw_only=True):
         _check_damping(self.alpha, self.beta)
 
     def values(self, view: PromptStats) -> Floats:
-        return view.weight**2 * gvm_value(view.posterior.mean(), view.energy_success, self.alpha, self.beta)
+        return view.weight**2 * gvm_value(view.posterior.mean(), view.grad_sq_norm_success, self.alpha, self.beta)
 
     def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
         if isinstance(budget, Rollouts):
@@ -305,5 +305,5 @@ class GvmTwoStage(Policy, frozen=True, kw_only=True):
         scored = np.array([len(outcomes.rewards) for outcomes in pilot])
         total = _total(view, budget) - self.pilot * len(pilot)
         return gvm_sample_sizes(
-            accepted / np.maximum(scored, 1), np.sqrt(view.energy_success), total, self.alpha, self.beta
+            accepted / np.maximum(scored, 1), np.sqrt(view.grad_sq_norm_success), total, self.alpha, self.beta
         )

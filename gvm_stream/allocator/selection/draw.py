@@ -89,7 +89,7 @@ class WeightedDraw(PromptSelector):
         order = shadows + np.lexsort((wanted[shadows:], strata[shadows:]))
         drawn = order[systematic_sample(inclusion[order], view.rng.random())]
         indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
-        states = np.delete(self.elimination.states(view.posterior, view.visits, view.grades), indices)
+        states = np.delete(self.elimination.states(view.posterior, view.groups, view.grades), indices)
         costs = np.delete(view.cost, indices)
         for state, tokens in zip(STATES, np.bincount(states, costs, len(STATES)).tolist(), strict=True):
             self.skipped_tokens[state] += self._rollouts * tokens

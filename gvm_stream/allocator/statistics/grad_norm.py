@@ -62,7 +62,7 @@ class GradNormModel:
         nothing = [1e-6, 0.0, 0.0, 0.0, 0.0, 1e-6]
         self._sums = {True: nothing, False: nothing.copy()}
         """For each class, discounted sums of 1, x, y, xx, xy and ratios; x = log tokens, y = log squared norm."""
-        self._visits, self._within, self._around = 8.0, 1.0, 1.5
+        self._groups, self._within, self._around = 8.0, 1.0, 1.5
         """Discounted number of groups, and over these the variance of squared norms relative to their prediction:
         within a group, and around 1. The initial values stand for a variance of 1 within a prompt and of 1/2 between
         prompts of equal length."""
@@ -142,7 +142,7 @@ class GradNormModel:
         keep = 1 - 1 / MEMORY
         within = sum((ratio - mean) ** 2 for ratio in ratios) / (k - 1)
         around = sum((ratio - 1) ** 2 for ratio in ratios) / k
-        weight = self._visits = keep * self._visits + 1
+        weight = self._groups = keep * self._groups + 1
         self._within += (within - self._within) / weight
         self._around += (around - self._around) / weight
 
@@ -150,9 +150,9 @@ class GradNormModel:
         return {
             "success": list(self._sums[True]),
             "failure": list(self._sums[False]),
-            "spread": [self._visits, self._within, self._around],
+            "spread": [self._groups, self._within, self._around],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._sums = {True: list(state["success"]), False: list(state["failure"])}
-        self._visits, self._within, self._around = state["spread"]
+        self._groups, self._within, self._around = state["spread"]

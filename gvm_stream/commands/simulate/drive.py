@@ -170,5 +170,5 @@ def _scored(attempt: _Attempt) -> Scored:
         tokens=rollout.tokens,
         seconds=float(rollout.tokens),
         oldest_version=attempt.version,
-        energy=rollout.energy,
+        grad_sq_norm=rollout.energy,
     )

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from gvm_stream.allocator.monitoring.gain import MIN_VISITS, Gain, GainMeter
+from gvm_stream.allocator.monitoring.gain import MIN_GROUPS, Gain, GainMeter
 from tests.support.allocator_host import allocator, run_steps, scored, tell_all, train
 
 
@@ -48,11 +48,11 @@ def test_more_visits_make_the_interval_narrower_as_their_root() -> None:
 def test_nothing_is_said_before_both_kinds_have_been_visited_often_enough() -> None:
     meter = GainMeter()
     for shadow in (False, True):
-        for _ in range(MIN_VISITS):
+        for _ in range(MIN_GROUPS):
             estimate = meter.estimate()
             assert (estimate.gain, estimate.low, estimate.high) == (None, None, None)
             meter.observe(shadow, 1.0, 2.0)
-    assert meter.estimate() == Gain(1.0, 1.0, 1.0, MIN_VISITS, MIN_VISITS)
+    assert meter.estimate() == Gain(1.0, 1.0, 1.0, MIN_GROUPS, MIN_GROUPS)
 
 
 def test_nothing_is_said_while_no_visit_has_had_a_signal() -> None:
@@ -67,7 +67,7 @@ def test_a_batch_is_measured_by_coefficients_energies_and_all_its_tokens() -> No
     items = a.ask(99, 0)
     for item in items:
         energy = 7.0 if item.index == 0 else None
-        a.tell(item.work, 0, scored(float(item.index > 0), tokens=5, energy=energy))
+        a.tell(item.rollout_id, 0, scored(float(item.index > 0), tokens=5, energy=energy))
     a.observe_grad_sq_norm(items[1].work, 11.0)
     groups = a.batch(0) or ()
     run_steps(a, 1)
@@ -101,4 +101,4 @@ def test_a_dropped_visit_is_not_measured() -> None:
     a.drop(0, "too late")
     tell_all(a, [item for item in a.ledger.running() if item.group == 1], scored())
     train(a, 1)
-    assert a.gain.allocated_visits == 1
+    assert a.gain.allocated_groups == 1

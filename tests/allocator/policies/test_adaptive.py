@@ -34,8 +34,8 @@ def view(
     return PromptStats(
         prompts=np.arange(count),
         posterior=Posterior.of(a, b),
-        energy_success=energy,
-        energy_failure=energy,
+        grad_sq_norm_success=energy,
+        grad_sq_norm_failure=energy,
         cost=np.full(count, 100.0) if cost is None else cost,
         weight=np.ones(count),
         visits=np.ones(count, np.int64),
@@ -121,7 +121,7 @@ def learned(seed: int, count: int = 64) -> PromptStats:
 
 def risk_of(seen: PromptStats, rollouts: Ints) -> float:
     risk = raft_risk(none_accepted(seen.posterior, seen.most), 0.3).total()
-    return float((seen.energy_success * risk[np.arange(len(rollouts)), rollouts]).sum())
+    return float((seen.grad_sq_norm_success * risk[np.arange(len(rollouts)), rollouts]).sum())
 
 
 @given(st.integers(0, 100), st.floats(1, 32))

@@ -22,10 +22,10 @@ HALF = [(500.0, 500.0)] * 40
 RARE = [(10.0, 990.0)] * 40
 
 
-def shared(betas, *, visit_cost=0.0, prompts=32, budget=EIGHT, **given):
+def shared(betas, *, group_cost=0.0, prompts=32, budget=EIGHT, **given):
     """Prompts of a step that has the budget of `prompts` ones, and rollouts of each."""
     given = {"coefficient": "reinforce", "least": 1} | given
-    seen = dataclasses.replace(view(betas, **given), visit_cost=np.full(1, visit_cost))
+    seen = dataclasses.replace(view(betas, **given), group_cost=np.full(1, group_cost))
     return Cochran().prompts_of_step(seen, budget, prompts)
 
 
@@ -39,7 +39,7 @@ def test_rollouts_of_a_prompt_are_about_the_fewest_that_are_best() -> None:
     that of n = sqrt(V C / (S c)), or n is 1. A baseline takes a rollout more."""
     for betas, p in ((HALF, 0.5), (RARE, 0.01)):
         for cost in (0.01, 0.5, 5.0):
-            prompts, budget = shared(betas, visit_cost=cost, prompts=10_000, most=1000)
+            prompts, budget = shared(betas, group_cost=cost, prompts=10_000, most=1000)
             v, s = p, 0.3 * (p * (1 - p)) ** 2
 
             def product(n, v=v, s=s, cost=cost):
@@ -49,7 +49,7 @@ def test_rollouts_of_a_prompt_are_about_the_fewest_that_are_best() -> None:
             assert budget.rollouts <= best
             assert budget.rollouts == 1 or 1.0 <= product(budget.rollouts) / product(best) < 1.025
             assert prompts * budget.rollouts == pytest.approx(80_000)
-    assert shared(RARE, visit_cost=0.5, most=1000)[1].rollouts > 2 * shared(HALF, visit_cost=0.5, most=1000)[1].rollouts
+    assert shared(RARE, group_cost=0.5, most=1000)[1].rollouts > 2 * shared(HALF, group_cost=0.5, most=1000)[1].rollouts
     _, budget = shared(HALF, prompts=10_000, coefficient="rloo", least=2, most=1000)
     assert 2.5 < budget.rollouts < 1 + np.sqrt(0.25 / (0.3 * 0.0625))
 
@@ -110,7 +110,7 @@ def test_a_state_without_visit_costs_is_taken() -> None:
 @pytest.mark.parametrize("costs", [[1.0], [1.0, -1.0], [1.0, float("nan")]])
 def test_costs_that_do_not_fit_the_prompts_are_refused_and_nothing_is_added(costs) -> None:
     allocator = OnlineAllocator(Settings(), seed=0)
-    with pytest.raises(ValueError, match="visit_costs must be 2 finite numbers of at least 0"):
+    with pytest.raises(ValueError, match="group_costs must be 2 finite numbers of at least 0"):
         allocator.add(["a", "b"], costs)
     assert allocator.prompts.ids == []
 
@@ -171,7 +171,9 @@ def test_closed_visits_settle_whatever_their_number() -> None:
     allocator.add([str(i) for i in range(50)])
     for step in range(5):
         for item in allocator.ask(100, step):
-            allocator.tell(item.work, item.attempt, Scored(reward=1.0, tokens=9, seconds=0.0, oldest_version=step))
+            allocator.tell(
+                item.rollout_id, item.attempt, Scored(reward=1.0, tokens=9, seconds=0.0, oldest_version=step)
+            )
         groups = allocator.batch(step)
         assert sum(len(group.members) for group in groups) == 16
         assert all(member.coefficient == 1 / len(group.members) for group in groups for member in group.members)

@@ -53,7 +53,7 @@ def train(allocator: OnlineAllocator, steps: int, rates=RATES) -> list:
         while (groups := allocator.batch(step)) is None:
             for item in allocator.ask(999, step):
                 reward = float(rng.random() < rates[int(item.prompt)])
-                allocator.tell(item.work, 0, Scored(reward=reward, tokens=10, seconds=0, oldest_version=step))
+                allocator.tell(item.rollout_id, 0, Scored(reward=reward, tokens=10, seconds=0, oldest_version=step))
         allocator.commit(step, step + 1, {Disposition.TRAINED: [m.work for group in groups for m in group.members]})
         closed += groups
     return closed
@@ -245,7 +245,7 @@ def test_a_users_policy_may_have_an_option_called_weights() -> None:
         weights: tuple[float, float] = (1.0, 2.0)
 
         def values(self, view):
-            return self.weights[0] * view.energy_success + self.weights[1] * view.energy_failure
+            return self.weights[0] * view.grad_sq_norm_success + self.weights[1] * view.grad_sq_norm_failure
 
     allocator = OnlineAllocator(Settings(), seed=0, policy=Mine())
     allocator.add(IDS)
