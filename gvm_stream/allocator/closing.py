@@ -1,4 +1,4 @@
-"""What happens when an `OpenGroup` ends: it becomes a `ClosedGroup`, and the estimates learn from it."""
+"""Closing of an `OpenGroup`: its `ClosedGroup` with the coefficients, and the update of the estimates."""
 
 from __future__ import annotations
 

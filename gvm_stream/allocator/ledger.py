@@ -29,7 +29,7 @@ _BLANK = WorkItem(work=0, attempt=0, group=0, prompt="", index=0, step=0, min_ve
 
 
 class Reception(StrEnum):
-    """What became of a reported outcome."""
+    """Status of a reported outcome."""
 
     ACCEPTED = "accepted"
     DUPLICATE = "duplicate"

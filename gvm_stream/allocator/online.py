@@ -1,16 +1,16 @@
-"""`OnlineAllocator` decides which prompt gets the next rollout, and when a visit to a prompt is over.
+"""`OnlineAllocator` decides which prompt gets the next rollout, and when a group is complete.
 
 It is synchronous and uses no sockets, no clock and no global randomness. Time is counted in *training batches* (steps)
 and *policy versions*, both given by the caller:
 
     items = allocator.ask(slots, version)          # work for a sampler that has policy `version`
     told = allocator.tell(item.rollout_id, item.attempt, outcome)
-    groups = allocator.batch(step)                 # None until every visit of that batch has ended
+    groups = allocator.batch(step)                 # None until every group of that batch has ended
     allocator.commit(step, version, dispositions)  # the learner has finished the batch; its policy is `version`
 
 Batch b may be sampled once b - max_lag batches are committed, and only by the policy versions from that moment on. So
-no token is more than max_lag batches old when it is trained on, and nothing has to be dropped for its age. A batch is a
-fixed set of prompts: a slow (long, hard) visit is waited for, never replaced by a fast one.
+no token is more than max_lag batches off-policy when it is trained on, and nothing is dropped as stale. A batch is a
+fixed set of prompts: a slow (long, hard) group is waited for, never replaced by a fast one.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ STATE_FORMAT = 4
 
 
 class TellResult(msgspec.Struct, frozen=True):
-    """What became of an outcome."""
+    """The result of `tell`: whether the outcome counted, and the groups that it closed."""
 
     reception: Reception
     kept: bool = False
-    """True if the rollout may be trained on and is kept until its visit ends; otherwise it is not needed any more."""
+    """True if the rollout may be trained on and is kept until its group ends; otherwise it is not needed any more."""
     closed: tuple[ClosedGroup, ...] = ()
-    """Groups of the visits that ended with this outcome."""
+    """Groups that this outcome has closed."""
 
     @property
     def cancel(self) -> tuple[tuple[int, int], ...]:
@@ -60,7 +60,7 @@ class TellResult(msgspec.Struct, frozen=True):
 
 
 class OnlineAllocator:
-    """Plans batches of visits to prompts, issues their rollouts, and learns from the outcomes."""
+    """Plans batches of groups, issues their rollouts, and learns from the outcomes."""
 
     def __init__(self, settings: Settings, *, seed: int, policy: Policy | None = None) -> None:
         """Use `policy`, if it is given, instead of the one that the settings name."""
@@ -91,9 +91,9 @@ class OnlineAllocator:
         frequency: float = 1.0,
         stratum: str = "",
     ) -> None:
-        """Add prompts, which take part from the next epoch on. `group_costs` says what a visit to each prompt costs
+        """Add prompts, which take part from the next epoch on. `group_costs` says what a group of each prompt costs
         before its first rollout, in generated tokens, for policies that choose how many prompts share a step. Prompts
-        with `frequency` 2 are visited twice as often as those with 1. `elimination` moves visits only between prompts
+        with `frequency` 2 are sampled twice as often as those with 1. `elimination` moves groups only between prompts
         of the same frequency and `stratum`, so each such set keeps its share.
 
         Raise ValueError for a prompt that exists already or is not a string, for a frequency that is not above 0 or
@@ -126,9 +126,9 @@ class OnlineAllocator:
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
         """Take prompts from `source`, which may be endless, as steps need them. The newest `window` prompts are held,
-        or more if more are being visited.
+        or more if more have open groups.
 
-        Each prompt is visited once, in the order of the source. When the source ends, epochs over the prompts held
+        Each prompt is sampled once, in the order of the source. When the source ends, epochs over the prompts held
         follow. A policy that selects its prompts chooses among those held. After `load_state_dict`, give the same
         source again: the prompts that had been taken from it are skipped. Raise ValueError for a window below 1.
         """
@@ -139,7 +139,7 @@ class OnlineAllocator:
         self._versions[-1] = self._scheduler.version = version
 
     def quarantine(self, prompt: PromptId) -> None:
-        """Stop visiting this prompt; rollouts that are running continue. Raise KeyError for an unknown prompt."""
+        """Stop sampling this prompt; rollouts that are running continue. Raise KeyError for an unknown prompt."""
         self.prompts.quarantine(self.prompts.position[prompt])
 
     # --- ask / tell / close ---
@@ -186,7 +186,7 @@ class OnlineAllocator:
         return self._next_step() is not None
 
     def assist(self, group: int) -> None:
-        """Note that the rollouts of an open visit are given a part of the answer, so that its successes and failures do
+        """Note that the rollouts of an open group are given a part of the answer, so that its successes and failures do
         not count in the estimate of the prompt. Raise KeyError for a group that is not known (any more)."""
         self._scheduler.groups[group].assisted = True
 
@@ -203,7 +203,7 @@ class OnlineAllocator:
         return self._take(rollout_id, attempt, outcome)
 
     def take(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
-        """Do the same as `tell`, for an outcome that `outcome_check.outcome_problem` has found good already."""
+        """`tell` without validation, for an outcome that has passed `outcome_check.outcome_problem`."""
         receipt = self.ledger.finish(rollout_id, attempt, outcome)
         reception, item = receipt.reception, receipt.item
         if item is None:
@@ -226,7 +226,7 @@ class OnlineAllocator:
 
     def observe_grad_sq_norm(self, rollout_id: int, grad_sq_norm: float) -> bool:
         """Take the squared gradient norm of a scored rollout, measured later than its verdict but before its batch is
-        committed. Return False if the work is not known (any more), or if its squared norm was known already.
+        committed. Return False if the rollout is not known (any more), or if its squared norm was known already.
 
         Raise ValueError for a squared norm that is not a finite number of at least 0.
         """
@@ -235,7 +235,7 @@ class OnlineAllocator:
         return self._scheduler.observe_grad_sq_norm(rollout_id, grad_sq_norm)
 
     def drop(self, group: int, reason: str) -> TellResult:
-        """End a visit without training on it, for example because it is too late. The estimates still learn from its
+        """End a group without training on it, for example because it is too late. The estimates still learn from its
         finished rollouts.
 
         Raise KeyError for a group that is not open.
@@ -255,7 +255,7 @@ class OnlineAllocator:
         return self._scheduler.batch(step)
 
     def prompts_in(self, step: int) -> int:
-        """Return how many prompts share a batch. Raise KeyError unless it is planned and not committed."""
+        """Return the number of prompts in a batch. Raise KeyError unless it is planned and not committed."""
         return len(self._scheduler.batches[step].groups)
 
     def commit(self, step: int, version: int, dispositions: Mapping[Disposition, Iterable[int]]) -> None:
@@ -273,28 +273,27 @@ class OnlineAllocator:
         if Disposition.PENDING in dispositions:
             raise ValueError("pending is not the disposition of a committed rollout")
         tokens = {member.rollout_id: member.tokens for group in groups for member in group.members}
-        named = [(disposition, rollout_id) for disposition, ids in dispositions.items() for rollout_id in ids]
-        rollout_ids = {rollout_id for _, rollout_id in named}
-        if len(named) != len(tokens) or rollout_ids != tokens.keys():
+        named = {disposition: listed for disposition, ids in dispositions.items() if (listed := list(ids))}
+        count, rollout_ids = sum(map(len, named.values())), set[int]().union(*named.values())
+        if count != len(tokens) or rollout_ids != tokens.keys():
             raise ValueError(
-                f"the dispositions of batch {step} name {len(named)} rollouts, the batch has {len(tokens)}; "
+                f"the dispositions of batch {step} name {count} rollouts, the batch has {len(tokens)}; "
                 f"{len(tokens.keys() ^ rollout_ids)} are not in both"
             )
-        with_tokens = [(disposition, rollout_id, tokens[rollout_id]) for disposition, rollout_id in named]
-        self._scheduler.commit(step, version, with_tokens)
+        self._scheduler.commit(step, version, named, tokens)
         self.committed_steps += 1
         self._versions.append(version)
 
-    # --- for people ---
+    # --- monitoring ---
 
     def evidence(self, prompt: PromptId) -> tuple[int, int]:
-        """Return the numbers of (successes, failures) in the visits to a prompt, without those that were assisted. They
+        """Return the numbers of (successes, failures) in the groups of a prompt, without those that were assisted. They
         start anew when the prompt is retired or its acceptance rate changes at once. Raise KeyError for an unknown
         prompt."""
         return self.estimates.evidence(self.prompts.position[prompt])
 
     def explain(self, prompt: PromptId) -> Explanation:
-        """Return what is known of a prompt and why it gets its rollouts. Raise KeyError for an unknown prompt."""
+        """Return a prompt's estimates and the inputs of its group size. Raise KeyError for an unknown prompt."""
         return self.monitor.explain(prompt, self._scheduler.groups.values(), self._scheduler.version)
 
     def census(self) -> Census:
@@ -307,12 +306,12 @@ class OnlineAllocator:
 
     @property
     def quarantined(self) -> list[PromptId]:
-        """Prompts that are not visited again: `quarantine` was called, or no rollout of a visit could be made."""
+        """Prompts excluded for good: by `quarantine`, or because all rollouts of a group failed."""
         return [self.prompts.ids[i] for i in sorted(self.prompts.quarantined)]
 
     @property
     def retired(self) -> list[PromptId]:
-        """Prompts that were shown to be dead or solved. They are not visited for `readmit_versions` policy versions."""
+        """Prompts that were shown to be dead or solved. They are not sampled for `readmit_versions` policy versions."""
         return [self.prompts.ids[i] for i in self.prompts.retired]
 
     @property
@@ -322,12 +321,12 @@ class OnlineAllocator:
 
     @property
     def gain(self) -> Gain:
-        """What the policy has saved over uniform allocation so far, measured by the shadow-uniform visits."""
+        """Token efficiency relative to uniform allocation so far, measured by the control (shadow-uniform) groups."""
         return self.monitor.gain()
 
     @property
     def by_acceptance(self) -> ByAcceptance:
-        """Rollouts, tokens and successes of visits, by the acceptance rate that was expected before them."""
+        """Rollouts, tokens and successes of groups, binned by predicted acceptance rate."""
         return self.monitor.by_acceptance
 
     @property
@@ -344,7 +343,7 @@ class OnlineAllocator:
 
     @property
     def variance_target(self) -> float | None:
-        """What `variance` was planned to be; None unless the policy is `elimination`."""
+        """Planned value of `variance`; None unless the policy draws its prompts, as `elimination` does."""
         return self.monitor.variance_target
 
     # --- state ---
@@ -394,7 +393,7 @@ class OnlineAllocator:
         self._scheduler.redo()
         self._ended = False
 
-    # --- inside ---
+    # --- internals ---
 
     def _next_step(self) -> int | None:
         """Return the number of the batch to plan next, or None if no further batch may be planned."""

@@ -54,7 +54,7 @@ _SAVED = (
 
 
 class OpenGroup:
-    """The rollouts of one visit to a prompt. It changes with every outcome, and `GroupScheduler` owns it."""
+    """The rollouts of one prompt in one batch. It changes with every outcome, and `GroupScheduler` owns it."""
 
     __slots__ = (*_SAVED, "entries", "rollout_ids", "rule", "state")
 
@@ -73,11 +73,11 @@ class OpenGroup:
         self.tokens = 0
         """Tokens of all rollouts that ended, whatever the outcome, including those of groups that this one replaced."""
         self.failed = 0
-        """Number of rollouts that could not be made."""
+        """Number of rollouts that failed or expired in their last attempt."""
         self.pilot = 0
         """Number of rollouts at the beginning that were a pilot and do not count."""
         self.tried = tried
-        """Number of groups that were left out before this one took their place."""
+        """Number of dropped groups that this one replaces."""
         self.assisted = False
         """True if its rollouts were given a part of the answer, so that they say nothing about the acceptance rate."""
         self.read = self.rounds = self.successes = self.failures = self.missing = 0

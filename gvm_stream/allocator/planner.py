@@ -1,4 +1,4 @@
-"""Plans the groups of a step (sizes, weights and stopping rules) from the estimates of its prompts."""
+"""The plan of a batch (prompts, group sizes, weights and stopping rules), from the estimates of its prompts."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Planner:
         self.variance_target: float | None = None
         """Planned variance of the mean gradient of the newest step whose prompts were selected."""
         self.steps = settings.steps
-        """Number of batches of the run as policies are told it. A caller who ends the run earlier sets it."""
+        """Number of batches of the run, for `PromptStats.steps`. A caller that ends the run earlier sets it."""
         self.price = math.nan
         """Decrease of variance per token of the last rollout granted in the newest step."""
         self.price_factor = 1.0
@@ -209,7 +209,7 @@ class Planner:
         return WeightedDraw(cast("Elimination", self.policy.unwrapped()), self.settings.budget.rollouts)
 
     def _target(self, view: PromptStats, rollouts: Ints) -> float:
-        """Return the variance that the budget asks for, or else the one that it is expected to buy."""
+        """Return the variance target: that of the budget, or else the expected variance of the plan."""
         budget, variance = self._known(self.settings.budget), view.variance() / len(rollouts) ** 2
         if isinstance(budget, Variance):
             return budget.relative * float(variance.sum()) / (budget.rollouts - view.offset)

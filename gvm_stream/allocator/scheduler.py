@@ -1,4 +1,4 @@
-"""The groups of the batches under way, from their opening until they are committed.
+"""The open groups and batches, from planning until they are committed.
 
 A group ends when its planned rollouts have ended, or when its stopping rule says so. Its outcomes then go into the
 estimates. Once its batch is committed, its error and its cost go into the measured gain.
@@ -43,7 +43,7 @@ DISPOSITION_OF: dict[type[Outcome], Disposition] = {
 """Disposition of the tokens of an attempt that ends with this outcome."""
 
 UNMADE = (Failed, Expired)
-"""Outcomes after which another attempt may succeed."""
+"""Outcomes that are retried."""
 
 
 class GroupScheduler:
@@ -58,7 +58,7 @@ class GroupScheduler:
         monitor: Monitor,
         replacement: Callable[[frozenset[int]], list[int]],
     ) -> None:
-        """`replacement(exclude)` returns a prompt to visit in place of one without signal; [] if there is none."""
+        """`replacement(exclude)` returns a prompt to sample in place of one without signal; [] if there is none."""
         self._settings, self._capabilities = planner.settings, planner.capabilities
         self._planner, self._prompts, self._ledger, self._account = planner, prompts, ledger, account
         self._monitor, self._replacement = monitor, replacement
@@ -71,7 +71,7 @@ class GroupScheduler:
         self._closed: dict[int, ClosedGroup] = {}
         self._next_group = 0
         self._busy: Counter[int] = Counter()
-        """Number of entries in `visits` for each prompt."""
+        """Number of entries in `groups` for each prompt."""
         self._launch: list[tuple[int, int]] = []
         """Heap of (step, group) of the groups with rollouts to issue. The oldest step is the most urgent."""
         self._pending: dict[int, tuple[int, float | None]] = {}
@@ -154,14 +154,16 @@ class GroupScheduler:
         closed = (self._closed[number] for number in self.batches[step].groups)
         return tuple(group for group in closed if group.members)
 
-    def commit(self, step: int, version: int, dispositions: list[tuple[Disposition, int, int]]) -> None:
-        """`dispositions` has (disposition, rollout id, tokens) of every rollout of the batch."""
+    def commit(
+        self, step: int, version: int, dispositions: dict[Disposition, list[int]], tokens: dict[int, int]
+    ) -> None:
+        """`dispositions` names every rollout of the batch once, and `tokens` has the tokens of each."""
         self._measure(self.batches[step])
-        for _, rollout_id, _ in dispositions:
-            del self._pending[rollout_id]
-        for disposition in dict.fromkeys(disposition for disposition, _, _ in dispositions):
-            tokens = [tokens for of, _, tokens in dispositions if of is disposition]
-            self._account.move(Disposition.PENDING, disposition, sum(tokens), len(tokens))
+        for disposition, rollout_ids in dispositions.items():
+            for rollout_id in rollout_ids:
+                del self._pending[rollout_id]
+            spent = sum(map(tokens.__getitem__, rollout_ids))
+            self._account.move(Disposition.PENDING, disposition, spent, len(rollout_ids))
         for number in self.batches.pop(step).groups:
             del self._closed[number]
             self._committed(self.groups[number])
@@ -205,7 +207,7 @@ class GroupScheduler:
             for group in map(lost.__getitem__, numbers):
                 self._open(batch, group.plan(), group.tried)
 
-    # --- inside ---
+    # --- internals ---
 
     def _wants_launch(self, number: int) -> bool:
         """Return whether the group is open and has rollouts to issue."""

@@ -71,7 +71,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     readmit_versions: int = 200
     """Number of policy versions after which a retired prompt comes back."""
     on_close: Literal["cancel", "drain"] = "cancel"
-    """What happens to rollouts that are still running when a group ends early: they are cancelled, or they are waited
+    """Treatment of rollouts that are still running when a group ends early: they are cancelled, or they are waited
     for and used for the estimates only."""
     rounds_ahead: int = 0
     """Sequential design: number of rounds launched before it is known whether they are needed. They keep idle samplers

@@ -123,14 +123,14 @@ class Cancelled(Struct, tag="cancelled", frozen=True, kw_only=True, gc=False):
 
 
 class Failed(Struct, tag="failed", frozen=True, kw_only=True, gc=False):
-    """The engine or the producer could not make this rollout."""
+    """A rollout that the engine or the producer could not generate."""
 
     reason: str
     tokens: int = 0
 
 
 class Expired(Struct, tag="expired", frozen=True, kw_only=True, gc=False):
-    """The owner of the work item died or made no progress."""
+    """A rollout whose owner died or made no progress."""
 
     reason: str
     tokens: int = 0
@@ -141,7 +141,7 @@ Outcome = Scored | Unscorable | Cancelled | Failed | Expired
 
 
 class Disposition(StrEnum):
-    """What became of the tokens of a rollout. Every generated token has exactly one disposition."""
+    """Final use of a rollout's tokens. Every generated token has exactly one disposition."""
 
     PENDING = "pending"
     TRAINED = "trained"
@@ -156,7 +156,7 @@ class Disposition(StrEnum):
 
 
 Exit = Literal["all_ended", "rule", "no_signal", "missing_verdicts", "empty_stage", "dropped"]
-"""Why a group ended.
+"""Exit condition of a group.
 
 - `all_ended`: all its rollouts have ended.
 - `rule`: its stopping rule ended it.

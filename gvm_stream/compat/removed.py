@@ -56,7 +56,8 @@ def last_version(estimates: Estimates, prompts: Ints) -> Ints:
     """Return the policy version of the latest visit [len(prompts)], or -1 if there was none."""
     from gvm_stream.allocator.estimates.table import VERSION
 
-    return estimates._table[prompts, VERSION].astype("int64")
+    versions: Ints = estimates._table[prompts, VERSION].astype("int64")
+    return versions
 
 
 def learned_estimates(*, memory: tuple[float, float], prior: tuple[float, float], max_tokens: int | None) -> Estimates:

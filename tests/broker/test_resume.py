@@ -328,8 +328,8 @@ def test_an_entry_that_comes_twice_does_not_fit() -> None:
     (trained,) = [entry for entry in stage.disk.load().journal if b"train" in entry and b"loss" in entry]
     number = len(stage.disk.load().journal) + 1
     assert broken(stage, trained) == (
-        f"entry {number} of the journal does not fit the state: batch 0 cannot be committed: the next complete one would "
-        "be 1"
+        f"entry {number} of the journal does not fit the state: batch 0 cannot be committed: the next complete one "
+        "would be 1"
     )
 
 

@@ -95,7 +95,7 @@ def test_report_and_top_show_what_the_policy_does(run) -> None:
     assert f"{census.prompts['hopeless']} hopeless" in screen
     assert f"variance {census.variance / census.variance_target:.2f} of its target" in screen
 
-    report["allocation"] |= {"policy": "cochran", "gain_measure": "variance"}
+    report["allocation"] |= {"policy": "cochran", "selects_prompts": False, "gain_measure": "variance"}
     report["allocation"]["by_acceptance"] = [{"visits": 99, "rollouts": 99}]
     report["config"]["allocation"]["rollouts_per_prompt"] = 1
     assert allocation_helps(report).answer == "Nothing to compare"

@@ -35,7 +35,7 @@ class LearnedDrift(ForgettingRule):
         self._slopes: Floats = np.zeros((0, 2))
         """Derivatives of each prompt's counts by their drift."""
         self._unfitted: list[Sequence[float]] = []
-        """The prompt and the fields of `Observed` for each group since the last fit."""
+        """One row for each group since the last fit: the prompt and the fields of `Observed`."""
         self._fitted = 0
 
     def grow(self, count: int) -> None:

@@ -247,7 +247,7 @@ class Estimates:
 
     def groups(self, prompts: Ints) -> Ints:
         """Return the number of counted groups [len(prompts)]."""
-        return self._table[prompts, GROUPS].astype(np.int64)
+        return np.asarray(self._table[prompts, GROUPS], np.int64)
 
     def evidence(self, prompt: int) -> tuple[int, int]:
         """Return the numbers of (successes, failures), without discount, since the prompt was added, reset or retired,

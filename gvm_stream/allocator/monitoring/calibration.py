@@ -1,4 +1,4 @@
-"""Expected against observed acceptance rates."""
+"""Calibration of the estimates: predicted against observed acceptance rates."""
 
 from __future__ import annotations
 

@@ -31,6 +31,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFie
 
     prompt: PromptId
     visits: int
+    """Stored name of `groups`, the number of earlier groups."""
     acceptance: float
     """Posterior mean of the acceptance rate p."""
     acceptance_interval: tuple[float, float]
@@ -38,8 +39,9 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFie
     reward_variance: float
     """Posterior mean of p(1-p)."""
     energy_success: float
+    """Stored name of `grad_sq_norm_success`, the expected squared gradient norm of an accepted rollout."""
     energy_failure: float
-    """Expected squared gradient norm of a rejected rollout; `energy_success` is that of an accepted one."""
+    """Stored name of `grad_sq_norm_failure`, the expected squared gradient norm of a rejected rollout."""
     tokens: float
     """Expected number of tokens of a rollout."""
     weight: float

@@ -1,4 +1,4 @@
-"""This module measures during a run what the policy gains over uniform allocation.
+"""Token efficiency of the policy relative to uniform allocation, measured during a run.
 
 A random share of groups (shadow-uniform) gets the same number of rollouts whatever the policy says. Two numbers are
 taken of every group: its tokens t, and the error x = w^2 sum_j c_j^2 e_j that its rollouts leave in the gradient, where

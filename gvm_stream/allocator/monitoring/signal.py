@@ -1,4 +1,4 @@
-"""Measures during a run how much more signal a token buys because prompts are selected.
+"""Signal per token with prompt selection relative to uniform sampling, measured during a run.
 
 The signal of a prompt is p(1-p) or, for an estimator that uses graded rewards, their variance. Shadow groups have two
 rollouts or more, so they estimate it without bias, and without the allocator's own estimates. Let x be that estimate, t

@@ -9,7 +9,7 @@ registered by `register`:
         def values(self, view: PromptStats) -> Floats:
             return view.variance() ** self.exponent
 
-Everything that a policy sees (`PromptStats`) comes from earlier visits, so the leave-one-out gradient of every prompt
+Everything that a policy sees (`PromptStats`) comes from earlier groups, so the leave-one-out gradient of every prompt
 is unbiased whatever the policy plans.
 """
 
@@ -33,7 +33,7 @@ from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.user_code import import_class
 
 Design = Literal["planned", "sequential", "reference"]
-"""How the numbers of rollouts are decided. `planned`: they are fixed before the first rollout. `sequential`: rounds
+"""The sampling design. `planned`: group sizes are fixed before the first rollout. `sequential`: rounds
 under a rule on the counts, with coefficients that are exact under it. `reference`: exactly as a method was published,
 whatever it does to the objective."""
 
@@ -45,7 +45,7 @@ accepted rollouts without a baseline, so that one rollout is enough."""
 
 @dataclass(frozen=True, slots=True)
 class PromptStats:
-    """What is known of the B prompts of a step. Arrays are [B]."""
+    """Estimates for the B prompts of a batch, from earlier groups. Arrays are [B]."""
 
     prompts: Ints
     """Positions of the prompts."""
@@ -57,7 +57,7 @@ class PromptStats:
     cost: Floats
     """Expected tokens of a rollout."""
     weight: Floats
-    """Weight of the prompt in the objective, from earlier visits only."""
+    """Weight of the prompt in the objective, from earlier groups only."""
     groups: Ints
     """Number of earlier groups."""
     version: int
@@ -69,7 +69,7 @@ class PromptStats:
     """Sequential design: the factor on the planned price that meets the budget, learned from earlier steps."""
     rng: np.random.Generator
     group_cost: Floats = field(default_factory=lambda: np.zeros(1))
-    """Expected tokens of a visit before its first rollout; [1] if they are the same for all prompts."""
+    """Fixed cost of a group in tokens, before its first rollout; [1] if it is the same for all prompts."""
     entropy: Floats = field(default_factory=lambda: np.full(1, np.nan))
     """Mean entropy of the policy in the responses, in nats per token; NaN where it is not known, [1] if nowhere."""
     step: int = 0
@@ -77,7 +77,7 @@ class PromptStats:
     steps: int | None = None
     """Number of training batches of the run; None if it has no end."""
     grades: Grades | None = None
-    """None if success alone decides the coefficients: rewards have two values, or the estimator has no baseline."""
+    """Variance of graded rewards; None if rewards are binary or the estimator has no baseline."""
 
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""
@@ -100,7 +100,7 @@ class PromptStats:
         return self.weight**2 * v
 
     def take(self, indices: Ints) -> PromptStats:
-        """Return the view of some of the prompts."""
+        """Return the statistics of the prompts at `indices`."""
         rows = ("prompts", "grad_sq_norm_success", "grad_sq_norm_failure", "cost", "weight", "groups")
         taken = {name: getattr(self, name)[indices] for name in rows}
         for name in ("group_cost", "entropy"):
@@ -109,7 +109,7 @@ class PromptStats:
         return replace(self, posterior=self.posterior.take(indices), grades=grades, **taken)
 
     def charged(self, budget: AnyBudget) -> Floats:
-        """Return the tokens that a rollout counts for. With a budget in rollouts, all rollouts cost the same."""
+        """Return the cost [B] charged for a rollout, in tokens. With a budget in rollouts, it is the same for all."""
         return np.full_like(self.cost, self.cost.mean()) if isinstance(budget, Rollouts) else self.cost
 
     @property
@@ -121,12 +121,12 @@ class PromptStats:
 
 @dataclass(frozen=True)
 class Outcomes:
-    """The scored rollouts of a visit in launch order. Arrays are [n]."""
+    """The scored rollouts of a group in launch order. Arrays are [n]."""
 
     rewards: Floats
     tokens: Ints
     rule: StoppingRule | None
-    """The stopping rule of the visit, if it has one."""
+    """The stopping rule of the group, if it has one."""
     successes: Bools | None = None
 
     @property
@@ -231,7 +231,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return prompts, budget
 
     def select(self, view: PromptStats, count: int) -> Ints | None:
-        """Return the positions of `count` prompts to visit, given a view of all, or None for the order of the epoch."""
+        """Return the positions of `count` prompts to sample, given a view of all; None for the order of the epoch."""
         return None
 
     def objective_factors(self, posterior: Posterior) -> Floats | float:
@@ -243,8 +243,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self
 
     def refill(self, outcomes: Outcomes, tried: int) -> bool:
-        """Return True if this visit should be left out and another prompt visited in its place. `tried` is the number
-        of visits that were left out for this place so far."""
+        """Return True if this group should be dropped and another prompt sampled in its place. `tried` is the number
+        of groups that were dropped for this place so far."""
         return False
 
     def coefficients(self, outcomes: Outcomes) -> Floats | None:

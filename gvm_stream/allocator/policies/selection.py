@@ -38,10 +38,10 @@ class Dapo(Uniform, frozen=True, kw_only=True):
 
 @register("vade")
 class Vade(Uniform, frozen=True, kw_only=True):
-    """VADE (arXiv 2511.18902): visit the prompts with the greatest information gain p (1-p)^2, with p drawn from the
+    """VADE (arXiv 2511.18902): sample the prompts with the greatest information gain p (1-p)^2, with p drawn from the
     posterior (Thompson sampling).
 
-    The posterior decays by the allocator's two-speed memory, not by that of the paper. Prompts are visited unequally,
+    The posterior decays by the allocator's two-speed memory, not by that of the paper. Prompts are sampled unequally,
     so the objective is that of the prompts chosen, mostly those around p = 1/3.
     """
 
@@ -140,8 +140,8 @@ class ViCurl(Uniform, frozen=True, kw_only=True):
     prompts, those whose responses have the least mean entropy. Their share of all prompts grows linearly from
     `first_share` to 1.
 
-    The paper samples a whole batch and trains on its most confident part. Here the entropies come from earlier visits,
-    so no rollout is wasted. A prompt without an earlier visit ranks like one drawn at random from the others.
+    The paper samples a whole batch and trains on its most confident part. Here the entropies come from earlier groups,
+    so no rollout is wasted. A prompt without an earlier group ranks like one drawn at random from the others.
     """
 
     first_share: float = 0.2

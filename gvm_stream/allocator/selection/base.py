@@ -22,7 +22,7 @@ class SelectionRequest(NamedTuple):
     """The inputs for selecting the prompts of one batch."""
 
     prompts: Prompts
-    count: int
+    size: int
     """Number of prompts in the settings."""
     budget: AnyBudget
     """Budget of each of them."""
@@ -73,8 +73,8 @@ class PromptSelector:
     def choose(self, request: SelectionRequest) -> ChosenPrompts:
         """Return the prompts of a batch."""
         if not self._sets_count:
-            return ChosenPrompts(request.next(request.count))
-        count, budget, sample = request.count, request.budget, request.prompts.coming(SAMPLE)
+            return ChosenPrompts(request.next(request.size))
+        count, budget, sample = request.size, request.budget, request.prompts.coming(SAMPLE)
         if not len(sample):
             return ChosenPrompts(request.next(count), budget)
         view = request.stats(sample, COUNT_STREAM)
@@ -106,8 +106,8 @@ class PolicyPick(PromptSelector):
     """Takes the prompts that `Policy.select` picks from the whole pool, or those of the epoch if it picks none."""
 
     def choose(self, request: SelectionRequest) -> ChosenPrompts:
-        usable = request.prompts.candidates(request.count, request.version, request.busy)
+        usable = request.prompts.candidates(request.size, request.version, request.busy)
         if not len(usable):
             return ChosenPrompts([])
-        picked = self._policy.select(request.stats(usable, SELECTION_STREAM), min(request.count, len(usable)))
+        picked = self._policy.select(request.stats(usable, SELECTION_STREAM), min(request.size, len(usable)))
         return super().choose(request) if picked is None else ChosenPrompts(picked.tolist())

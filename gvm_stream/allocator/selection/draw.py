@@ -1,4 +1,4 @@
-"""Draws the prompts of a step from a larger pool of candidates, by their sampling probabilities."""
+"""Weighted draw of a batch's prompts from a larger pool of candidates, by their sampling probabilities."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ class WeightedDraw(PromptSelector):
         """Deficit of each stratum against its share, in groups, from steps in which it had too few candidates."""
 
     def choose(self, request: SelectionRequest) -> ChosenPrompts:
-        candidates = np.array(request.next(self.candidates_for(request.count)), np.int64)
+        candidates = np.array(request.next(self.candidates_for(request.size)), np.int64)
         if not len(candidates):
             return ChosenPrompts([])
         view, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
-        selection = self.select(view, request.count, strata, shares, request.shadow_share)
+        selection = self.select(view, request.size, strata, shares, request.shadow_share)
         return ChosenPrompts(candidates[selection.indices].tolist(), selection=selection)
 
     def candidates_for(self, count: int) -> int:

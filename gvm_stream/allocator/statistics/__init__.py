@@ -1,1 +1,1 @@
-"""Statistics of the prompts: acceptance rates, gradient norms and costs, with their uncertainty."""
+"""Statistical building blocks: posteriors, priors, confidence sequences, and models of gradient variance."""
