@@ -1,10 +1,12 @@
 """SmolLM2-135M-Instruct on three tasks from public data, whose original files are in FOLDER (docs/benchmarks.md).
 
-    python -m benchmarks.real_tasks FOLDER --json [--tasks slots calls word_problems] [--measure learning|cost|time]
+    python -m benchmarks.real_tasks FOLDER --json [--tasks slots calls word_problems] [--measure NAME]
 
 learning: held-out accuracy before and after `--steps` batches of `gvm_stream.train` with its defaults.
 cost: its CPU seconds for `--steps` batches, over those of a plain loop. Neither evaluates; start-up counts.
-time: wall seconds to an accuracy, beside TRL's GRPOTrainer. With `--keep DIR`, finished runs are not made again.
+time: wall seconds to an accuracy, beside TRL's GRPOTrainer.
+recipes: wall seconds and tokens to an accuracy, `recommended` beside `--arms`; also for the task `pool`.
+With `--keep DIR`, finished runs are not made again.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.real_tasks.race import Race, train_command
-from benchmarks.real_tasks.tasks import TASKS
+from benchmarks.real_tasks.recipes import ARMS, Comparison
+from benchmarks.real_tasks.tasks import MODEL, TASKS, WORK
 from benchmarks.report import finish, machine, parser, say
 
 
@@ -53,21 +56,30 @@ def cost(folder: Path, name: str, steps: int) -> dict[str, Any]:
 def main() -> None:
     arguments = parser(__doc__)
     arguments.add_argument("folder", type=Path)
-    arguments.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    arguments.add_argument("--measure", choices=("learning", "cost", "time"), default="learning")
+    arguments.add_argument("--tasks", nargs="+", choices=WORK, default=list(TASKS))
+    arguments.add_argument("--measure", choices=("learning", "cost", "time", "recipes"), default="learning")
     arguments.add_argument("--steps", type=int, default=8, help="batches, for learning and cost (default: 8)")
-    arguments.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="for time")
+    arguments.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="for time and recipes")
+    arguments.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS), help="for recipes")
+    arguments.add_argument("--model", default=MODEL, help="for recipes")
+    arguments.add_argument("--seconds", type=float, default=0, help="for recipes: of a run (default: by task)")
     arguments.add_argument("--tune", action="store_true", help="for time: try every setting first, with another seed")
-    arguments.add_argument("--keep", type=Path, help="for time: a folder for the curves of finished runs")
+    arguments.add_argument("--keep", type=Path, help="a folder for the curves of finished runs")
     options, tasks = arguments.parse_args(), {}
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     for name in options.tasks:
-        TASKS[name].rows(options.folder)  # says at once if a file is missing
+        WORK[name].rows(options.folder)  # says at once if a file is missing
+        if name not in TASKS and options.measure != "recipes":
+            arguments.error(f"the task {name} is for --measure recipes")
     for name in options.tasks:
         if options.measure == "learning":
             tasks[name] = train(options.folder, name, {"run.steps": options.steps, "eval.prompts": 128})
         elif options.measure == "cost":
             tasks[name] = cost(options.folder, name, options.steps)
+        elif options.measure == "recipes":
+            with tempfile.TemporaryDirectory() as own:
+                comparison = Comparison(options.folder, name, options.keep or Path(own), options.model, options.seconds)
+                tasks[name] = comparison.result(options.seeds, options.arms)
         else:
             with tempfile.TemporaryDirectory() as own:
                 tasks[name] = Race(options.folder, name, options.keep or Path(own)).result(

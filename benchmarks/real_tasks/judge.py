@@ -1,51 +1,78 @@
-"""The held-out accuracy of a weights file, found in the same way whichever program has trained it."""
+"""The held-out rewards of a weights file, found in the same way whichever program has trained it."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from benchmarks.real_tasks.tasks import MODEL, Task
+from benchmarks.real_tasks.tasks import MODEL, Pool, Task, score
+from gvm_stream.allocator.arrays import Floats
 from gvm_stream.models.tokens import load_tokenizer
-from gvm_stream.producers.engines.base import Request
+from gvm_stream.producers.engines.base import Completion, Engine, Int32, Request
+
+
+class Rows:
+    """Rows of a task with the tokens of their prompts."""
+
+    def __init__(self, task: Task | Pool, rows: Sequence[dict[str, Any]], model: str = MODEL) -> None:
+        self.task, self.rows, self._model, self._tokenizer = task, rows, model, load_tokenizer(model)
+        chats = self._tokenizer.apply_chat_template([row["prompt"] for row in rows], add_generation_prompt=True)
+        self.tokens: list[Int32] = [np.array(ids, np.int32) for ids in chats.input_ids]
+
+    def engine_arguments(self, slots: int, seed: int) -> dict[str, Any]:
+        return {
+            "model_path": self._model,
+            "slots": slots,
+            "max_length": max(map(len, self.tokens)) + self.task.max_tokens,
+            "end_tokens": [self._tokenizer.eos_token_id],
+            "dtype": "float32",
+            "device": "cpu",
+            "kv_policy": "recompute",
+            "seed": seed,
+        }
+
+    def request(self, id: int, row: int, *, keep_prompt: bool = False) -> Request:
+        tokens, max_tokens = self.tokens[row], self.task.max_tokens
+        return Request(id=id, prompt_tokens=tokens, max_tokens=max_tokens, temperature=1, keep_prompt=keep_prompt)
+
+    def reward(self, row: int, done: Completion) -> float:
+        """A truncated response has no reward."""
+        text = self._tokenizer.decode(done.tokens, skip_special_tokens=True)
+        return float(done.finish == "stop" and score(self.task, text, self.rows[row]))
+
+    def rewards(self, engine: Engine, rows: range, samples: int) -> Floats:
+        """Return the rewards [rows, samples] of an idle engine, at temperature 1."""
+        found = np.zeros(len(rows) * samples)
+        for number in sorted(range(len(found)), key=lambda number: self.tokens[rows[number // samples]].tobytes()):
+            engine.submit(self.request(number, rows[number // samples]))
+        while engine.has_work():
+            for done in engine.step():
+                found[done.id] = self.reward(rows[done.id // samples], done)
+        return found.reshape(-1, samples)
 
 
 class Judge:
-    """Samples at temperature 1 for the first held-out prompts. A truncated response has no reward."""
+    """Samples for the first held-out prompts."""
 
-    def __init__(self, task: Task, folder: Path, prompts: int, samples: int) -> None:
-        self._task, self._tokenizer = task, load_tokenizer(MODEL)
+    def __init__(self, task: Task | Pool, folder: Path, prompts: int, samples: int, model: str = MODEL) -> None:
+        self.heldout, self._samples = Rows(task, task.rows(folder)[1][:prompts], model), samples
+
+    def __call__(self, weights: Path | None) -> float:
+        return float(self.rewards(weights, self._samples).mean())
+
+    @cached_property
+    def at_start(self) -> float:
+        return self(None)
+
+    def rewards(self, weights: Path | None, samples: int) -> Floats:
+        """Return the rewards [prompts, samples] of these weights, or of the model before training."""
         from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 
-        self._rows = [row for row in task.rows(folder)[1][:prompts] for _ in range(samples)]
-        chats = [row["prompt"] for row in self._rows]
-        self._prompts = self._tokenizer.apply_chat_template(chats, add_generation_prompt=True).input_ids
-        self._engine = TransformersEngine(
-            MODEL,
-            slots=128,
-            max_length=max(map(len, self._prompts)) + task.max_tokens,
-            end_tokens=[self._tokenizer.eos_token_id],
-            dtype="float32",
-            device="cpu",
-            kv_policy="recompute",
-            seed=0,
-        )
-        self.at_start = self._accuracy()
-
-    def __call__(self, weights: Path) -> float:
-        self._engine.load_weights(weights, 0)
-        return self._accuracy()
-
-    def _accuracy(self) -> float:
-        for number, prompt in enumerate(self._prompts):
-            tokens = np.array(prompt, np.int32)
-            self._engine.submit(
-                Request(id=number, prompt_tokens=tokens, max_tokens=self._task.max_tokens, temperature=1)
-            )
-        total = 0.0
-        while self._engine.has_work():
-            for done in self._engine.step():
-                text = self._tokenizer.decode(done.tokens, skip_special_tokens=True)
-                total += (done.finish == "stop") * self._task.reward(text, self._rows[done.id]["answer"])
-        return total / len(self._prompts)
+        engine = TransformersEngine(**self.heldout.engine_arguments(256, seed=0))
+        if weights:
+            engine.load_weights(weights, 0)
+        return self.heldout.rewards(engine, range(len(self.heldout.rows)), samples)

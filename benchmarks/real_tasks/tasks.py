@@ -34,6 +34,28 @@ class Task(NamedTuple):
         return train[:TRAINING_PROMPTS], heldout
 
 
+class Pool:
+    """The three tasks as one set of prompts, in equal numbers. The column `task` says which one a row is of."""
+
+    max_tokens = 56
+
+    def rows(self, folder: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+        splits = zip(*(task.rows(folder) for task in TASKS.values()), strict=True)
+        train, heldout = (
+            [row | {"task": name} for rows in zip(*split, strict=False) for name, row in zip(TASKS, rows, strict=True)]
+            for split in splits
+        )
+        return train, heldout
+
+    @staticmethod
+    def reward(response: str, answer: str, task: str) -> float:
+        return TASKS[task].reward(response, answer)
+
+
+def score(task: Task | Pool, response: str, row: dict[str, Any]) -> float:
+    return (task if isinstance(task, Task) else TASKS[row["task"]]).reward(response, row["answer"])
+
+
 def same_words(response: str, answer: str) -> float:
     return float(response.strip().strip('."').lower() == answer.lower())
 
@@ -105,3 +127,4 @@ TASKS = {
         last_number,
     ),
 }
+WORK: dict[str, Task | Pool] = {**TASKS, "pool": Pool()}

@@ -11,15 +11,16 @@ from contextlib import suppress
 from pathlib import Path
 
 import gvm_stream
-from benchmarks.real_tasks.tasks import MODEL, TASKS
+from benchmarks.real_tasks.tasks import MODEL, WORK
 
 
 def main(folder: str, name: str, output_dir: str, keys: str) -> None:
-    task = TASKS[name]
+    task = WORK[name]
     rows, heldout = task.rows(Path(folder))
     config = {"sampling.max_tokens": task.max_tokens, "eval.every_steps": 0, "metrics.port": 0} | json.loads(keys)
+    model = config.pop("model.path", MODEL)
     with suppress(KeyboardInterrupt):  # by which a run without an end is stopped
-        gvm_stream.train(MODEL, rows, task.reward, eval_data=heldout[:128], output_dir=output_dir, config=config)
+        gvm_stream.train(model, rows, task.reward, eval_data=heldout[:128], output_dir=output_dir, config=config)
 
 
 if __name__ == "__main__":

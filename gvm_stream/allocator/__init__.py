@@ -3,6 +3,7 @@
 
 from gvm_stream.allocator.batches import BatchAllocator, CommittedBatch
 from gvm_stream.allocator.budget import Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.fixed_n import Finished, FixedGroups
 from gvm_stream.allocator.ledger import Reception
@@ -32,6 +33,7 @@ __all__ = [
     "Capabilities",
     "ClosedGroup",
     "CommittedBatch",
+    "Costs",
     "Disposition",
     "Expired",
     "Explanation",

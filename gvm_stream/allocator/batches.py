@@ -5,7 +5,7 @@ The group sizes follow from results of earlier batches alone, so the gradient of
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from threading import Lock
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED, down_sample
+from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.planner import PlannedGroup, Planner
@@ -57,7 +58,7 @@ class BatchAllocator:
     `retire_alpha`.
     """
 
-    def __init__(self, settings: Settings, *, seed: int) -> None:
+    def __init__(self, settings: Settings, *, seed: int, costs: Costs | None = None) -> None:
         does = settings.capabilities
         if does.changes_plan or does.picks_prompts or does.sets_prompt_count:
             raise ValueError(f"policy {settings.policy!r} decides more than the sizes of groups: use OnlineAllocator")
@@ -74,6 +75,7 @@ class BatchAllocator:
         self._weights: dict[int, float] = {}
         """Importance weight of each prompt from when it was last selected; only with `unbiased`."""
         self._begin()
+        self.set_costs(costs)
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
         """Set the features of prompts, so that each gets its prior from similar prompts. Raise ValueError, without
@@ -81,6 +83,25 @@ class BatchAllocator:
         with self._lock:
             encoded = self._estimates.population.encode(features, len(prompts))
             self._planner.describe(np.array(self._positions(prompts), np.int64), encoded)
+
+    def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
+        """Do the same as `OnlineAllocator.expect`, for these prompts or all that are known so far."""
+        with self._lock:
+            positions = range(len(self._prompts.ids)) if prompts is None else self._positions(prompts)
+            self._planner.expect(np.array(positions, np.int64), successes, failures)
+
+    def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
+        """Do the same as `OnlineAllocator.set_prompt_tokens`, also for prompts that are new."""
+        counts = check_prompt_tokens(tokens, len(prompts))
+        with self._lock:
+            self._estimates.set_prompt_tokens(np.array(self._positions(prompts), np.int64), counts)
+
+    def set_costs(self, costs: Costs | None) -> None:
+        """Have `select` choose by these seconds instead of by tokens. Raise ValueError for anything but `Costs`, and
+        for a policy that does not use them."""
+        if check_costs(costs) and not self.settings.capabilities.uses_costs:
+            raise ValueError(f"costs have no effect with policy {self.settings.policy!r}; expected elimination")
+        self._planner.costs = costs
 
     def candidates_for(self, count: int) -> int:
         """Return how many candidates to offer to `select` to get `count` prompts. With more candidates, even the best
@@ -203,6 +224,7 @@ class BatchAllocator:
                 "estimates": self._estimates.state_dict(),
                 "recent": list(self._recent),
                 "version": self.version,
+                "costs": msgspec.to_builtins(self._planner.costs),
                 "selection": {
                     "selector": self._planner.selector.state_dict() or None,
                     "draws": self._draws,
@@ -217,7 +239,9 @@ class BatchAllocator:
         if (found := state.get("format")) != STATE_FORMAT or "recent" not in state:
             raise ValueError(f"this is no state of a BatchAllocator (format {found}, expected {STATE_FORMAT})")
         with self._lock:
+            costs = msgspec.convert(state.get("costs"), Costs | None) or self._planner.costs
             self._begin()
+            self._planner.costs = costs
             self._prompts.add(state["ids"])
             self._estimates.load_state_dict(state["estimates"])
             self._recent, self.version = dict.fromkeys(state["recent"]), state["version"]

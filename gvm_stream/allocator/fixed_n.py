@@ -23,6 +23,7 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator.apportionment import Plan, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
+from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
@@ -58,7 +59,9 @@ class FixedGroups:
     prompts. Warn if a part of the policy has no effect: its number of prompts, or its second stage.
     """
 
-    def __init__(self, settings: Settings, n: int, prompts: Sequence[PromptId], *, seed: int) -> None:
+    def __init__(
+        self, settings: Settings, n: int, prompts: Sequence[PromptId], *, seed: int, costs: Costs | None = None
+    ) -> None:
         if n < 1:
             raise ValueError(f"a group of {n} rollouts was asked for, expected at least 1")
         if not isinstance(settings.budget, Rollouts):
@@ -76,7 +79,9 @@ class FixedGroups:
         _check_policy(settings)
         if settings.budget.rollouts < 2:  # a shadow group may have two rollouts
             settings = msgspec.structs.replace(settings, shadow_uniform=0.0)
-        self.allocator = OnlineAllocator(settings, seed=seed, policy=Multiples(of=settings.make_policy(), n=n))
+        self.allocator = OnlineAllocator(
+            settings, seed=seed, policy=Multiples(of=settings.make_policy(), n=n), costs=costs
+        )
         self.allocator.add(prompts)
         self.n = n
         self.groups_per_step = round(settings.prompts_per_step * settings.budget.rollouts) // n

@@ -25,6 +25,8 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.account import TokenAccount
+from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.ledger import Ledger, Reception
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
@@ -62,8 +64,10 @@ class TellResult(msgspec.Struct, frozen=True):
 class OnlineAllocator:
     """Plans batches of groups, issues their rollouts, and learns from the outcomes."""
 
-    def __init__(self, settings: Settings, *, seed: int, policy: Policy | None = None) -> None:
-        """Use `policy`, if it is given, instead of the one that the settings name."""
+    def __init__(
+        self, settings: Settings, *, seed: int, policy: Policy | None = None, costs: Costs | None = None
+    ) -> None:
+        """Use `policy`, if it is given, instead of the one that the settings name. For `costs` see `set_costs`."""
         self.settings = settings
         self.estimates = settings.make_estimates()
         self.prompts = Prompts(seed, self.estimates.grow, self.estimates.reset, settings.make_retirement())
@@ -80,6 +84,7 @@ class OnlineAllocator:
         self._retry: list[tuple[int, int, WorkItem]] = []
         """Heap of (step, rollout id, last attempt) of the rollouts to attempt again, the oldest step first."""
         self._ended = False
+        self.set_costs(costs)
 
     # --- prompts ---
 
@@ -119,10 +124,25 @@ class OnlineAllocator:
         Nothing has changed then.
         """
         population = self.estimates.population
-        if unknown := [prompt for prompt in prompts if prompt not in self.prompts.position]:
-            raise ValueError(f"prompt {unknown[0]!r} has features, but was not added")
-        positions = np.array([self.prompts.position[prompt] for prompt in prompts], np.int64)
+        positions = self._positions(prompts, "features")
         self.planner.describe(positions, population.encode(features, len(positions)))
+
+    def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
+        """Take the outcomes of an evaluation before training as the first prior of these prompts, or of all. Call it
+        after `describe`. Raise ValueError for bad counts or an unknown prompt, or unless the estimates are learned."""
+        positions = np.arange(len(self.prompts.ids)) if prompts is None else self._positions(prompts, "outcomes")
+        self.planner.expect(positions, successes, failures)
+
+    def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
+        """Give for each prompt the number of its tokens that other prompts do not share, which `Costs` apply to. Raise
+        ValueError for an unknown prompt, and unless the numbers are as many integers of at least 0."""
+        counts = check_prompt_tokens(tokens, len(prompts))
+        self.estimates.set_prompt_tokens(self._positions(prompts, "tokens"), counts)
+
+    def set_costs(self, costs: Costs | None, *, allocate: bool = True) -> None:
+        """Give the costs in seconds from now on, by which `time_gain` is measured. With `allocate`, `elimination` also
+        chooses prompts and group sizes by them instead of by tokens. Raise ValueError for anything but `Costs`."""
+        self.monitor.costs, self.planner.costs = check_costs(costs), costs if allocate else None
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
         """Take prompts from `source`, which may be endless, as steps need them. The newest `window` prompts are held,
@@ -325,6 +345,11 @@ class OnlineAllocator:
         return self.monitor.gain()
 
     @property
+    def time_gain(self) -> Gain:
+        """The same as `gain` in seconds instead of tokens. It has no value without `Costs`."""
+        return self.monitor.time_gain()
+
+    @property
     def by_acceptance(self) -> ByAcceptance:
         """Rollouts, tokens and successes of groups, binned by predicted acceptance rate."""
         return self.monitor.by_acceptance
@@ -394,6 +419,11 @@ class OnlineAllocator:
         self._ended = False
 
     # --- internals ---
+
+    def _positions(self, prompts: Sequence[PromptId], given: str) -> Ints:
+        if unknown := [prompt for prompt in prompts if prompt not in self.prompts.position]:
+            raise ValueError(f"prompt {unknown[0]!r} has {given}, but was not added")
+        return np.array([self.prompts.position[prompt] for prompt in prompts], np.int64)
 
     def _next_step(self) -> int | None:
         """Return the number of the batch to plan next, or None if no further batch may be planned."""

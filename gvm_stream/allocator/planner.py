@@ -6,18 +6,19 @@ import math
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple, cast
+from typing import Any, Literal, NamedTuple
 
+import msgspec
 import numpy as np
 
 from gvm_stream.allocator.apportionment import SLACK
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.costs import Costs, TimeModel, is_amount
 from gvm_stream.allocator.estimates.features import Encoded
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
-from gvm_stream.allocator.policies.elimination import Elimination
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import PolicyPick, PromptSelector, Selection, SelectionRequest
 from gvm_stream.allocator.selection.draw import WeightedDraw
@@ -28,6 +29,8 @@ from gvm_stream.allocator.stopping import StoppingRule
 PRICE_RATE = 0.3
 """Sequential design: after each step the price is multiplied by exp(PRICE_RATE (spent / budget - 1))."""
 PRICE_FACTOR_RANGE = (1e-3, 1e3)
+MAX_EXPECTED = 64
+"""Number of rollouts that an evaluation counts for at most, since its prompts are not those of training."""
 
 
 class PlannedGroup(NamedTuple):
@@ -61,12 +64,15 @@ class Planner:
         self.price = math.nan
         """Decrease of variance per token of the last rollout granted in the newest step."""
         self.price_factor = 1.0
+        self.costs: Costs | None = None
+        """The costs in seconds by which the policy allocates; None for tokens."""
         self.estimates = estimates
         self._seed = seed
-        self._shadow_share = 0.0 if settings.capabilities.is_control else settings.shadow_uniform
+        self.shadow_share = 0.0 if settings.capabilities.is_control else settings.shadow_uniform
+        """Share of the groups that are controls on uniformly drawn prompts."""
         self._shadow_rollouts = max(settings.budget.rollouts, 2 if self.capabilities.curriculum else 1)
         if self.capabilities.curriculum:  # half of them are drawn uniformly, half among the selected prompts
-            self._shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
+            self.shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
     @property
     def gain_measure(self) -> Literal["signal", "variance"] | None:
@@ -84,6 +90,15 @@ class Planner:
         if self.capabilities.draws_prompts and features.logits is not None:
             self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
+    def expect(self, prompts: Ints, successes: float, failures: float) -> None:
+        """Raise ValueError for bad counts, or unless the estimates are learned."""
+        for name, count in (("successes", successes), ("failures", failures)):
+            if not is_amount(count):
+                raise ValueError(f"{name} = {count!r:.40} must be a finite number of at least 0")
+        population, share = self.estimates.population, min(1.0, MAX_EXPECTED / max(successes + failures, 1))
+        if successes + failures:
+            population.expect(prompts, share * successes, share * failures)
+
     def plan_batch(self, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]) -> list[PlannedGroup]:
         """Select the prompts of a batch and return their groups; none if no prompt can be sampled. `busy` tells whether
         a prompt has an open group."""
@@ -92,7 +107,7 @@ class Planner:
             return self.view(positions, version, self._rng(step, stream), step)
 
         count, budget = self.settings.prompts_per_step, self._known(self.settings.budget)
-        request = SelectionRequest(prompts, count, budget, version, busy, stats, self._shadow_share)
+        request = SelectionRequest(prompts, count, budget, version, busy, stats, self.shadow_share)
         chosen = self.selector.choose(request)
         return self.plan(chosen.positions, step, version, chosen.budget, chosen.selection) if chosen.positions else []
 
@@ -109,7 +124,7 @@ class Planner:
         rng = self._rng(step, 0)
         view = self.view(np.array(prompts), version, rng, step)
         mean = self._shadow_rollouts
-        share = self._shadow_share
+        share = self.shadow_share
         if budget is not None:  # keeps their share of all rollouts if the other groups have fewer
             share *= min(1.0, budget.rollouts / mean)
         if self.capabilities.curriculum:
@@ -194,7 +209,13 @@ class Planner:
             step=step,
             steps=self.steps,
             grades=self.grades(prompts),
+            prompt_tokens=e.prompt_tokens(prompts),
+            time=self.time_model(self.costs) if self.costs else None,
         )
+
+    def time_model(self, costs: Costs) -> TimeModel:
+        rollouts = self.settings.budget.rollouts
+        return TimeModel(costs, round(rollouts), rollouts * self.settings.prompts_per_step)
 
     def grades(self, prompts: Ints) -> Grades | None:
         return self.estimates.rewards.grades(prompts) if self.settings.coefficient == "rloo" else None
@@ -203,10 +224,9 @@ class Planner:
         does = self.capabilities
         if not does.draws_prompts:
             return PolicyPick(self.policy) if does.picks_prompts else PromptSelector(self.policy)
-        if does.picks_prompts or does.sets_prompt_count:
-            unused = "select" if does.picks_prompts else "prompts_of_step"
-            warnings.warn(f"policy {self.settings.policy!r} draws its prompts: `{unused}` has no effect", stacklevel=4)
-        return WeightedDraw(cast("Elimination", self.policy.unwrapped()), self.settings.budget.rollouts)
+        if does.picks_prompts:
+            warnings.warn(f"policy {self.settings.policy!r} draws its prompts: `select` has no effect", stacklevel=4)
+        return WeightedDraw(self.policy, self.settings.budget.rollouts)
 
     def _target(self, view: PromptStats, rollouts: Ints) -> float:
         """Return the variance target: that of the budget, or else the expected variance of the plan."""
@@ -237,10 +257,12 @@ class Planner:
 
     def state_dict(self) -> dict[str, Any]:
         selector = self.selector.state_dict()
-        return {"price": self.price, "price_factor": self.price_factor} | ({"selector": selector} if selector else {})
+        state = {"price": self.price, "price_factor": self.price_factor, "costs": msgspec.to_builtins(self.costs)}
+        return state | ({"selector": selector} if selector else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.price, self.price_factor = state["price"], state["price_factor"]
+        self.costs = msgspec.convert(state.get("costs"), Costs | None) or self.costs
         if "selector" in state:
             self.selector.load_state_dict(state["selector"])
 

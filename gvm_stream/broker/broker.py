@@ -257,6 +257,7 @@ class Broker:
 
     def _heartbeat(self, peer: Peer, message: m.Heartbeat, now: float) -> None:
         peer.waiting_for = message.waiting_for
+        self.dispatcher.costs.hear(peer.key, message)
         working = peer.role == "learner" and not message.waiting_for
         starting = peer.role != "observer" and message.busy
         if peer.hear(message.running, now) or working or starting:

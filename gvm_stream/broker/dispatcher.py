@@ -27,10 +27,13 @@ from gvm_stream.allocator.types import (
     Scored,
     WorkItem,
 )
+from gvm_stream.broker.costs.meter import CostMeter
+from gvm_stream.broker.costs.prefixes import unshared_tokens
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
     CheckpointsAdvanced,
+    CostsMeasured,
     Entry,
     LastBatchChosen,
     Lost,
@@ -38,6 +41,7 @@ from gvm_stream.broker.journal import (
     Restarted,
     RunEnded,
     Trained,
+    TrendsBegan,
     WeightsPublished,
     encode_entry,
 )
@@ -94,6 +98,8 @@ class Dispatcher:
         self._batch: m.Batch | None = None
         """The last complete batch."""
         self.tally = Tally()
+        allocation = config.allocation
+        self.costs = CostMeter(overlap=allocation.max_lag > 0, prompt_token_cost=allocation.prompt_token_cost)
         self._changes = Changes()
         self._entries = 0
         """Number of journal entries since the last snapshot."""
@@ -120,9 +126,7 @@ class Dispatcher:
             self._entries = self._entries_per_snapshot  # the journal before this point needs the other configuration
         if self.state.allocator.committed_steps < self.state.steps:
             self.state.ended = False
-        entry = Restarted()
-        self.state.apply(entry)
-        self._note(entry)
+        self._apply(Restarted())
         if saved.lost_batches:
             self.lose(saved.lost_batches)
 
@@ -148,6 +152,8 @@ class Dispatcher:
 
     def dispatch(self, producers: Sequence[Peer], now: float) -> Iterator[tuple[Peer, m.Work]]:
         """Yield work for producers that have credits, one chunk for each producer in turn."""
+        if not self.state.trends:
+            self._apply(TrendsBegan())
         waiting = deque(peer for peer in producers if peer.takes_work)
         while waiting:
             peer = waiting.popleft()
@@ -224,6 +230,7 @@ class Dispatcher:
 
     def release(self, peer: Peer, why: str, seconds: float) -> None:
         """End all leases of a producer."""
+        self.costs.forget(peer.key)
         self.expire(peer, list(peer.leases.values()), f"{peer.label} {why}", seconds)
 
     # --- the learner ---
@@ -253,9 +260,7 @@ class Dispatcher:
         """Estimate once a batch when the budgets will end the run, for schedules, policies and reward functions."""
         state = self.state
         if self._has_budget and not (state.length and state.length.committed == state.allocator.committed_steps):
-            entry = state.estimate_length(seconds)
-            state.apply(entry)
-            self._note(entry)
+            self._apply(state.estimate_length(seconds))
 
     def stuck(self) -> str:
         """Return why the run has failed if `learner.max_skipped` batches in a row had no gradient, unless that is
@@ -282,9 +287,7 @@ class Dispatcher:
                 reason = reason or LEARNED.format(self._skipped)
             if reason:
                 log.info("batch %d is the last: %s", batch.step, reason)
-                entry = LastBatchChosen(batch.step + 1, reason)
-                state.apply(entry)
-                self._note(entry)
+                self._apply(LastBatchChosen(batch.step + 1, reason))
         return msgspec.structs.replace(batch, last=True) if state.last else batch
 
     def commit(self, done: m.StepDone, seconds: float) -> None:
@@ -306,6 +309,8 @@ class Dispatcher:
         assert batch is not None
         assert groups is not None, "a batch that is settled was complete"
         self._changes.committed.append((done.step, _encode(batch)))
+        if costs := self.costs.committed(done.stats, self._trained_tokens(groups, done), seconds):
+            self._apply(CostsMeasured(costs))
         self._count_stale(groups, set(done.fates.get(Disposition.STALE, ())))
 
     def cover(self, steps: Sequence[int]) -> None:
@@ -313,22 +318,29 @@ class Dispatcher:
         number of batches trained on before it."""
         oldest = min(steps)
         if oldest > self.state.oldest_checkpoint_step:
-            entry = CheckpointsAdvanced(oldest)
-            self.state.apply(entry)
-            self._note(entry)
+            self._apply(CheckpointsAdvanced(oldest))
             self._changes.oldest_checkpoint_step = oldest
 
     def end(self) -> None:
         """Note that nothing is left to do. An allocator that is killed during the goodbyes and started again then does
         not wait for processes that have already ended."""
-        entry = RunEnded()
-        self.state.apply(entry)
-        self._note(entry)
+        self._apply(RunEnded())
 
     # --- internal ---
 
     def _limit(self, rollout_id: int) -> int:
         return self._eval_max_tokens if is_evaluation(rollout_id) else self._max_tokens
+
+    def _trained_tokens(self, groups: Sequence[ClosedGroup], done: m.StepDone) -> int:
+        """Return the tokens of the groups that the learner has trained on, without those that prompts share."""
+        allocator, ids = self.state.allocator, set(done.fates.get(Disposition.TRAINED, ()))
+        trained = [group for group in groups if any(member.rollout_id in ids for member in group.members)]
+        positions = np.array([allocator.prompts.position[group.prompt] for group in trained], np.int64)
+        return sum(group.tokens for group in trained) + int(allocator.estimates.prompt_tokens(positions).sum())
+
+    def _apply(self, entry: Entry) -> None:
+        self.state.apply(entry)
+        self._note(entry)
 
     def _note(self, entry: Entry) -> None:
         if not self._durable:
@@ -379,6 +391,7 @@ class Dispatcher:
             columns=prompt.columns,
             step=step,
             steps=max(self.state.expected_steps, step + training),
+            rounds=training and self.state.allocator.planner.capabilities.design != "planned",
             epoch=step * self._config.allocation.prompts_per_step / len(self.state.allocator.prompts.ids),
         )
 
@@ -441,7 +454,9 @@ def initial_state(config: Config, prompts: PromptSet) -> RunState:
     lengths = (len(prompt.tokens) // 4 for prompt in prompts.train)
     heldout = [prompt.id for prompt in measured(prompts, config.eval.prompts)]
     state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths)
+    unshared = unshared_tokens(prompts.train, config.allocation.prompts_per_step)
+    state.allocator.set_prompt_tokens([prompt.id for prompt in prompts.train], unshared)
     if state.allocator.settings.learns:
-        for ids, features in features_of(prompts.train, config.data):
+        for ids, features in features_of(prompts, config.data):
             state.allocator.describe(ids, features)
     return state

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from gvm_stream.allocator.types import Outcome
+from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.wire.messages import StepDone
 
 
@@ -102,6 +103,17 @@ class LengthEstimated(_Entry, tag="length", frozen=True, array_like=True, gc=Fal
     steps: int
 
 
+class CostsMeasured(_Entry, tag="costs", frozen=True, array_like=True, gc=False):
+    """The costs by which batches are planned from now on."""
+
+    costs: MeasuredCosts
+
+
+class TrendsBegan(_Entry, tag="trends", frozen=True, array_like=True, gc=False):
+    """From here on, learned estimates follow trends and start from the first evaluation. Journals of 569f97a lack this
+    entry, and replay without either."""
+
+
 class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
     """The allocator was started again at this point."""
 
@@ -117,6 +129,8 @@ Entry = (
     | Restarted
     | LastBatchChosen
     | LengthEstimated
+    | CostsMeasured
+    | TrendsBegan
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -30,7 +30,7 @@ from gvm_stream.diagnosis import (
 )
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
-from gvm_stream.wire.report import AllocationReport, RunReport
+from gvm_stream.wire.report import AllocationReport, CostsReport, RunReport
 
 MAX_REASONS = 20
 OTHER_REASONS = "other reasons"
@@ -260,6 +260,7 @@ def build_report(
     epochs: float = 0.0,
     left_out: Sequence[LeftOut] = (),
     heldout_sampled: bool = True,
+    costs: CostsReport | None = None,
 ) -> RunReport:
     """Return the content of report.json. Accuracies are shares of successes on held-out prompts."""
     before, after = record.accuracy_at(0), record.accuracy_at(steps)
@@ -289,6 +290,7 @@ def build_report(
         "ledger_conserved": conserved,
         "faults": faults,
         "allocation": allocation,
+        "costs": costs,
         "producer_shares": producer_shares,
         "quarantined_prompts": quarantined,
         "flaky_prompts": flaky,

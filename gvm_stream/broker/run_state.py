@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -29,12 +30,14 @@ from gvm_stream.allocator.types import (
     WorkItem,
 )
 from gvm_stream.broker.budgets import Spent
+from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.broker.entropy import ADVICE, MEANING
-from gvm_stream.broker.evaluation import Evaluation
+from gvm_stream.broker.evaluation import EvalRound, Evaluation
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
     CheckpointsAdvanced,
+    CostsMeasured,
     Entry,
     LastBatchChosen,
     LengthEstimated,
@@ -43,6 +46,7 @@ from gvm_stream.broker.journal import (
     Restarted,
     RunEnded,
     Trained,
+    TrendsBegan,
     WeightsPublished,
     decode_entry,
 )
@@ -96,7 +100,7 @@ class RunState:
         ranks_last = config.verifier.overlong.mode != "score"
         settings = msgspec.structs.replace(settings, truncated_last=ranks_last)
         self.allocator = OnlineAllocator(settings, seed=config.run.seed)
-        cost = config.allocation.prompt_token_cost
+        self._learns, cost = settings.learns, config.allocation.prompt_token_cost
         train = list(train)
         costs = None if prompt_tokens is None else [cost * tokens for tokens in prompt_tokens]
         first = 0
@@ -129,6 +133,8 @@ class RunState:
         self.last: LastBatchChosen | None = None
         """Set once a budget has ended the sampling for training."""
         self.length: LengthEstimated | None = None
+        self.costs: MeasuredCosts | None = None
+        self._set_trends(False)
         self.lost_batches = 0
         """Number of committed batches that the spool has lost in the course of the run."""
         self._steps: dict[int, int] = {}
@@ -163,16 +169,20 @@ class RunState:
                 self.last = entry
             case LengthEstimated():
                 self._expect(entry)
+            case CostsMeasured():
+                self._set_costs(entry.costs)
+            case TrendsBegan():
+                self._set_trends(True)
             case Restarted():
                 self.record.restarted()
 
     def can_issue(self, version: int) -> bool:
         """Return False if `apply_asked` would find no work for a producer with policy `version` and change nothing."""
-        return self.evaluation.can_issue(version) or (not self.last and self.allocator.can_issue(version))
+        return self.evaluation.can_issue(version) or (self._samples and self.allocator.can_issue(version))
 
     def apply_asked(self, owner: str, slots: int, version: int) -> list[WorkItem]:
         items = self.evaluation.ask(slots, version)
-        items += [] if self.last else self.allocator.ask(slots - len(items), version)
+        items += self.allocator.ask(slots - len(items), version) if self._samples else []
         for item in items:
             self.owners[item.rollout_id] = owner
         return items
@@ -326,6 +336,8 @@ class RunState:
             "lost_batches": self.lost_batches,
             "last": msgspec.to_builtins(self.last),
             "length": msgspec.to_builtins(self.length),
+            "costs": msgspec.to_builtins(self.costs),
+            "trends": self.trends,
             "rejected": msgspec.to_builtins(self.rejected),
             **self.methods.state_dict(PromptMethod),
         }
@@ -349,6 +361,8 @@ class RunState:
         self.lost_batches = state.get("lost_batches", 0)
         self.last = msgspec.convert(state.get("last"), LastBatchChosen | None)
         self._expect(msgspec.convert(state.get("length"), LengthEstimated | None))
+        self._set_costs(msgspec.convert(state.get("costs"), MeasuredCosts | None))
+        self._set_trends(state.get("trends", False))
         self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
 
@@ -365,6 +379,35 @@ class RunState:
 
     # --- internal ---
 
+    @property
+    def _samples(self) -> bool:
+        """False once a budget has ended training, and while the first batch waits for its prior."""
+        first = self.evaluation.current
+        return not (self.last or (first and first.step == 0 and self._takes_prior))
+
+    @property
+    def _takes_prior(self) -> bool:
+        """True if the first evaluation tells the acceptance rates of training, for which it must sample alike."""
+        sampling = self._config.eval_sampling
+        alike = (sampling.temperature, sampling.top_p) == (self._config.sampling.temperature, 1)
+        return self.trends and alike and self._learns
+
+    def _take_prior(self, evaluation: EvalRound) -> None:
+        """Start each training set from the held-out set of its name, and any other from the whole evaluation."""
+        ids, parts = self.allocator.prompts.ids, evaluation.by_set()
+        for name, prompts in groupby(ids, set_of) if parts.keys() & map(set_of, ids) else [("", iter(ids))]:
+            accepted = parts.get(name, evaluation).accepted
+            self.allocator.expect(sum(accepted), len(accepted) - sum(accepted), list(prompts))
+
+    def _set_trends(self, trends: bool) -> None:
+        self.trends = trends
+        if self._learns:
+            self.allocator.estimates.population.trends = trends
+
+    def _set_costs(self, costs: MeasuredCosts | None) -> None:
+        self.costs = costs
+        self.allocator.set_costs(costs.delays if costs else None, allocate=self._config.allocation.cost == "seconds")
+
     def _expect(self, length: LengthEstimated | None) -> None:
         self.length = length
         self.allocator.planner.steps = length.steps if length else self._config.run.steps
@@ -379,6 +422,8 @@ class RunState:
         if held_out:
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
             if finished is not None:
+                if finished.step == 0 and self._takes_prior:
+                    self._take_prior(finished)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
                     finished,

@@ -147,10 +147,10 @@ def expected_steps(broker: Broker, now: float) -> int:
     return broker.dispatcher.state.expected_steps
 
 
-def comparable_gain(allocator: OnlineAllocator) -> Gain:
+def comparable_gain(allocator: OnlineAllocator, *, in_seconds: bool = False) -> Gain:
     """Return the gain over uniform sampling. It has no value if the policy's estimate of the gradient is biased,
     because its noise is then not comparable with that of uniform sampling, or if shadow visits are like all others."""
-    gain = allocator.gain
+    gain = allocator.time_gain if in_seconds else allocator.gain
     if allocator.planner.capabilities.design == "reference" or allocator.planner.gain_measure is None:
         return Gain(None, None, None, gain.uniform_groups, gain.allocated_groups)
     return gain
@@ -184,6 +184,7 @@ def report(broker: Broker, now: float) -> RunReport:
         conserved=state.conserved,
         final_version=state.newest_version,
         allocation=allocation(allocator),
+        costs=msgspec.to_builtins(state.costs),
         producer_shares={"verifier": broker.verifying_s / broker.connected_s if broker.connected_s else None},
         quarantined=allocator.quarantined,
         flaky=[msgspec.to_builtins(prompt) for prompt in state.flaky.report()],
@@ -208,6 +209,7 @@ def allocation(allocator: OnlineAllocator) -> AllocationReport:
         "policy": allocator.settings.policy,
         "design": allocator.planner.capabilities.design,
         "gain_over_uniform": msgspec.to_builtins(allocator.gain),
+        "time_gain_over_uniform": msgspec.to_builtins(allocator.time_gain),
         "gain_measure": allocator.planner.gain_measure,
         "selects_prompts": allocator.planner.capabilities.draws_prompts,
         "calibration": allocator.calibration.table(),
@@ -245,9 +247,15 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_policy_version", broker.version)
     metrics.set("gvm_spool_bytes", broker.spool_bytes)
     metrics.set("gvm_spool_waiting", broker.spool_waiting)
-    gain = comparable_gain(allocator)
-    for bound, value in (("estimate", gain.gain), ("low", gain.low), ("high", gain.high)):
-        metrics.set("gvm_allocator_gain", math.nan if value is None else value, label=bound)
+    for metric, in_seconds in (("gvm_allocator_gain", False), ("gvm_allocator_time_gain", True)):
+        gain = comparable_gain(allocator, in_seconds=in_seconds)
+        for bound, value in (("estimate", gain.gain), ("low", gain.low), ("high", gain.high)):
+            metrics.set(metric, math.nan if value is None else value, label=bound)
+    if costs := state.costs:
+        for unit in ("prompt_token", "generated_token", "verdict", "trained_token"):
+            metrics.set("gvm_cost_seconds", getattr(costs, unit), label=unit)
+        for side, share in costs.pace.items():
+            metrics.set("gvm_pace_share", share, label=side)
     for row in state.record.steps[-1:]:
         metrics.set_all("gvm_reward_part_mean", row.parts)
     metrics.set("gvm_price", allocator.price)

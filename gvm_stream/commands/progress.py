@@ -19,7 +19,7 @@ from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.top_view import TopView, figures, title
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config
 from gvm_stream.wire.messages import Status
-from gvm_stream.wire.report import BatchReport, EvaluationReport, RunReport
+from gvm_stream.wire.report import BatchReport, CostsReport, EvaluationReport, RunReport
 
 PLAIN_INTERVAL_S = 5.0
 """Seconds between two lines if there is no terminal."""
@@ -103,8 +103,16 @@ class Progress:
         )
         table.add_row("lag", f"mean {lag}, most {report['max_lag']} batches" if lag is not None else "nothing trained")
         table.add_row("learner", f"waited for rollouts {waited:.0%} of the time")
+        if costs := report.get("costs"):
+            table.add_row("costs", _costs(costs))
         table.add_row("written", f"{folder / 'report.html'}, {folder / 'report.json'}, {folder / 'checkpoints'}")
         self._console.print(table)
+
+
+def _costs(costs: CostsReport) -> str:
+    units = ("prompt_token", "generated_token", "trained_token", "verdict")
+    each = ", ".join(f"{unit.replace('_', ' ')} {1e3 * costs[unit]:.3g} ms" for unit in units)  # type: ignore[literal-required]
+    return f"{each}; {max(costs['pace'], key=costs['pace'].__getitem__)} sets the pace"
 
 
 def _mean_of(accuracy: float | None, samples: list[int] | None) -> str:

@@ -79,6 +79,13 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
             description="Smallest decrease of variance per token for which a rollout is made, for the budget `price`.",
         ),
     ] = 0.0
+    cost: Annotated[
+        Literal["tokens", "seconds"],
+        Meta(
+            description="What `elimination` saves: generated `tokens`, or `seconds` as the run measures them, with "
+            "prompts, verdicts and training (docs/costs.md)."
+        ),
+    ] = "tokens"
     prompt_token_cost: Annotated[
         float,
         Meta(

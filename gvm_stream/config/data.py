@@ -204,7 +204,11 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     ] = ""
     label_columns: Annotated[
         tuple[ColumnName, ...],
-        Meta(max_length=16, description="Columns with categories, such as task and level, for the prior of a prompt."),
+        Meta(
+            max_length=16,
+            description="Columns with categories, such as task and level, for the prior of a prompt. If it names none, "
+            "those that look like categories are taken (docs/selection.md).",
+        ),
     ] = ()
     vector_column: Annotated[
         str, Meta(description="Column with a number or a list of numbers, such as an embedding, for the prior.")

@@ -153,6 +153,9 @@ def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
     switched = recipe not in (None, dotted(raw).get("run.recipe"))
     if switched and path.suffix == ".json":  # it has every key, so that another recipe would set none
         raw = nested(own_keys(dotted(raw)))
+    elif path.suffix == ".json" and len(stored := dotted(raw)) > len(defaults()) / 2:
+        # A run has written it. The keys that its version lacked do not come from today's recipe.
+        raw = _merged(nested({key: defaults()[key] for key in recipe_keys(stored)}), raw)
     for override in overrides:
         apply_override(raw, override)
     config = _resolve_paths(parse_config(raw, str(path), overrides), path.parent)

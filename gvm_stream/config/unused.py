@@ -105,9 +105,10 @@ def _allocation(config: Config) -> Iterator[Row]:
     own_rounds = does.own_rounds and not a.shadow_uniform
     yield "allocation.rollouts_per_prompt", own_rounds, "with {allocation.policy}, whose rounds allocation.options set"
     if ":" not in a.policy:
+        yield "allocation.cost", not does.uses_costs, 'with {allocation.policy}; it is for "elimination"'
         yield (
             "allocation.prompt_token_cost",
-            not does.sets_prompt_count,
+            not (does.sets_prompt_count or a.cost == "seconds"),
             'with {allocation.policy}; it is for "cochran"',
         )
         has_rounds = does.design == "sequential" or does.own_rounds

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -14,7 +14,7 @@ from gvm_stream.allocator.estimates.features import MAX_MAGNITUDE, MAX_VECTOR_SI
 from gvm_stream.config import DataSection
 from gvm_stream.data.columns import cell
 from gvm_stream.data.files import Row, read_json_rows
-from gvm_stream.data.prompts import Prompt, set_of
+from gvm_stream.data.prompts import Prompt, PromptSet, set_of
 from gvm_stream.errors import DataError
 
 MAX_LABEL_CHARACTERS = 100
@@ -38,7 +38,7 @@ def with_features(prompt: Prompt, row: Row, data: DataSection) -> Prompt:
         raise refuse("pass_rate_column", data.pass_rate_column, "expected a number from 0 to 1")
     return msgspec.structs.replace(
         prompt,
-        labels=tuple(None if label is None else _label(label) for label in labels),
+        labels=tuple(map(label_of, labels)),
         vector=np.array(vector or [], "<f4").tobytes(),
         pass_rate=rate,
     )
@@ -76,9 +76,17 @@ def with_estimates(train: Sequence[Prompt], path: str) -> list[Prompt]:
     return [msgspec.structs.replace(p, pass_rate=rates.get((p.text, p.answer), p.pass_rate)) for p in train]
 
 
-def features_of(train: Sequence[Prompt], data: DataSection) -> Iterator[tuple[list[str], Features]]:
-    """Yield ids of prompts with their features."""
-    labels = {f"column {name}": [prompt.labels[i] for prompt in train] for i, name in enumerate(data.label_columns)}
+def with_categories(train: Sequence[Prompt], found: Mapping[str, Mapping[str, str | None]]) -> list[Prompt]:
+    """Return the prompts with the labels in `found`, which maps a column and the id of a prompt to its value."""
+    shared: dict[tuple[str | None, ...], tuple[str | None, ...]] = {}
+    rows = (tuple(column.get(prompt.id) for column in found.values()) for prompt in train)
+    return [msgspec.structs.replace(p, labels=shared.setdefault(row, row)) for p, row in zip(train, rows, strict=True)]
+
+
+def features_of(prompts: PromptSet, data: DataSection) -> Iterator[tuple[list[str], Features]]:
+    """Yield ids of training prompts with their features."""
+    train, columns = prompts.train, data.label_columns or prompts.categories
+    labels = {f"column {name}": [prompt.labels[i] for prompt in train] for i, name in enumerate(columns)}
     if len(data.train_sets) > 1:
         labels["set"] = [set_of(prompt.id) for prompt in train]
     tokens, rates = [np.frombuffer(prompt.tokens, "<i4") for prompt in train], [prompt.pass_rate for prompt in train]
@@ -92,7 +100,10 @@ def _filled(value: object) -> object:
     return (value.strip() or None) if isinstance(value, str) else value
 
 
-def _label(value: object) -> str:
+def label_of(value: object) -> str | None:
+    """Return a cell as a label; None if it is empty."""
+    if (value := _filled(value)) is None:
+        return None
     text = str(value).removesuffix(".0") if isinstance(value, float) else str(value)
     return text[:MAX_LABEL_CHARACTERS].encode(errors="replace").decode()
 

@@ -21,6 +21,7 @@ import numpy as np
 from gvm_stream.config import Config, DataSection, VerifierSection
 from gvm_stream.config.data import PromptSource, prompt_sources
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.categories import MAX_CATEGORIES, Categories
 from gvm_stream.data.check import (
     Message,
     Problem,
@@ -36,7 +37,7 @@ from gvm_stream.data.code_rows import LIVE_COLUMNS, read_code_row
 from gvm_stream.data.columns import cell
 from gvm_stream.data.duplicates import Repeats
 from gvm_stream.data.encode import PromptEncoder
-from gvm_stream.data.features import require_features, with_estimates, with_features
+from gvm_stream.data.features import require_features, with_categories, with_estimates, with_features
 from gvm_stream.data.limits import MAX_TEXT_CHARACTERS, NO_MEMORY
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
 from gvm_stream.data.sources import RawRow, Split, source_rows
@@ -81,14 +82,19 @@ def _prepare(
     heldout: list[Prompt] = []
     own_heldout = prompt_sources(data, "heldout")
     for source in own_heldout:
-        heldout += _usable(source, verifier, "heldout", encoder, bad_rows).values()
+        heldout += _read(source, verifier, "heldout", encoder, bad_rows).prompts().values()
     held = {prompt.text: prompt.id for prompt in heldout}
     taken: dict[tuple[str, str], str] = {}
     train: list[Prompt] = []
+    categories: dict[str, dict[str, str | None]] = {}
     train_sources = prompt_sources(data, "train")
     for source in train_sources:
         before, reported = len(train), len(bad_rows)
-        for row, prompt in _usable(source, verifier, "train", encoder, bad_rows).items():
+        rows = _read(source, verifier, "train", encoder, bad_rows)
+        for name, labels in rows.categories.items():
+            if name in categories or len(categories) < MAX_CATEGORIES:
+                categories.setdefault(name, {}).update(labels)
+        for row, prompt in rows.prompts().items():
             if other := held.get(prompt.text) or taken.get((prompt.text, prompt.columns)):
                 problem = "heldout_in_train" if prompt.text in held else "duplicate"
                 detail = f"the same prompt as {other}"
@@ -116,7 +122,12 @@ def _prepare(
     if data.estimates:
         train = with_estimates(train, data.estimates)
     return PromptSet(
-        train=tuple(train), heldout=tuple(heldout), bad_rows=tuple(bad_rows), end_tokens=tuple(end_tokens), sampled=True
+        train=tuple(with_categories(train, categories) if categories else train),
+        heldout=tuple(heldout),
+        bad_rows=tuple(bad_rows),
+        end_tokens=tuple(end_tokens),
+        sampled=True,
+        categories=tuple(categories),
     )
 
 
@@ -141,11 +152,17 @@ class SourceRows:
         rows = source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier)
         self.rows: dict[int, Prompt | Problem] = {}
         """What has become of each row, by its number."""
+        categories, searching = Categories(source.data), split == "train" and not source.data.label_columns
         try:
             for row in rows:
-                self.rows[row.number] = read_prompt(source.data, verifier, encoder, split, row, source.name)
+                self.rows[row.number] = found = read_prompt(source.data, verifier, encoder, split, row, source.name)
+                if searching and isinstance(found, Prompt):
+                    categories.add(row.columns, found.answer)
         except MemoryError:
             raise DataError(f"{source.key} = {getattr(source.data, split)!r} {NO_MEMORY}") from None
+        ids = [prompt.id for prompt in self.prompts().values()]
+        self.categories = {name: dict(zip(ids, labels, strict=True)) for name, labels in categories.found().items()}
+        """Maps each column that looks like a category, and the id of a prompt, to its value."""
         self._repeats = Repeats(self.prompts(), verifier)
         self.rows |= self._repeats.problems(source.data)
 
@@ -176,14 +193,14 @@ class SourceRows:
             )
 
 
-def _usable(
+def _read(
     source: PromptSource, verifier: VerifierSection, split: Split, encoder: PromptEncoder, bad_rows: list[BadRow]
-) -> dict[int, Prompt]:
-    """Return the prompts by their row numbers, and append the other rows to `bad_rows`."""
+) -> SourceRows:
+    """Return the rows of a source, and append those that are no prompts to `bad_rows`."""
     rows = SourceRows(source, verifier, split, encoder)
     rows.require_no_errors()
     bad_rows += rows.bad_rows()
-    return rows.prompts()
+    return rows
 
 
 def _pairs(repeats: Mapping[int, int]) -> str:

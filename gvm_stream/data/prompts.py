@@ -30,7 +30,7 @@ class Prompt(msgspec.Struct, frozen=True, kw_only=True):
     solution: bytes = b""
     """Token ids of a worked solution, with the end token, int32 [S]; empty if the row has none."""
     labels: tuple[str | None, ...] = ()
-    """Values of `data.label_columns`."""
+    """Values of `data.label_columns`, or else of `PromptSet.categories`."""
     vector: bytes = b""
     """Value of `data.vector_column`, float32 [D]; empty if the row has none."""
     pass_rate: float | None = None
@@ -58,6 +58,8 @@ class PromptSet(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `measured` takes a random sample. False in the stored prompts of runs that evaluate the first rows."""
     beyond_size: dict[str, int] = {}
     """Number of an environment's tasks that `environment.size` leaves out, by split."""
+    categories: tuple[str, ...] = ()
+    """The columns that look like categories, if `data.label_columns` names none."""
 
 
 def label(split: str, name: str) -> str:

@@ -36,13 +36,18 @@ MIN_GRAD_SQ_NORM = 1e-200
 
 
 @ADVANTAGES.register("allocated")
-class Allocated(Advantage, frozen=True):
+class Allocated(Advantage, frozen=True, kw_only=True):
     """Group size x c_j, where c_j is the allocator's coefficient of the rollout. This is the estimator that the
     allocator planned for, and is unbiased under its design. It is `rloo` for a planned group, the path-count estimator
     for a sequential one, and size/s on each of s accepted rollouts for `allocation.coefficient = "raft"`."""
 
+    failed: Annotated[float, Meta(ge=0)] = 1.0
+    """Factor on negative advantages. With 0, the learner spends no time on such rollouts. For rewards of 0 and 1 and
+    `rloo`, the gradient of a prompt's acceptance rate p is scaled by 1 - p + `failed` p."""
+
     def of_group(self, group: Group) -> Floats:
-        return group.size * group.coefficients
+        advantages = group.size * group.coefficients
+        return np.where(advantages < 0, self.failed * advantages, advantages)
 
 
 @ADVANTAGES.register("raft")

@@ -26,7 +26,7 @@ from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.loading import compute_device
-from gvm_stream.models.packing import shared_tokens
+from gvm_stream.models.packing import computed_tokens, shared_tokens
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import SampleGroup
 from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
@@ -64,6 +64,7 @@ class _Done(NamedTuple):
     noise: NoiseStats | None
     skipped: Skip | None
     rollout_ids: tuple[int, ...]
+    pass_seconds: float
 
 
 class Trainer:
@@ -132,6 +133,10 @@ class Trainer:
         self.skipped_in_a_row = self.skipped_in_a_row + 1 if skipped else 0
         self._warn(step, metrics, skipped, skips)
         rollouts = [sample for group in decoded for sample in group.rollouts]
+        passes = [batch for one in packed[: len(done)] for batch in one.micro_batches]
+        computed, shared = map(
+            sum, zip(*self._ranks.gather((computed_tokens(passes), shared_tokens(passes))), strict=True)
+        )
         stats = StepStats(
             loss=_mean([d.metrics.total_loss for d in done]),
             grad_norm=_mean([d.norm for d in done]),
@@ -151,6 +156,8 @@ class Trainer:
             cut_share=_mean([r.truncated for r in rollouts]),
             unsolved_groups=sum(not any(r.success for r in group.rollouts) for group in decoded),
             copies=sum(copies(group) for group in decoded),
+            pass_seconds=sum(d.pass_seconds for d in done),
+            computed_tokens=computed,
         )
         grad_sq_norms = {}
         if learner.energies == "lm_head" and not skipped:
@@ -164,7 +171,7 @@ class Trainer:
             energies=grad_sq_norms,
             stats=stats,
             clamped_tokens=int(metrics.clamped.sum()),
-            shared_tokens=sum(self._ranks.gather(sum(shared_tokens(one.micro_batches) for one in packed[: len(done)]))),
+            shared_tokens=shared,
         )
 
     def state_dict(self) -> dict[str, Any]:
@@ -215,10 +222,11 @@ class Trainer:
         parts = prepared.parts
         noise = GradientNoise(self._model.parameters(), seed=step) if measured and len(parts) > 2 else None
         chosen = make_filter(self._model, learner, noise)
-        norm = 0.0
+        norm, started = 0.0, time.monotonic()
         try:
             with fast_products(self._device, self._config.model.dtype, self._model):
                 metrics = self._gradient.accumulate(prepared, plan, chosen, self.trained_steps, on_progress)
+            pass_seconds = time.monotonic() - started
             chosen.finish()
             skipped = metrics.problem(learner.max_logprob_mismatch if first else math.inf)
             if not skipped:
@@ -231,7 +239,7 @@ class Trainer:
         rollout_ids = [
             row.rollout_id for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows
         ]
-        return _Done(metrics, norm, prepared.padding, found, skipped, tuple(rollout_ids))
+        return _Done(metrics, norm, prepared.padding, found, skipped, tuple(rollout_ids), pass_seconds)
 
     def _step(self, metrics: StepMetrics) -> tuple[float, Skip | None]:
         """Clip the gradient and make a step. Return the norm before clipping, and the reason for a skip."""

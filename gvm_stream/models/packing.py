@@ -85,9 +85,14 @@ def pack(samples: Sequence[Sample], max_tokens: int, device: torch.device | str 
     return [micro_batch(longest_first[first:stop], device) for first, stop in pairwise(bounds)]
 
 
+def computed_tokens(micro_batches: Sequence[MicroBatch]) -> int:
+    """Return the number of tokens in the forward passes, with padding."""
+    return sum((batch.tree.sources if batch.tree else batch.token_ids).numel() for batch in micro_batches)
+
+
 def padding_share(micro_batches: Sequence[MicroBatch]) -> float:
     """Return the share of padding in all tokens of the forward passes, in [0, 1)."""
-    computed = sum((batch.tree.sources if batch.tree else batch.token_ids).numel() for batch in micro_batches)
+    computed = computed_tokens(micro_batches)
     padded = [batch for batch in micro_batches if not batch.tree]
     padding = sum(batch.token_ids.shape[1] - sample.length for batch in padded for sample in batch.samples)
     return padding / computed if computed else 0.0

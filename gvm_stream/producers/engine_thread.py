@@ -20,8 +20,9 @@ import numpy as np
 import trio
 
 from gvm_stream.errors import WeightsError
+from gvm_stream.producers.engine_time import EngineTimer
 from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Request
-from gvm_stream.wire.messages import Canary
+from gvm_stream.wire.messages import Canary, EngineTime
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,8 @@ class EngineThread:
         """Request id -> tokens so far. While the engine works, this is at most `PROGRESS_INTERVAL_S` old."""
         self.load = EngineLoad(running=0, waiting=0, cache_used=0.0, preemptions=0)
         """Load of the engine, as old as `progress`."""
+        self.time, self._timer = EngineTime(), EngineTimer()
+        """Working time of the engine, as old as `progress`."""
         self.generated_tokens = 0
         self.outside = 0
         """Number of requests that wait for something else than the engine."""
@@ -125,14 +128,14 @@ class EngineThread:
         while True:
             idle = not engine.has_work()
             if idle:
-                self.progress, self.load = {}, engine.load()
+                self.progress, self.load, self.time = {}, engine.load(), self._timer.totals()
             while idle or not self._commands.empty():
                 command = self._commands.get()
                 if command is None:
                     return
                 command(engine)
                 idle = False
-            ended += engine.step()
+            ended += self._step(engine)
             self.generated_tokens = engine.generated_tokens - self._tested
             now = time.monotonic()
             if ended and (now - handed_over_at > HAND_OVER_S or not engine.has_work()):
@@ -140,9 +143,18 @@ class EngineThread:
                 ended, handed_over_at = [], now
             if now - updated_at > PROGRESS_INTERVAL_S:
                 self.progress, self.load, updated_at = engine.progress(), engine.load(), now
+                self.time = self._timer.totals()
                 if not self._asked and getattr(engine, "wants_weights", False):
                     self._asked = True
                     self._emit(WeightsWanted())
+
+    def _step(self, engine: Engine) -> list[Completion]:
+        started, prefilled, generated = time.monotonic(), _prefilled(engine), engine.generated_tokens
+        ended = engine.step()
+        self._timer.step(
+            time.monotonic() - started, _prefilled(engine) - prefilled, engine.generated_tokens - generated
+        )
+        return ended
 
     def _load(self, path: Path, version: int, canary: Canary | None, engine: Engine) -> None:
         started, self._asked = time.monotonic(), False
@@ -155,7 +167,13 @@ class EngineThread:
         if self._test:
             self._test(engine, path)
             self._test, self._tested = None, engine.generated_tokens
+        else:
+            self._timer.update(time.monotonic() - started)
         self._emit(WeightsLoaded(version, time.monotonic() - started, difference))
+
+
+def _prefilled(engine: Engine) -> int:
+    return getattr(engine, "prefilled_tokens", 0)
 
 
 def _submit_all(requests: list[Request], engine: Engine) -> None:

@@ -10,7 +10,7 @@ import trio
 
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Request
-from gvm_stream.wire.messages import Canary
+from gvm_stream.wire.messages import Canary, EngineTime
 
 
 class Relay(ABC):
@@ -29,6 +29,10 @@ class Relay(ABC):
     @property
     def load(self) -> EngineLoad:
         return self._engine.load
+
+    @property
+    def time(self) -> EngineTime:
+        return self._engine.time
 
     @property
     @abstractmethod

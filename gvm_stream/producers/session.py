@@ -213,6 +213,7 @@ class Session:
                     temperature=sampling.temperature,
                     judged=judged,
                     top_p=sampling.top_p,
+                    keep_prompt=order.rounds,
                     kind=kind,
                     attempt=order.attempt,
                     submitted_at=now,
@@ -383,11 +384,15 @@ class Session:
         if waiting:
             reason = waiting if waiting in ("work", "verdicts") else "weights"
             self._metrics.count("gvm_producer_wait_seconds", self._config.stream.heartbeat_s, label=reason)
-        tokens = self._engine.progress
+        tokens, judged = self._engine.progress, self._pool.stats
         return m.Heartbeat(
             waiting_for=waiting,
             busy=waiting == "weights" and trio.current_time() - self._began_at < PATIENCE_S,
             running={rollout_id: tokens.get(rollout_id, 0) for rollout_id in self._delivery.in_flight},
+            engine=self._engine.time,
+            verifier=m.VerifierTime(
+                seconds=judged.total_seconds, verdicts=judged.verdicts, workers=self._config.verifier.workers
+            ),
         )
 
     def _tokens_of(self, rollout_id: int) -> int:

@@ -62,6 +62,9 @@ class PoolStats(msgspec.Struct):
     seconds: deque[float] = msgspec.field(default_factory=lambda: deque(maxlen=LATENCIES))
     """Judging times of the last verdicts, in seconds. Each is measured from the previous verdict of the worker or from
     the time at which the items were sent."""
+    verdicts: int = 0
+    total_seconds: float = 0.0
+    """Number of all verdicts, and the sum of their judging times."""
 
 
 class _Call(msgspec.Struct):
@@ -221,6 +224,8 @@ class VerifierPool:
         call.on_verdict(index, verdict)
         self.stats.running -= 1
         self.stats.seconds.append(seconds)
+        self.stats.verdicts += 1
+        self.stats.total_seconds += seconds
         self._mean_s += MEAN_WEIGHT * (min(seconds, TIMEOUT_S + self._mean_s) - self._mean_s)
 
     def _finish_lost(self, call: _Call, indices: deque[int], seconds: float) -> None:

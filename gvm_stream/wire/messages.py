@@ -57,6 +57,29 @@ class Goodbye(Message, tag="goodbye", frozen=True, kw_only=True):
     """Producer: number of tokens that its engine has generated."""
 
 
+class EngineTime(Message, frozen=True, kw_only=True):
+    """Working time of a producer's engine since it was started, in seconds, and the tokens that it was for."""
+
+    prefill_seconds: float = 0.0
+    prefilled_tokens: int = 0
+    """Number of prompt tokens that were not in the prefix cache; 0 if the engine does not say."""
+    decode_seconds: float = 0.0
+    generated_tokens: int = 0
+    update_seconds: float = 0.0
+    """Time of weight updates."""
+
+    def __add__(self, other: EngineTime) -> EngineTime:
+        return EngineTime(**{name: getattr(self, name) + getattr(other, name) for name in self.__struct_fields__})
+
+
+class VerifierTime(Message, frozen=True, kw_only=True):
+    """Working time of a producer's verifier since it was started, in seconds, summed over its workers."""
+
+    seconds: float = 0.0
+    verdicts: int = 0
+    workers: int = 0
+
+
 class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     waiting_for: str = ""
     """What the process is waiting for; empty if it is working."""
@@ -65,6 +88,8 @@ class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     running: dict[int, int] = {}
     """Producers: maps the rollout id of every item in flight to its number of tokens so far. Rollouts that the
     allocator has not yet acknowledged with `Received` are included. New tokens renew the lease of an item."""
+    engine: EngineTime | None = None
+    verifier: VerifierTime | None = None
 
 
 class StatusRequest(Message, tag="status?", frozen=True, kw_only=True):
@@ -234,6 +259,10 @@ class StepStats(Message, frozen=True, kw_only=True):
     """Number of groups without any accepted rollout."""
     copies: int = 0
     """Number of responses that are the same as another response to their prompt, although chance does not do that."""
+    pass_seconds: float = 0.0
+    """The part of `seconds` that went into forward and backward passes."""
+    computed_tokens: int = 0
+    """Number of tokens in these passes, on all ranks, with a shared prefix counted once."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):
@@ -329,6 +358,8 @@ class WorkOrder(Message, HasRolloutId, frozen=True, kw_only=True):
     """Expected number of batches of the run; 0 if the allocator does not say."""
     epoch: float = 0.0
     """Number of prompts in the batches before, divided by the number of training prompts."""
+    rounds: bool = False
+    """True if the group is sampled in rounds, so that more of its rollouts may be ordered after these have ended."""
 
 
 class Work(Message, tag="work", frozen=True, kw_only=True):

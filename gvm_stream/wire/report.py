@@ -156,11 +156,11 @@ class HistoryReport(TypedDict):
 
 
 class GainReport(TypedDict):
-    """The token efficiency of the allocation policy relative to uniform sampling."""
+    """The efficiency of the allocation policy relative to uniform sampling."""
 
     gain: float | None
-    """Tokens that uniform sampling needs for the same `gain_measure`, divided by the policy's. Null while there are too
-    few groups."""
+    """Tokens (or seconds) that uniform sampling needs for the same `gain_measure`, divided by the policy's. Null while
+    there are too few groups."""
     low: float | None
     """Lower end of the 95 % interval."""
     high: float | None
@@ -180,6 +180,8 @@ class AllocationReport(TypedDict):
     """The [design](allocator.md#designs-what-each-does-to-the-objective) in use."""
     gain_over_uniform: GainReport
     """Measured token efficiency."""
+    time_gain_over_uniform: NotRequired[GainReport]
+    """The same in seconds, by the measured `costs`."""
     gain_measure: NotRequired[Literal["signal", "variance"] | None]
     """What the gain holds equal: the reward variance to learn from (`signal`) or the variance of the gradient. Null if
     the control groups are like all others."""
@@ -198,6 +200,23 @@ class AllocationReport(TypedDict):
     by_acceptance: list[dict[str, float]]
     """Numbers of `visits` (groups), `rollouts`, `tokens` and `accepted` rollouts, for each bin from `low` to `high` of
     the expected pass rate."""
+
+
+class CostsReport(TypedDict):
+    """[Measured costs](costs.md) in the last batches: seconds of one engine, one verifier worker, or the learner."""
+
+    prompt_token: float
+    """Prefill of a token that is not cached."""
+    generated_token: float
+    """Decoding of a token."""
+    verdict: float
+    """Judging a response."""
+    trained_token: float
+    """Forward and backward pass, for each token of the trained groups that other prompts do not share."""
+    pace: dict[str, float]
+    """Shares of `generation`, `verification` and `training` in setting the pace."""
+    delays: dict[str, float]
+    """Seconds by which each of the four, and a `batch` by itself, delays the run."""
 
 
 class RunReport(TypedDict):
@@ -250,6 +269,8 @@ class RunReport(TypedDict):
     """Numbers of `allocator_restarts`, `learners_lost`, `producers_lost`, `messages_refused` and `lost_batches`."""
     allocation: AllocationReport
     """Allocation policy and its measured effect."""
+    costs: NotRequired[CostsReport | None]
+    """What the work costs in seconds; null if the run was too short to tell."""
     producer_shares: dict[str, float | None]
     """`verifier`: share of the producers' time in which they only waited for verdicts."""
     quarantined_prompts: list[str]

@@ -31,13 +31,13 @@ class ForgettingRule:
     """Base class of the rules that turn the discounted counts of a prompt into the posterior of its acceptance rate."""
 
     def update(
-        self, prompt: int, counts: Sequence[float], age: float, successes: int, failures: int, cost: float
+        self, prompt: int, counts: Sequence[float], version: int, age: float, successes: int, failures: int, cost: float
     ) -> tuple[RuleCounts, bool]:
         """Return the counts after a further group, `age` policy versions after the last, and whether they started anew
         at a change point. `cost` is the group's mean tokens of a rollout; 0 if none was completed."""
         raise NotImplementedError
 
-    def posterior(self, prompts: Ints, counts: Floats, age: Floats) -> Posterior:
+    def posterior(self, prompts: Ints, counts: Floats, version: int, age: Floats) -> Posterior:
         """Return the posterior of B prompts, from their counts [5, B] and the age of these [B] in policy versions."""
         raise NotImplementedError
 
@@ -69,7 +69,7 @@ class TwoSpeeds(ForgettingRule):
         self._memory, self._prior, self._learn_prior, self._change_point = memory, prior, learn_prior, change_point
 
     def update(
-        self, prompt: int, counts: Sequence[float], age: float, successes: int, failures: int, cost: float
+        self, prompt: int, counts: Sequence[float], version: int, age: float, successes: int, failures: int, cost: float
     ) -> tuple[RuleCounts, bool]:
         fast_s, fast_f, slow_s, slow_f, log_odds = counts
         keep_fast, keep_slow = exp(-age / self._memory[0]), exp(-age / self._memory[1])
@@ -88,7 +88,7 @@ class TwoSpeeds(ForgettingRule):
             self._prior.observe(successes, failures, slow_s, slow_f)
         return (fast_s + successes, fast_f + failures, slow_s + successes, slow_f + failures, log_odds_now), changed
 
-    def posterior(self, prompts: Ints, counts: Floats, age: Floats) -> Posterior:
+    def posterior(self, prompts: Ints, counts: Floats, version: int, age: Floats) -> Posterior:
         fast_s, fast_f, slow_s, slow_f, log_odds = counts
         keep_fast, keep_slow = np.exp(-age / self._memory[0]), np.exp(-age / self._memory[1])
         a, b = self._prior.a, self._prior.b

@@ -19,9 +19,10 @@ from gvm_stream.allocator.estimates.population import Observed, Population
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.prior import OnlinePrior
 
-FIT_GROUPS = (32, 1024)
+FIT_GROUPS = (8, 1024)
 """Bounds on the number of new groups between two fits of the population model, which is refitted when the total has
 grown by a sixteenth. A prompt's own counts take effect at once."""
+FIT_GROUPS_WITHOUT_TRENDS = 32
 PRIOR_COST_ROLLOUTS = 0.5
 """Weight of the predicted cost in a prompt's cost estimate, as a number of rollouts."""
 
@@ -36,6 +37,8 @@ class LearnedDrift(ForgettingRule):
         """Derivatives of each prompt's counts by their drift."""
         self._unfitted: list[Sequence[float]] = []
         """One row for each group since the last fit: the prompt and the fields of `Observed`."""
+        self._versions: list[int] = []
+        """Policy versions of these groups."""
         self._fitted = 0
 
     def grow(self, count: int) -> None:
@@ -48,7 +51,7 @@ class LearnedDrift(ForgettingRule):
         self.population.reset(prompt)
 
     def update(
-        self, prompt: int, counts: Sequence[float], age: float, successes: int, failures: int, cost: float
+        self, prompt: int, counts: Sequence[float], version: int, age: float, successes: int, failures: int, cost: float
     ) -> tuple[RuleCounts, bool]:
         _, _, s, f, _ = counts
         slope_s, slope_f = self._slopes[prompt].tolist()
@@ -60,20 +63,22 @@ class LearnedDrift(ForgettingRule):
         slope_f = keep_f * (slope_f - f * (exposure + drift_f * age * slope_f))
         self._slopes[prompt] = slope_s, slope_f
         self._unfitted.append((prompt, successes, failures, s, f, slope_s, slope_f, cost))
-        if len(self._unfitted) >= min(max(self._fitted // 16, FIT_GROUPS[0]), FIT_GROUPS[1]):
+        self._versions.append(version)
+        fewest = FIT_GROUPS[0] if self.population.trends else FIT_GROUPS_WITHOUT_TRENDS
+        if len(self._unfitted) >= min(max(self._fitted // 16, fewest), FIT_GROUPS[1]):
             self._fit()
         s, f = s + successes, f + failures
         return (s, f, s, f, 0.0), False
 
-    def posterior(self, prompts: Ints, counts: Floats, age: Floats) -> Posterior:
+    def posterior(self, prompts: Ints, counts: Floats, version: int, age: Floats) -> Posterior:
         _, _, s, f, _ = counts
         exposure = age * (s + f)
         drift_s, drift_f = self.population.drift
-        a, b, _ = self.population.predict(prompts)
+        a, b = self.population.prior(prompts, version)
         return Posterior.of(a + s / (1 + drift_s * exposure), b + f / (1 + drift_f * exposure))
 
     def cost_prior(self, prompts: Ints) -> tuple[Floats, float] | None:
-        return (self.population.predict(prompts)[2], PRIOR_COST_ROLLOUTS) if self._fitted else None
+        return (self.population.costs(prompts), PRIOR_COST_ROLLOUTS) if self._fitted else None
 
     def decayed_sum(self, total: float, value: float, memory: int) -> float:
         return total + (value - total / memory)
@@ -83,6 +88,7 @@ class LearnedDrift(ForgettingRule):
             "population": self.population.state_dict(),
             "slopes": pack(self._slopes[: self._size]),
             "unfitted": pack(np.array(self._unfitted, np.float64)),
+            "versions": [int(version) for version in self._versions],
             "fitted": self._fitted,
         }
         return {"learned": learned}
@@ -92,12 +98,14 @@ class LearnedDrift(ForgettingRule):
             self.population.load_state_dict(learned["population"])
             self._slopes, self._fitted = unpack(learned["slopes"]), learned["fitted"]
             self._unfitted = unpack(learned["unfitted"]).tolist()
+            self._versions = list(learned.get("versions", ()))
 
     def _fit(self) -> None:
         positions, *columns = np.array(self._unfitted, np.float64).T
         prompts = positions.astype(np.int64)
-        self.population.fit(prompts, Observed(*columns))
+        version = sum(self._versions) / len(self._versions)
+        self.population.fit(prompts, Observed(*columns), version)
         self._fitted += len(prompts)
-        self._unfitted.clear()
-        a, b, _ = self.population.predict(prompts)
+        self._unfitted, self._versions = [], []
+        a, b = self.population.prior(prompts, version)
         self._prior.a, self._prior.b = float(np.median(a)), float(np.median(b))

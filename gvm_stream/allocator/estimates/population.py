@@ -5,18 +5,21 @@ The acceptance rate of a prompt has the prior Beta(k m, k (1 - m)), where logit 
 Both, and the speeds of drift, follow the likelihood of each group given what was known of its prompt before, so the
 choice of the prompts to sample does not bias them (see `OnlinePrior`). A small k says that prompts which look alike are
 either solved or hopeless.
+
+As the policy learns, logit m and the logarithm of the cost follow a trend that all prompts share, and logit m another
+one for each label. Their time is the logarithm of the policy version, because learning slows down.
 """
 
 from __future__ import annotations
 
-from math import exp, log
+from math import exp, log, log1p
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.estimates.design import DesignMatrix
-from gvm_stream.allocator.estimates.features import Encoded, Features, encode
+from gvm_stream.allocator.estimates.design import PASS_RATE, DesignMatrix
+from gvm_stream.allocator.estimates.features import CHUNK, Encoded, Features, encode
 from gvm_stream.allocator.estimates.regression import Regression
 
 MEMORY = 4096
@@ -28,6 +31,10 @@ MIN_DRIFT = 1e-4
 """Lower bound and initial value of the drift per policy version. With it, 8 rollouts count as 6 after 400 versions."""
 DRIFT_UNIT = 0.01
 """Prior standard deviation of the drift."""
+FIRST_VERSIONS = 4.0
+"""Number of policy versions that the time of the trends begins with."""
+MAX_FORECAST = 0.5
+"""Greatest time for which a trend is extrapolated."""
 LOG_COST_VARIANCE = 0.25
 """Variance of the logarithm of a response's length around its prediction, as in published records."""
 
@@ -51,11 +58,17 @@ class Population:
     def __init__(self, prior: tuple[float, float]) -> None:
         self.design = DesignMatrix()
         self._start_logit, self._start_strength = log(prior[0] / prior[1]), log(sum(prior))
-        self._mean, self._cost = Regression(4.0), Regression(100.0)
+        self._mean, self._cost = Regression(4.0, 9.0), Regression(100.0, 0.1)
         self._trust = Regression(1.0)
         """Regression for the two drifts and the prior's log concentration, log k. They are fitted together, because all
         three control how much a prompt's own counts are trusted."""
-        self._newest: tuple[Ints, tuple[Floats, Floats, Floats]] | None = None
+        self.trends = True
+        """False to fit as 569f97a did, whose journals replay only so."""
+        self._first: float | None = None
+        """Policy version of the first fit."""
+        self._time = 0.0
+        """Time of the last fit."""
+        self._newest: tuple[Ints, Floats] | None = None
         """Cache of the last prediction, because rates and costs are requested one after the other."""
         self._refresh()
 
@@ -69,24 +82,39 @@ class Population:
         self.design.set(prompts, encoded)
         self._refresh()
 
-    def predict(self, prompts: Ints) -> tuple[Floats, Floats, Floats]:
-        """Return the parameters a and b of the priors, and the typical tokens of a rollout; [N] each."""
-        if self._newest is None or not np.array_equal(prompts, self._newest[0]):
-            self._newest = prompts.copy(), self._predict(prompts)
-        return self._newest[1]
+    def prior(self, prompts: Ints, version: float) -> tuple[Floats, Floats]:
+        """Return the parameters a and b of the Beta priors at this policy version, [N] each."""
+        logit, strength, _, slope = self._predict(prompts)
+        logit = (
+            logit + min(self._since_fit(version), MAX_FORECAST) * slope + self.design.logits(prompts, self._start_logit)
+        )
+        mean = 1 / (1 + np.exp(-logit.clip(-MAX_LOGIT, MAX_LOGIT)))
+        strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
+        return strength * mean, strength * (1 - mean)
+
+    def costs(self, prompts: Ints) -> Floats:
+        """Return the typical tokens of a rollout, [N]."""
+        return np.asarray(np.exp(self._predict(prompts)[2].clip(0, MAX_LOG_COST)))
 
     def reset(self, prompt: int) -> None:
         self.design.reset(prompt)
         self._newest = None
 
-    def _predict(self, prompts: Ints) -> tuple[Floats, Floats, Floats]:
-        logit, strength, cost = self.design.times(prompts, self._weights).T
-        mean = 1 / (1 + np.exp(-(logit + self.design.logits(prompts, self._start_logit)).clip(-MAX_LOGIT, MAX_LOGIT)))
-        strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
-        return strength * mean, strength * (1 - mean), np.exp(cost.clip(0, MAX_LOG_COST))
+    def expect(self, prompts: Ints, successes: float, failures: float) -> None:
+        """Count outcomes of prompts like these as evidence of their mean logit. Pass rates that were given win."""
+        if PASS_RATE in self.design.names:
+            return
+        a, b = successes + 0.5, failures + 0.5
+        some = self.design.matrix(prompts[:: 1 + len(prompts) // CHUNK])
+        mean = some.mean(axis=0, keepdims=True) if len(some) else np.eye(1, len(self.design.names))
+        self._mean.observe(mean, np.array([log(a / b) - self._start_logit]), np.zeros(1), np.array([a * b / (a + b)]))
+        self._mean.fit(self.design.names, 1.0)
+        self._refresh()
 
-    def fit(self, prompts: Ints, visits: Observed) -> None:
-        matrix, (prior_a, prior_b, _) = self.design.matrix(prompts), self.predict(prompts)
+    def fit(self, prompts: Ints, visits: Observed, version: float) -> None:
+        matrix, (prior_a, prior_b) = self.design.matrix(prompts), self.prior(prompts, version)
+        if self.trends:
+            self._advance(version)
         a, b, n = prior_a + visits.known_successes, prior_b + visits.known_failures, visits.successes + visits.failures
         total = a + b
         of_all = _digamma_rise(total, n)
@@ -122,13 +150,32 @@ class Population:
 
     def state_dict(self) -> dict[str, Any]:
         regressions = [regression.state_dict() for regression in (self._mean, self._trust, self._cost)]
-        return {"design": self.design.state_dict(), "regressions": regressions}
+        return {"design": self.design.state_dict(), "regressions": regressions, "clock": [self._first, self._time]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.design.load_state_dict(state["design"])
+        self._first, self._time = state.get("clock", (None, 0.0))
         for regression, saved in zip((self._mean, self._trust, self._cost), state["regressions"], strict=True):
             regression.load_state_dict(saved)
         self._refresh()
+
+    def _since_fit(self, version: float) -> float:
+        if self._first is None:
+            return 0.0
+        return max(log1p(max(version - self._first, 0) / FIRST_VERSIONS) - self._time, 0.0)
+
+    def _advance(self, version: float) -> None:
+        self._first, passed = version if self._first is None else self._first, self._since_fit(version)
+        self._time += passed
+        names = self.design.names
+        self._mean.advance(names, [0, *(i for i, name in enumerate(names) if name.startswith("labels["))], passed)
+        self._cost.advance(names, [0], passed)
+
+    def _predict(self, prompts: Ints) -> Floats:
+        """Return the logit, the log concentration, the log cost and the slope of the logit, [4, N]."""
+        if self._newest is None or not np.array_equal(prompts, self._newest[0]):
+            self._newest = prompts.copy(), self.design.times(prompts, self._weights).T
+        return self._newest[1]
 
     def _refresh(self) -> None:
         names, self._newest = self.design.names, None
@@ -138,7 +185,9 @@ class Population:
         self._mean.widen(len(names))
         self._cost.widen(len(names))
         self._trust.widen(2 + len(self._coarse))
-        self._weights = np.column_stack([self._mean.weights, np.zeros(len(names)), self._cost.weights])
+        self._weights = np.column_stack(
+            [self._mean.weights, np.zeros(len(names)), self._cost.weights, self._mean.slopes]
+        )
         self._weights[self._coarse, 1] = self._trust.weights[2:]
         self.drift: list[float] = (MIN_DRIFT + DRIFT_UNIT * self._trust.weights[:2].clip(0)).tolist()
         """Drift of successes and of failures per policy version."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Floats, Ints, pack, unpack, with_room
 from gvm_stream.allocator.estimates.forgetting import TwoSpeeds
 from gvm_stream.allocator.estimates.learned import LearnedDrift
 from gvm_stream.allocator.estimates.population import Population
@@ -78,6 +78,8 @@ class Estimates:
         self._size = 0
         self._group_costs: Floats = np.zeros(0)
         """Fixed cost of a group in tokens (reading the prompt), for each row of the table."""
+        self._prompt_tokens = np.zeros(0, np.int32)
+        """Number of tokens that a prompt does not share with others; empty until they are given."""
         self._tokens = 0.0
         """Discounted number of tokens over all prompts; `_completed` is that of completed rollouts."""
         self._completed = 0.0
@@ -109,12 +111,17 @@ class Estimates:
         """Forget a prompt, so that its row can be used for another one."""
         self._table[prompt] = UNSEEN
         self._group_costs[prompt] = 0
+        self._prompt_tokens[prompt : prompt + 1] = 0
         self.rewards.reset(prompt)
         self._rule.reset(prompt)
 
     def set_group_costs(self, first: int, costs: Floats) -> None:
         """Set the fixed costs per group of prompt `first` and those after it."""
         self._group_costs[first : first + len(costs)] = costs
+
+    def set_prompt_tokens(self, prompts: Ints, tokens: Ints) -> None:
+        self._prompt_tokens = with_room(self._prompt_tokens, self._size)
+        self._prompt_tokens[prompts] = tokens
 
     def observe_group(
         self,
@@ -161,7 +168,7 @@ class Estimates:
         truncated at `max_tokens`. `entropies` are those of the rollouts whose entropy is known."""
         row, rule = self._table[prompt].tolist(), self._rule
         age, cost = max(version - row[VERSION], 0.0), tokens / completed if completed else 0
-        counts, changed = rule.update(prompt, row[COUNTS], age, successes, failures, cost)
+        counts, changed = rule.update(prompt, row[COUNTS], version, age, successes, failures, cost)
         self.change_points += changed
         seen_s, seen_f = (0.0, 0.0) if changed else row[EVIDENCE]
         keep = exp(-age / self._slow_memory)
@@ -187,7 +194,7 @@ class Estimates:
     def posterior(self, prompts: Ints, version: int) -> Posterior:
         """Return the posterior of the acceptance rates [len(prompts)] as seen from policy `version`."""
         age = np.maximum(version - self._table[prompts, VERSION], 0)
-        return self._rule.posterior(prompts, self._table[prompts, COUNTS].T, age)
+        return self._rule.posterior(prompts, self._table[prompts, COUNTS].T, version, age)
 
     def grad_sq_norms(self, prompts: Ints, cost: Floats | None = None) -> tuple[Floats, Floats]:
         """Return the mean squared gradient norms of an accepted and a rejected rollout, [len(prompts)] each, above 0.
@@ -245,6 +252,11 @@ class Estimates:
         """Return the fixed cost of a group in tokens, which it takes before its first rollout [len(prompts)]."""
         return np.asarray(self._group_costs[prompts])
 
+    def prompt_tokens(self, prompts: Ints) -> Floats:
+        """Return the number of tokens that each prompt does not share with others [len(prompts)]; 0 if not given."""
+        self._prompt_tokens = with_room(self._prompt_tokens, self._size if len(self._prompt_tokens) else 0)
+        return self._prompt_tokens[prompts].astype(np.float64) if len(self._prompt_tokens) else np.zeros(len(prompts))
+
     def groups(self, prompts: Ints) -> Ints:
         """Return the number of counted groups [len(prompts)]."""
         return np.asarray(self._table[prompts, GROUPS], np.int64)
@@ -269,6 +281,7 @@ class Estimates:
             "rewards": self.rewards.state_dict(),
             "change_points": self.change_points,
             "visit_costs": self._group_costs[: self._size].astype("<f8").tobytes(),
+            "prompt_tokens": pack(self._prompt_tokens[: self._size]),
             **self._rule.state_dict(),
         }
 
@@ -287,4 +300,6 @@ class Estimates:
         self.change_points = state["change_points"]
         costs = state.get("visit_costs", self._group_costs[: self._size].astype("<f8").tobytes())
         self._group_costs = np.frombuffer(costs, "<f8").astype(np.float64)
+        if "prompt_tokens" in state:
+            self._prompt_tokens = unpack(state["prompt_tokens"])
         self._rule.load_state_dict(state)

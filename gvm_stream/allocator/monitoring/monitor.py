@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.costs import Costs, TimeModel
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
 from gvm_stream.allocator.monitoring.calibration import Calibration
 from gvm_stream.allocator.monitoring.census import Census, count_states
@@ -29,6 +30,9 @@ class Monitor:
         self._planner, self._prompts = planner, prompts
         self.gain_meter = GainMeter()
         self.signal_meter = SignalMeter()
+        self.costs: Costs | None = None
+        self._timed = GainMeter(), SignalMeter()
+        """The same two meters with seconds in place of tokens, for the batches whose `costs` were known."""
         self.calibration = Calibration()
         self.by_acceptance = ByAcceptance()
         self.variance = math.nan
@@ -39,21 +43,33 @@ class Monitor:
         self, batch: OpenBatch, complete: Iterable[tuple[OpenGroup, ClosedGroup]], late_norm: LateNorm
     ) -> None:
         """Measure a committed batch. `complete` has those of its groups that were not dropped."""
-        planner, variance = self._planner, 0.0
+        planner, variance, drawn, timed = self._planner, 0.0, [], []
+        time = self.costs and planner.time_model(self.costs)
         for group, closed in complete:
             error = self._error(group, closed, late_norm)
             variance += error
-            if planner.capabilities.curriculum:
-                self.signal_meter.observe(closed, group.chance, graded=planner.settings.coefficient == "rloo")
+            drawn.append((closed, group.chance, 0.0))
             self.gain_meter.observe(group.shadow, error + group.spread, group.tokens + self._group_cost(group))
+            if time:
+                whole, per_rollout = self._seconds(time, group, closed)
+                self._timed[0].observe(group.shadow, error + group.spread, whole)
+                timed.append((closed, group.chance, per_rollout))
             self.by_acceptance.observe(closed, group.tokens)
             if not group.assisted:
                 self.calibration.observe(closed, group.first)
+        if planner.capabilities.curriculum:
+            every = planner.settings.min_rollouts > 1 and not planner.capabilities.changes_plan
+            graded, uniform = planner.settings.coefficient == "rloo", every * planner.shadow_share
+            self.signal_meter.observe_batch(drawn, graded=graded, uniform=uniform)
+            self._timed[1].observe_batch(timed, graded=graded, uniform=uniform)
         self.variance = variance / len(batch.groups) ** 2 if batch.groups else math.nan
         self.variance_target = batch.variance_target
 
     def gain(self) -> Gain:
         return (self.signal_meter if self._planner.gain_measure == "signal" else self.gain_meter).estimate()
+
+    def time_gain(self) -> Gain:
+        return self._timed[self._planner.gain_measure == "signal"].estimate()
 
     def census(self, version: int) -> Census:
         return Census(
@@ -71,6 +87,7 @@ class Monitor:
         return {
             "gain": msgspec.to_builtins(self.gain_meter),
             "signal": msgspec.to_builtins(self.signal_meter),
+            "timed": msgspec.to_builtins([self.costs, *self._timed]),
             "calibration": msgspec.to_builtins(self.calibration),
             "by_acceptance": msgspec.to_builtins(self.by_acceptance),
         }
@@ -78,8 +95,19 @@ class Monitor:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.gain_meter = msgspec.convert(state["gain"], GainMeter)
         self.signal_meter = msgspec.convert(state.get("signal", {}), SignalMeter)
+        costs, gain, signal = msgspec.convert(
+            state.get("timed", [None, {}, {}]), tuple[Costs | None, GainMeter, SignalMeter]
+        )
+        self.costs, self._timed = costs or self.costs, (gain, signal)
         self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
         self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)
+
+    def _seconds(self, time: TimeModel, group: OpenGroup, closed: ClosedGroup) -> tuple[float, float]:
+        """Return the seconds of a group, and those of one of its rollouts in a group of the usual size."""
+        prompt, rollouts = float(self._planner.estimates.prompt_tokens(np.array([group.prompt]))[0]), len(group.entries)
+        tokens, trained = group.tokens / max(rollouts, 1), float(any(member.coefficient for member in closed.members))
+        usual = time.seconds(prompt, time.group_size, tokens, trained) / time.group_size
+        return time.seconds(prompt, rollouts, tokens, trained), usual
 
     def _group_cost(self, group: OpenGroup) -> float:
         """Return the cost of a group before its first rollout. It is 0 unless the policy chooses the number of prompts,

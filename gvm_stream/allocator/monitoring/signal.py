@@ -1,10 +1,10 @@
 """Signal per token with prompt selection relative to uniform sampling, measured during a run.
 
-The signal of a prompt is p(1-p) or, for an estimator that uses graded rewards, their variance. Shadow groups have two
-rollouts or more, so they estimate it without bias, and without the allocator's own estimates. Let x be that estimate, t
-the tokens of a rollout, and q the chance that the policy gave the prompt, relative to a uniform draw. Half of the
-shadow groups are drawn uniformly and half by q, so each has the
-weight w = 1 / (1 + q) (the balance heuristic of Veach and Guibas, SIGGRAPH 1995):
+The signal of a prompt is p(1-p) or, for an estimator that uses graded rewards, their variance. A group of a fixed size
+of at least 2 estimates it without bias, and without the allocator's own estimates. Let x be that estimate, t the cost
+of a rollout, and q the chance that the policy gave the prompt, relative to a uniform draw. Of the groups that are used,
+the share u was drawn uniformly and the others by q, so each has the weight w = 1 / (u + (1 - u) q) (the balance
+heuristic of Veach and Guibas, SIGGRAPH 1995):
 
     gain = (sum w q x / sum w q t) / (sum w x / sum w t)
 
@@ -14,6 +14,7 @@ It is exactly 1 if all chances are equal. The interval is that of the delta meth
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 import msgspec
 import numpy as np
@@ -26,26 +27,39 @@ class SignalMeter(msgspec.Struct):
     shadows: int = 0
     others: int = 0
     mixed: int = 0
-    """Number of shadow groups with a success and a failure."""
+    """Number of groups used whose rewards differ."""
     sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 4)
     products: list[float] = msgspec.field(default_factory=lambda: [0.0] * 16)
 
     def observe(self, group: ClosedGroup, chance: float, *, graded: bool = False) -> None:
-        n = group.successes + group.failures
-        if not group.shadow:
-            self.others += 1
-        elif n > 1:
-            x, t = group.successes * group.failures / (n * (n - 1)), sum(m.tokens for m in group.members) / n
-            if graded:
-                x = float(np.var([member.reward - group.members[0].reward for member in group.members], ddof=1))
-            terms = np.array([chance * x, chance * t, x, t]) / (1 + chance)
-            self.shadows += 1
-            self.mixed += x > 0
-            self.sums = (terms + self.sums).tolist()
-            self.products = (np.outer(terms, terms).ravel() + self.products).tolist()
+        """Add a group, of a run in which only control groups can be used. Half of them are drawn uniformly."""
+        self.observe_batch([(group, chance, 0.0)], graded=graded)
+
+    def observe_batch(
+        self, groups: Iterable[tuple[ClosedGroup, float, float]], *, graded: bool, uniform: float = 0
+    ) -> None:
+        """Add groups, each with its chance and the cost of a rollout (0: its tokens). Given `uniform`, the share of all
+        groups that were drawn uniformly, every group is used."""
+        rows = []
+        for group, chance, cost in groups:
+            n = len(group.members)
+            self.others += not group.shadow
+            if n > 1 and (group.shadow or uniform):
+                x = group.successes * group.failures / (n * (n - 1))
+                if graded:
+                    rewards = [member.reward - group.members[0].reward for member in group.members]
+                    x = max(sum([reward * reward for reward in rewards]) - sum(rewards) ** 2 / n, 0) / (n - 1)
+                self.shadows += group.shadow
+                self.mixed += x > 0
+                rows.append((chance, x, cost or sum([member.tokens for member in group.members]) / n))
+        if rows:
+            q, x, t = np.array(rows).T
+            terms = np.array([q * x, q * t, x, t]) / (uniform + (1 - uniform) * q if uniform else 1 + q)
+            self.sums = (terms.sum(axis=1) + self.sums).tolist()
+            self.products = ((terms @ terms.T).ravel() + self.products).tolist()
 
     def estimate(self) -> Gain:
-        if self.mixed < MIN_GROUPS or min(self.sums) <= 0:
+        if min(self.mixed, self.shadows) < MIN_GROUPS or min(self.sums) <= 0:
             return Gain(None, None, None, self.shadows, self.others)
         signs = np.array([1.0, -1.0, -1.0, 1.0])
         log_gain, slopes = float(signs @ np.log(self.sums)), signs / self.sums

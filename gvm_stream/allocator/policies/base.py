@@ -26,6 +26,7 @@ from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.coefficients import success_mask
+from gvm_stream.allocator.costs import TimeModel
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
@@ -41,6 +42,9 @@ Coefficient = Literal["rloo", "raft", "reinforce"]
 """The gradient estimator of a prompt. `rloo` estimates the gradient of p with a leave-one-out baseline. `raft`
 estimates that of log p by the mean over accepted rollouts (0 if there is none). `reinforce` estimates that of p from
 accepted rollouts without a baseline, so that one rollout is enough."""
+
+MIN_WITHIN = 0.01
+"""Variance of graded rewards within successes or failures from which a group is expected to have a signal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +82,19 @@ class PromptStats:
     """Number of training batches of the run; None if it has no end."""
     grades: Grades | None = None
     """Variance of graded rewards; None if rewards are binary or the estimator has no baseline."""
+    prompt_tokens: Floats = field(default_factory=lambda: np.zeros(1))
+    """Number of prompt tokens that other prompts do not share; [1] if it is the same for all prompts."""
+    time: TimeModel | None = None
+    """None unless costs in seconds were given."""
+
+    def group_seconds(self, rollouts: int) -> Floats:
+        """Return the expected seconds of a group of this size; without `time`, its expected tokens."""
+        if self.time is None:
+            return self.group_cost + rollouts * self.cost
+        trained = 1 - self.posterior.moment(0, rollouts) - self.offset * self.posterior.moment(rollouts, 0)
+        if self.grades is not None:  # graded rewards differ within a class, too
+            trained = np.where(self.grades.within > MIN_WITHIN, 1.0, trained)
+        return self.time.seconds(self.prompt_tokens, rollouts, self.cost, trained)
 
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""
@@ -103,7 +120,7 @@ class PromptStats:
         """Return the statistics of the prompts at `indices`."""
         rows = ("prompts", "grad_sq_norm_success", "grad_sq_norm_failure", "cost", "weight", "groups")
         taken = {name: getattr(self, name)[indices] for name in rows}
-        for name in ("group_cost", "entropy"):
+        for name in ("group_cost", "entropy", "prompt_tokens"):
             taken[name] = np.broadcast_to(getattr(self, name), len(self.prompts))[indices]
         grades = self.grades and Grades(self.grades.gap[indices], self.grades.within[indices])
         return replace(self, posterior=self.posterior.take(indices), grades=grades, **taken)
@@ -162,6 +179,8 @@ class Capabilities:
     """The policy's options set its rounds, in every design and whatever the budget is."""
     needs_entropies: bool = False
     """Prompts are ranked by the entropies of their responses alone."""
+    uses_costs: bool = False
+    """`PromptStats.time` takes the place of tokens where it is given."""
     learned_estimates: bool = False
     """`estimates = "auto"` means the learned estimates."""
 

@@ -68,21 +68,13 @@ class Cochran(Neyman, frozen=True, kw_only=True):
         return np.full_like(variance, variance.mean()) if self.alike else variance
 
     def between_prompts(self, view: PromptStats) -> Floats:
-        # The gradient of p is p(1-p) times the difference of the mean scores of accepted and other rollouts.
-        signal = view.posterior.moment(2, 2)
-        if view.grades is not None:
-            signal = view.grades.gap * signal + view.grades.within / 4
-        return view.weight**2 * self.signal_share * signal * view.grad_sq_norm_success
+        return variance_between(view, self.signal_share)
 
     def prompts_of_step(self, view: PromptStats, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
         best = self._best(view)
         match budget:
             case Rollouts(rollouts=rollouts):
-                total = prompts * rollouts
-                # The number is rounded such that the bounds of a group admit the total.
-                fewest, most = math.ceil(total / view.max_rollouts), int(total / view.min_rollouts)
-                count = min(max(round(total / best.rollouts), fewest), most)
-                return count, Rollouts(rollouts=total / count)
+                return groups_of_size(view, prompts * rollouts, best.rollouts)
             case Tokens(tokens=tokens):
                 count = max(1, round(prompts * tokens / best.tokens))
                 return count, Tokens(rollouts=best.rollouts, tokens=prompts * tokens / count)
@@ -125,6 +117,23 @@ class Cochran(Neyman, frozen=True, kw_only=True):
     def _left(self, view: PromptStats, rollouts: Floats) -> Floats:
         """Return the gradient variance of the batch times its number of prompts, [K], for K candidate plans [K, B]."""
         return np.asarray((self.between_prompts(view) + view.variance(self.alpha) / (rollouts - view.offset)).mean(1))
+
+
+def variance_between(view: PromptStats, signal_share: float) -> Floats:
+    """Return each prompt's contribution to the variance between the prompts' gradients, [B]."""
+    # The gradient of p is p(1-p) times the difference of the mean scores of accepted and other rollouts.
+    signal = view.posterior.moment(2, 2)
+    if view.grades is not None:
+        signal = view.grades.gap * signal + view.grades.within / 4
+    return view.weight**2 * signal_share * signal * view.grad_sq_norm_success
+
+
+def groups_of_size(view: PromptStats, total: float, size: float) -> tuple[int, AnyBudget]:
+    """Return the number of groups of about this size that share `total` rollouts, and the budget of each. The number is
+    rounded such that the bounds of a group admit the total."""
+    fewest, most = math.ceil(total / view.max_rollouts), int(total / view.min_rollouts)
+    count = min(max(round(total / size), fewest), most)
+    return count, Rollouts(rollouts=total / count)
 
 
 def accepted_rounds(view: PromptStats, least_gain: Floats, round_size: int) -> Plan:

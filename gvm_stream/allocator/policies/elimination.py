@@ -10,9 +10,9 @@ import numpy as np
 
 from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.budget import AnyBudget, Price
+from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts
 from gvm_stream.allocator.policies.base import Capabilities, PromptStats, register
-from gvm_stream.allocator.policies.cochran import accepted_rounds
+from gvm_stream.allocator.policies.cochran import FLAT, accepted_rounds, groups_of_size, variance_between
 from gvm_stream.allocator.policies.upfront import Neyman
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
@@ -22,6 +22,9 @@ ACTIVE, SOLVED, HOPELESS = range(3)
 EARLY_MARGIN = 0.2
 MAX_WEIGHT_RATIO = 10.0
 """With `unbiased`: greatest ratio of two sampling probabilities, and so of two importance weights 1/q."""
+SIGNAL_SHARE = 1.0
+"""With `choose_size`: the `signal_share` of `cochran`."""
+MAX_CHOSEN_SIZE, MIN_CHOSEN_PROMPTS = 16, 4
 
 
 @register("elimination")
@@ -37,6 +40,8 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     In the `unbiased` form, a group has the importance weight 1/q and the objective is unchanged. The variance for given
     tokens is then least if q is proportional to sqrt(V / c), which is Neyman's rule extended to less than one group per
     prompt.
+
+    Given `Costs`, c is the expected time of a group in both forms.
     """
 
     unbiased: bool = False
@@ -55,6 +60,9 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     wrong, a single failure would otherwise eliminate the hard prompts, too."""
     probe: float = 0.005
     """Minimum sampling probability q, which solved and hopeless prompts keep so that a change is noticed."""
+    choose_size: bool = False
+    """Choose the mean group size at which a batch has the least gradient variance for its cost, as `cochran` does. The
+    batch keeps its number of rollouts, and so gets more or fewer prompts."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -74,7 +82,14 @@ class Elimination(Neyman, frozen=True, kw_only=True):
                 raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
 
     def capabilities(self) -> Capabilities:
-        return replace(super().capabilities(), draws_prompts=True, curriculum=not self.unbiased, learned_estimates=True)
+        return replace(
+            super().capabilities(),
+            draws_prompts=True,
+            curriculum=not self.unbiased,
+            sets_prompt_count=self.choose_size or type(self).prompts_of_step is not Elimination.prompts_of_step,
+            uses_costs=True,
+            learned_estimates=True,
+        )
 
     def states(self, posterior: Posterior, groups: Ints, grades: Grades | None = None) -> Ints:
         """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""
@@ -87,19 +102,40 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         active = self.states(view.posterior, view.groups, view.grades) == ACTIVE
         if self.unbiased or not active.any():
             active[:] = True
+        cost = view.group_seconds(view.time.group_size) if view.time else view.cost
         if self.unbiased:
-            value, power, min_share = view.variance(self.alpha) / view.cost, 0.5, 1 / MAX_WEIGHT_RATIO
+            value, power, min_share = view.variance(self.alpha) / cost, 0.5, 1 / MAX_WEIGHT_RATIO
         else:
             # Hopeless prompts have the largest gradients, so a norm counts only as far as it is below the median.
             grad_sq_norm = view.grad_sq_norm_success / view.cost
             grad_sq_norm = np.minimum(grad_sq_norm, np.median(grad_sq_norm[active]))
-            value = view.weight * view.reward_variance() * grad_sq_norm / view.cost**self.cost_power
+            value = view.weight * view.reward_variance() * grad_sq_norm / cost**self.cost_power
             power, min_share = self.focus, self.probe
         relative = np.minimum(value / np.quantile(value[active], self.quantile), 1)
         return np.where(active, np.maximum(relative**power, min_share), min_share)
 
+    def between_prompts(self, view: PromptStats) -> Floats:
+        return variance_between(view, SIGNAL_SHARE) if self.choose_size else super().between_prompts(view)
+
+    def prompts_of_step(self, view: PromptStats, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
+        if not self.choose_size:
+            return prompts, budget
+        total, drawn = prompts * budget.rollouts, self.chances(view)
+        between, within = drawn @ self.between_prompts(view), drawn @ view.variance(self.alpha)
+        largest = max(min(view.max_rollouts, MAX_CHOSEN_SIZE, int(total / MIN_CHOSEN_PROMPTS)), view.min_rollouts)
+        sizes = range(view.min_rollouts, largest + 1)
+        products = np.array([(between + within / (n - view.offset)) * (drawn @ view.group_seconds(n)) for n in sizes])
+        return groups_of_size(view, total, sizes[int(np.argmax(products <= FLAT * products.min()))])
+
+    def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
+        if self.choose_size and (view.coefficient == "raft" or not isinstance(budget, Rollouts)):
+            raise ValueError("choose_size = true needs a budget in rollouts, and the coefficient rloo or reinforce")
+        return super().plan(view, budget)
+
     def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
         """Return rounds of `min_rollouts` with `reinforce`, otherwise those of `neyman`. Raise ValueError like it."""
+        if self.choose_size:
+            raise ValueError("choose_size = true needs the planned design: in rounds, the rewards decide the sizes")
         if view.coefficient != "reinforce":
             return super().plan_rounds(view, budget)
         cost = view.charged(budget)

@@ -73,16 +73,18 @@ class PromptSelector:
     def choose(self, request: SelectionRequest) -> ChosenPrompts:
         """Return the prompts of a batch."""
         if not self._sets_count:
-            return ChosenPrompts(request.next(request.size))
-        count, budget, sample = request.size, request.budget, request.prompts.coming(SAMPLE)
-        if not len(sample):
-            return ChosenPrompts(request.next(count), budget)
+            return self._take(request, request.size)
+        if not len(sample := request.prompts.coming(SAMPLE)):
+            return self._take(request, request.size)._replace(budget=request.budget)
         view = request.stats(sample, COUNT_STREAM)
-        count, budget = self._policy.prompts_of_step(view, budget, count)
-        chosen = request.next(count)
-        if 0 < len(chosen) < count:
-            budget = divided(budget, count / len(chosen), view.max_rollouts)
-        return ChosenPrompts(chosen, budget)
+        count, budget = self._policy.prompts_of_step(view, request.budget, request.size)
+        chosen = self._take(request, count)
+        if 0 < len(chosen.positions) < count:
+            budget = divided(budget, count / len(chosen.positions), view.max_rollouts)
+        return chosen._replace(budget=budget)
+
+    def _take(self, request: SelectionRequest, count: int) -> ChosenPrompts:
+        return ChosenPrompts(request.next(count))
 
     def candidates_for(self, count: int) -> int:
         """Return the number of candidates that selecting `count` prompts takes."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.policies import PromptStats
+from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.policies.elimination import STATES, Elimination
 from gvm_stream.allocator.selection.base import (
     SELECTION_STREAM,
@@ -31,22 +31,22 @@ MIN_QUOTA = 0.1
 class WeightedDraw(PromptSelector):
     """Draws from candidates in the order of the epoch, with the sampling probabilities of `Elimination`."""
 
-    def __init__(self, policy: Elimination, rollouts: float) -> None:
-        """`rollouts` is the mean group size."""
+    def __init__(self, policy: Policy, rollouts: float) -> None:
+        """`policy` is `Elimination` or wraps it. `rollouts` is the mean group size."""
         super().__init__(policy)
-        self.elimination, self._rollouts = policy, rollouts
+        self.elimination, self._rollouts = cast("Elimination", policy.unwrapped()), rollouts
         self._mean_chance = 1.0
         """Moving average of the candidates' mean sampling probability, minimum over strata. It sizes the candidate
         pool."""
         self._owed: Floats = np.zeros(0)
         """Deficit of each stratum against its share, in groups, from steps in which it had too few candidates."""
 
-    def choose(self, request: SelectionRequest) -> ChosenPrompts:
-        candidates = np.array(request.next(self.candidates_for(request.size)), np.int64)
+    def _take(self, request: SelectionRequest, count: int) -> ChosenPrompts:
+        candidates = np.array(request.next(self.candidates_for(count)), np.int64)
         if not len(candidates):
             return ChosenPrompts([])
         view, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
-        selection = self.select(view, request.size, strata, shares, request.shadow_share)
+        selection = self.select(view, count, strata, shares, request.shadow_share)
         return ChosenPrompts(candidates[selection.indices].tolist(), selection=selection)
 
     def candidates_for(self, count: int) -> int:

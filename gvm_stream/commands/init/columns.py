@@ -14,6 +14,7 @@ from gvm_stream.commands.init.answers import verifier_given
 from gvm_stream.commands.init.code import are_tests
 from gvm_stream.commands.init.draft import Draft
 from gvm_stream.config import DataSection
+from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import CHOICES, ChoiceAnswer
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.choices import MEANINGS, answers_read, read_choices
@@ -175,7 +176,9 @@ def _decide_choices(draft: Draft, rows: Sequence[Row], options: Sequence[str], a
         draft.decide("data.choice_answer", best, f"the answers {MEANINGS[best]}; they become letters")
 
 
-def note_unused_columns(draft: Draft, rows: Sequence[Row], prompts: Sequence[Prompt]) -> None:
+def note_unused_columns(
+    draft: Draft, rows: Sequence[Row], prompts: Sequence[Prompt], categories: Sequence[str]
+) -> None:
     config = draft.config()
     data = config.data
     used = {*(data.placeholders or [data.prompt_column]), data.answer_column, *data.option_columns, *data.label_columns}
@@ -183,6 +186,12 @@ def note_unused_columns(draft: Draft, rows: Sequence[Row], prompts: Sequence[Pro
     used |= {name for prompt in prompts[:10] for name in json.loads(prompt.columns or "{}")}
     if "code" in used_kinds(config.verifier):
         used |= {*HELPER_COLUMNS, *((*LIVE_COLUMNS, "metadata") if data.answer_column in LIVE_COLUMNS else ())}
+    if categories and allocator_settings(config.allocation, max_tokens=None, steps=config.run.steps).learns:
+        used |= {*categories}
+        draft.notes.append(
+            f"Columns from which the allocator learns which prompts are hard: {listed(categories)}. "
+            "data.label_columns names others."
+        )
     if unused := [column for column in _filled_columns(rows) if not _is_within(column, used)]:
         draft.notes.append(f"Columns that are not used: {listed(unused)}. data.prompt_template can show them.")
 

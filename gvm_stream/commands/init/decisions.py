@@ -114,7 +114,7 @@ def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = 
         decide_limits(draft, survey.max_tests)
     if not (gpus or own_engine):
         _prefer_shared_prefixes(draft, source)
-    note_unused_columns(draft, columns, prompts)
+    note_unused_columns(draft, columns, prompts, survey.categories)
     if survey.conflicts:
         draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
     decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0)

@@ -12,6 +12,7 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.data import PromptSource, Split, prompt_sources
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.categories import Categories
 from gvm_stream.data.check import Problem, row_kinds
 from gvm_stream.data.duplicates import SEVERAL_ANSWERS
 from gvm_stream.data.encode import PromptEncoder
@@ -54,6 +55,8 @@ class Survey:
         """Number of prompts that a set has several times, with gold answers whose texts differ."""
         self.checksums: list[int] = []
         """`checksum` of each distinct training prompt without a conflict."""
+        self.categories: list[str] = []
+        """The columns of the training rows that look like categories."""
         for split in SPLITS:
             for source in prompt_sources(config.data, split):
                 self._read(source, split)
@@ -63,6 +66,7 @@ class Survey:
         data = msgspec.structs.replace(source.data, max_prompt_tokens=self._limit_for(1 << 62), solution_column="")
         shortest = encoder.encode([{"role": "user", "content": "1"}])
         answers: dict[int, int | None] = {}  # hash of a prompt with its checksum -> hash of its answer; None: conflict
+        categories = Categories(data)
         for row in source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier):
             prompt = read_prompt(data, verifier, None, split, row, source.name)
             if isinstance(prompt, Prompt) and (
@@ -73,6 +77,8 @@ class Survey:
                 self.too_long += prompt.problem == "too_long"
                 self.problem = self.problem or prompt.detail
                 continue
+            if split == "train" and not data.label_columns:
+                categories.add(row.columns, prompt.answer)
             kinds = row_kinds(row, verifier)
             self._measure(prompt, code="code" in kinds)
             key = hash((prompt.text, prompt.columns)) << 32 | checksum(prompt.text)
@@ -81,6 +87,7 @@ class Survey:
                 answers[key] = None
         self.conflicts += sum(answer is None for answer in answers.values())
         if split == "train":
+            self.categories += [name for name in categories.found() if name not in self.categories]
             self.checksums += (key & 0xFFFFFFFF for key, answer in answers.items() if answer is not None)
 
     def _measure(self, prompt: Prompt, *, code: bool) -> None:

@@ -99,6 +99,12 @@ def allocation_helps(report: RunReport) -> Conclusion:
         f"Uniform sampling needs {gain['gain']:.2f} times the tokens of {allocation['policy']} for {same} "
         f"(95 % interval {low:.2f} to {high:.2f}, from {visits})."
     )
+    timed = allocation.get("time_gain_over_uniform")
+    if timed and timed["gain"] is not None and timed["low"] is not None and timed["high"] is not None:
+        interval = f"{timed['low']:.2f} to {timed['high']:.2f}"
+        text += f" By the measured costs, it needs {timed['gain']:.2f} times the time ({interval})."
+        if report["config"]["allocation"].get("cost") == "seconds":
+            low, high = timed["low"], timed["high"]
     if low > 1:
         return Conclusion(question, "Yes", "good", text)
     if high < 1:

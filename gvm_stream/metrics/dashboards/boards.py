@@ -78,6 +78,25 @@ ALLOCATION = dashboard(
     {
         "What it gains": [
             GAIN,
+            graph(
+                "Gain in time",
+                "Seconds that uniform allocation would need, over those of the policy, with the 95 % interval.",
+                "none",
+                Curve("gvm_allocator_time_gain", "{{bound}}"),
+            ),
+            graph(
+                "Measured costs",
+                "Time of one engine, one verifier worker or the learner for one of each.",
+                "s",
+                Curve("gvm_cost_seconds", "{{of}}"),
+            ),
+            graph(
+                "What sets the pace",
+                "Only what is saved on the side with the largest share shortens the run.",
+                "percentunit",
+                Curve("gvm_pace_share", "{{side}}"),
+                stacked=True,
+            ),
             VARIANCE,
             graph(
                 "Predicted gradient variance",

@@ -43,6 +43,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     top_p: float = 1.0
     """Sample only from the likeliest tokens with this total probability. Only evaluations do; their log-probs are not
     used."""
+    keep_prompt: bool = False
+    """True if further requests with this prompt may follow after it has ended, so that it should stay cached."""
 
 
 class Completion(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +93,8 @@ class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Engine(Protocol):
-    """What a producer needs from an inference engine."""
+    """What a producer needs from an inference engine. An engine may also count the prompt tokens that it has computed
+    in `prefilled_tokens`, so that their cost can be told from that of generated tokens."""
 
     @property
     def version(self) -> int:

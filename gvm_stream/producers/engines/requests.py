@@ -19,7 +19,7 @@ class QueuedEngine:
     """
 
     version: int
-    generated_tokens = 0
+    generated_tokens = prefilled_tokens = 0
     _vllm_temperatures: tuple[float, float] | None = None
 
     def __init__(self, slots: int, max_length: int, vocabulary: int, kv_policy: str, version: int) -> None:

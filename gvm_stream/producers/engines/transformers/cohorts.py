@@ -35,8 +35,13 @@ class CohortRunner:
         self._model, self._rows, self._cache_argument = model, rows, cache_argument(model)
         self._cohorts: list[_Cohort] = []
 
-    def admit(self, rows: range) -> None:
-        self._cohorts += [_Cohort(chunk, width) for chunk, width in self._rows.chunks(rows, FILL_TOKENS)]
+    def admit(self, rows: range) -> int:
+        new = [_Cohort(chunk, width) for chunk, width in self._rows.chunks(rows, FILL_TOKENS)]
+        self._cohorts += new
+        return sum(len(cohort.rows) * (cohort.width - 1) for cohort in new)
+
+    def keep(self, prompts: dict[int, int], gone: Sequence[int]) -> None:
+        """Do nothing: there is no prefix cache."""
 
     def update(self, *, recompute: bool) -> None:
         if recompute:

@@ -130,7 +130,7 @@ class TransformersEngine(QueuedEngine):
         requests = [self._waiting.pop(request_id) for request_id in list(islice(self._waiting, count))]
         self._running.extend(Running(request, [(self.version, 0)]) for request in requests)
         self._rows.write(first, requests)
-        self._runner.admit(range(first, first + count))
+        self.prefilled_tokens += self._runner.admit(range(first, first + count))
         if stops := {token for request in requests for token in request.stop_token_ids} - self._stop_set:
             self._stop_set |= stops
             self._stop_tokens = self._rows.index(sorted(self._stop_set))
@@ -160,7 +160,7 @@ class TransformersEngine(QueuedEngine):
 
     def _retire(self, rows: list[int], aborted: bool = False) -> None:
         """End the requests in `rows` (ascending) and close the gaps."""
-        broken = []
+        broken, prompts = [], {}
         for row, (tokens, logprobs) in zip(rows, self._rows.read(rows), strict=True):
             running = self._running[row]
             sampled = len(tokens) - running.prompt_length
@@ -176,8 +176,12 @@ class TransformersEngine(QueuedEngine):
                     f"{self.version} are not finite"
                 )
                 broken.append(row)
+            if running.request.keep_prompt and not error:
+                prompts[row] = running.prompt_length
             self._ended.append(running.complete(tokens, logprobs, finish, error))
         self.generated_tokens -= len(broken)
+        if prompts:
+            self._runner.keep(prompts, rows)
         self._runner.remove(rows, broken, self._close_gaps(rows))
 
     def _close_gaps(self, gone: list[int]) -> dict[int, int]:

@@ -2,7 +2,8 @@
 
 A prefix that many running requests have is held once, and stays for later ones until its room is needed. Other tokens
 are held in the slot of every request that has them, since all requests compute scores with all shared tokens. Either
-way, a token that the cache has for the current weights is not computed again.
+way, a token that the cache has for the current weights is not computed again. The prompt of a request that has ended
+can be kept in the room that shared prefixes leave, for the next round of its group.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from gvm_stream.producers.engines.base import Int32
 
 MIN_SHARED = 16
 """Number of tokens from which a prefix is worth the second part of attention."""
-MAX_PREFIXES = 64
+MAX_PREFIXES = 128
 _NOWHERE = np.iinfo(np.int64).max
 _NONE = np.zeros(0, np.int64)
 
@@ -49,6 +50,10 @@ class PrefixCache:
         self._length, self._capacity = length, shared_rows * length
         self._prefixes: list[Cached] = []
         self._used_at, self._clock = np.zeros(self._capacity, np.int64), 0
+        self._kept = np.zeros(self._capacity + 1, np.bool_)
+        """True for the addresses that `keep` has filled, which are copied to slots instead of being attended to. The
+        last entry stands for all addresses beyond the shared ones."""
+        self._kept[-1] = True
         self.slots: dict[int, Cached] = {}
 
     def forget(self) -> None:
@@ -80,6 +85,34 @@ class PrefixCache:
         sources = addresses[nodes[first]]
         return Prefill(tree, addresses, missing, (sources[sources != targets], targets[sources != targets]))
 
+    def keep(self, lengths: dict[int, int], gone: Sequence[int]) -> tuple[Int64, Int64]:
+        """Keep the first tokens of some of the slots that are `gone`, unless a remaining slot has them or there is no
+        room. Return the addresses from which and to which tokens must be copied."""
+        if not self._capacity:
+            return _NONE, _NONE
+        held = {one.tokens.tobytes() for slot, one in self.slots.items() if slot not in gone}
+        held |= {one.tokens.tobytes() for one in self._prefixes}
+        free, sources, targets = self._free(), [_NONE], [_NONE]
+        new = []
+        for slot, length in lengths.items():
+            cached = self.slots[slot]
+            tokens = cached.tokens[:length]
+            own = self._addresses(slot, cached)[len(cached.shared) : len(tokens)]
+            if (
+                cached.finite
+                and len(tokens) >= MIN_SHARED
+                and 0 < len(own) <= len(free)
+                and tokens.tobytes() not in held
+            ):
+                held.add(tokens.tobytes())
+                sources.append(own)
+                targets.append(free[: len(own)])
+                new.append(Cached(tokens, np.concatenate([cached.shared, targets[-1]])))
+                free = free[len(own) :]
+        self._take(taken := np.concatenate(targets), kept=True)
+        self._remember(new)
+        return np.concatenate(sources), taken
+
     def place_alone(self, slot: int, tokens: Int32) -> Prefill:
         """Take the tokens of a request that shares nothing."""
         addresses = self._addresses(slot, Cached(tokens, _NONE))
@@ -103,26 +136,32 @@ class PrefixCache:
         self, tree: PrefixTree, paths: Sequence[Int64], found: Int64, common: np.typing.NDArray[np.bool_]
     ) -> Int64:
         """Return the shared address of each node that is to have one. The least recently used are given away."""
-        common, wanted = common | (found < self._capacity), np.zeros(len(tree), np.bool_)
+        common, wanted = common | ~self._kept[np.minimum(found, self._capacity)], np.zeros(len(tree), np.bool_)
         for path in paths:
-            if len(path) >= MIN_SHARED and common[path[MIN_SHARED - 1]]:
-                wanted[path] = common[path]
+            if len(path) >= MIN_SHARED and (prefix := np.logical_and.accumulate(common[path]))[MIN_SHARED - 1]:
+                wanted[path] = prefix
         shared = np.where(wanted & (found < self._capacity), found, _NOWHERE)
+        needed = found[np.concatenate(paths)] if wanted.any() else _NONE
+        self._kept[shared[shared < self._capacity]] = False
         self._clock += 1
-        if wanted.any():
-            needed = found[np.concatenate(paths)]
-            self._used_at[needed[needed < self._capacity]] = self._clock
+        self._used_at[needed[needed < self._capacity]] = self._clock
         if (homeless := np.flatnonzero(wanted & (shared == _NOWHERE))).size:
-            for cached in self.slots.values():
-                self._used_at[cached.shared] = self._clock
-            free = np.argsort(self._used_at, kind="stable")[: np.count_nonzero(self._used_at < self._clock)]
+            free = self._free(needed[needed < self._capacity])
             nodes = homeless[np.argsort(tree.positions[homeless], kind="stable")][: len(free)]
-            shared[nodes] = taken = free[: len(nodes)]
-            self._used_at[taken] = self._clock
-            self._evict(taken)
+            shared[nodes] = free[: len(nodes)]
+            self._take(shared[nodes], kept=False)
         return shared
 
-    def _evict(self, addresses: Int64) -> None:
+    def _free(self, needed: Int64 = _NONE) -> Int64:
+        """Return the shared addresses that are neither `needed` nor in use, the least recently used first."""
+        self._clock += 1
+        for addresses in (needed, *(cached.shared for cached in self.slots.values())):
+            self._used_at[addresses] = self._clock
+        return np.argsort(self._used_at, kind="stable")[: np.count_nonzero(self._used_at < self._clock)]
+
+    def _take(self, addresses: Int64, *, kept: bool) -> None:
+        """Give addresses to other tokens, and cut the prefixes that had them."""
+        self._used_at[addresses], self._kept[addresses] = self._clock, kept
         gone = np.zeros(self._capacity, np.bool_)
         gone[addresses] = True
         lengths = [int(np.append(gone[one.shared], True).argmax()) for one in self._prefixes]

@@ -75,15 +75,24 @@ class SlotRunner:
         self._cache.expect_prefill(first, first[:0])
         self._forward(model.base_model, first[None], first[None], first.new_zeros((1, 1, 1, 1), dtype=self._dtype))
 
-    def admit(self, rows: range) -> None:
-        """Compute the keys and values of all tokens of new rows except the last one."""
+    def admit(self, rows: range) -> int:
+        """Compute the keys and values of all tokens of new rows except the last one. Return how many were not
+        cached."""
         new = {row: tokens[:-1] for row, (tokens, _) in zip(rows, self._rows.read(rows), strict=True)}
-        if not self._fill(self._prefixes.place(new)):  # a value that is not finite has spread to all rows of its pass
+        prefill = self._prefixes.place(new)
+        if not self._fill(prefill):  # a value that is not finite has spread to all rows of its pass
             self._prefixes.forget()
             for row, tokens in new.items():
                 finite = self._fill(self._prefixes.place_alone(row, tokens))
                 self._prefixes.slots[row].finite = finite
         self._note_shared()
+        return len(prefill.missing)
+
+    def keep(self, prompts: dict[int, int], gone: Sequence[int]) -> None:
+        """Keep prompts in the cache, given their lengths by row, before the rows `gone` are removed."""
+        sources, targets = self._prefixes.keep({row: length - 1 for row, length in prompts.items()}, gone)
+        if len(sources):
+            self._cache.copy(self._tensor(sources), self._tensor(targets))
 
     def update(self, *, recompute: bool) -> None:
         """Take note of new weights. With `recompute`, the running rows forget what was computed with earlier ones."""

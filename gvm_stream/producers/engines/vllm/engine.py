@@ -219,6 +219,8 @@ class VllmEngine(QueuedEngine):
                 if (scores := output.new_prompt_logprobs_tensors) is not None:
                     self._scores[output.request_id] = scores.logprobs[:, 0].float().numpy()
                 continue
+            if output.prefill_stats is not None:
+                self.prefilled_tokens += output.prefill_stats.num_computed_tokens
             if output.new_token_ids:
                 self._take_tokens(sampled, output)
             if output.finish_reason is not None:

@@ -1,0 +1,1 @@
+"""The costs of a run in seconds, as it measures them."""

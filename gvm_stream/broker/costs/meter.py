@@ -1,0 +1,125 @@
+"""Measures what prompts, tokens and verdicts cost, and which side sets the pace of the run.
+
+Producers report their working time in heartbeats, and the learner with every batch. The sums decay, so they follow
+responses that grow and producers that come or go. Only the result is journaled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+
+import msgspec
+
+from gvm_stream.allocator.costs import Costs
+from gvm_stream.wire.messages import Heartbeat, StepStats
+
+MEMORY_BATCHES, MEMORY_S = 8, 10.0
+"""The sums decay to 1/e within this many batches, or seconds if that is longer."""
+SHARPNESS = 4
+"""A side's share of the pace is in proportion to its working time to this power. Batches vary, so the side that is less
+busy on average delays some of them, too."""
+
+
+class MeasuredCosts(msgspec.Struct, frozen=True, kw_only=True):
+    """Seconds of one engine, one verifier worker or the learner, and what they mean for the run."""
+
+    prompt_token: float
+    generated_token: float
+    verdict: float
+    trained_token: float
+    pace: dict[str, float]
+    """Shares of `generation`, `verification` and `training` in setting the pace. They add up to 1."""
+    delays: Costs
+    """The costs of each side, divided by its number of engines or workers, times its share of the pace."""
+
+
+class CostMeter:
+    def __init__(self, *, overlap: bool, prompt_token_cost: float) -> None:
+        """`overlap` says whether sampling and training run at the same time. `prompt_token_cost` is the cost of a
+        prompt token in generated ones, for engines that do not tell them apart."""
+        self._overlap, self._prompt_token_cost = overlap, prompt_token_cost
+        self._totals: dict[str, dict[str, float]] = {}
+        """The last report of each producer."""
+        self._sums: dict[str, float] = defaultdict(float)
+        self._busy: dict[str, float] = defaultdict(float)
+        """Working time of each side since the first batch, before which only producers work."""
+        self._workers: dict[str, int] = {}
+        """Number of verifier workers of each producer that has reported lately."""
+        self._committed_at: float | None = None
+
+    def hear(self, producer: str, heartbeat: Heartbeat) -> None:
+        if not (heartbeat.engine and heartbeat.verifier):
+            return
+        totals = msgspec.structs.asdict(heartbeat.engine)
+        totals |= {"verify_seconds": heartbeat.verifier.seconds, "verdicts": heartbeat.verifier.verdicts}
+        before = self._totals.get(producer, totals)
+        new = {name: total - before[name] for name, total in totals.items()}
+        if not all(0 <= value < 1e12 for value in new.values()) or heartbeat.verifier.workers < 1:
+            return
+        self._totals[producer], self._workers[producer] = totals, heartbeat.verifier.workers
+        _add(self._sums, new)
+        if self._committed_at is not None:
+            engine = new["prefill_seconds"] + new["decode_seconds"] + new["update_seconds"]
+            generation, verification = engine / len(self._workers), new["verify_seconds"] / sum(self._workers.values())
+            _add(self._busy, {"generation": generation, "verification": verification})
+            _add(self._busy, {"updates": new["update_seconds"] / len(self._workers)})
+
+    def forget(self, producer: str) -> None:
+        self._totals.pop(producer, None)
+        self._workers.pop(producer, None)
+
+    def committed(self, stats: StepStats, unshared_tokens: int, seconds: float) -> MeasuredCosts | None:
+        """Count a batch, of whose trained groups `unshared_tokens` are prompt tokens that no other prompt shares, or
+        response tokens. `seconds` is the time of the run. Return None while costs are not known."""
+        before, self._committed_at = self._committed_at, seconds
+        if before is not None and 0 <= stats.pass_seconds < math.inf and 0 <= stats.wait_seconds < math.inf:
+            keep = math.exp(-min(1 / MEMORY_BATCHES, (seconds - before) / MEMORY_S))
+            for sums in (self._sums, self._busy):
+                for name in sums:
+                    sums[name] *= keep
+            # Responses that repeat each other make a token cheaper. What prompts share is a cost of the batch.
+            own = min(unshared_tokens / max(stats.computed_tokens, 1), 1.0) * stats.pass_seconds
+            working = max(seconds - before - stats.wait_seconds, own)
+            _add(self._sums, {"trained_seconds": own, "trained_tokens": unshared_tokens})
+            _add(self._busy, {"training": working, "steps": working - own, "batches": 1})
+        return self._costs() if self._workers and self._sums["decode_seconds"] and self._busy["batches"] else None
+
+    def _costs(self) -> MeasuredCosts:
+        sums, busy, pace = self._sums, self._busy, self._pace()
+        generated = sums["decode_seconds"] / max(sums["generated_tokens"], 1)
+        prompt = self._prompt_token_cost * generated
+        if sums["prefilled_tokens"]:
+            prompt = sums["prefill_seconds"] / sums["prefilled_tokens"]
+        verdict = sums["verify_seconds"] / max(sums["verdicts"], 1)
+        trained = sums["trained_seconds"] / max(sums["trained_tokens"], 1)
+        weights = pace if self._overlap else dict.fromkeys(pace, 1.0)
+        per_engine = weights["generation"] / len(self._workers)
+        delays = Costs(
+            prompt_token=per_engine * prompt,
+            generated_token=max(per_engine * generated, 1e-12),
+            verdict=weights["verification"] * verdict / sum(self._workers.values()),
+            trained_token=weights["training"] * trained,
+            batch=(weights["generation"] * busy["updates"] + weights["training"] * busy["steps"]) / busy["batches"],
+        )
+        return MeasuredCosts(
+            prompt_token=prompt,
+            generated_token=generated,
+            verdict=verdict,
+            trained_token=trained,
+            pace=pace,
+            delays=delays,
+        )
+
+    def _pace(self) -> dict[str, float]:
+        times = {side: self._busy[side] + 1e-9 for side in ("generation", "verification", "training")}
+        powers = {
+            side: (time / max(times.values())) ** (SHARPNESS if self._overlap else 1) for side, time in times.items()
+        }
+        return {side: power / sum(powers.values()) for side, power in powers.items()}
+
+
+def _add(sums: dict[str, float], more: Mapping[str, float]) -> None:
+    for name, value in more.items():
+        sums[name] += value
