@@ -38,7 +38,7 @@ class Failure(msgspec.Struct, frozen=True):
 
     @property
     def releases(self) -> str:
-        """The releases of Python and of the packages that are involved."""
+        """Versions of Python and of the packages that are involved."""
         return f"Python {platform.python_version()}, {versions([*ALWAYS_INVOLVED, *self.modules])}"
 
 

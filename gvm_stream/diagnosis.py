@@ -10,9 +10,9 @@ from gvm_stream.wire.messages import StepStats
 SEVERAL = 3
 """Number of batches in a row that must have the fault."""
 TRUNCATED_SHARE = 0.9
-"""Share of truncated responses from which on nearly all of them are."""
+"""Share of truncated responses from which nearly all count as truncated."""
 MIN_RESPONSES = 32
-"""Number of responses in an evaluation from which on it can show a fault."""
+"""Minimum number of responses for an evaluation to show a fault."""
 COLLAPSED_RATE = 0.1
 """Share of its earlier value below which a success rate has collapsed."""
 SIGNIFICANT = 3.0

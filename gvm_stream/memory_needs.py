@@ -15,8 +15,8 @@ USABLE = 0.95
 TRAINING_BYTES = 16
 """Bytes per trained parameter: master weights, gradient and AdamW's two moments in float32."""
 REFERENCE_BYTES = 4
-"""Bytes per parameter of a frozen model: the start model, which is kept if learner.kl_coefficient is above 0, and those
-of methods."""
+"""Bytes per parameter of a frozen model: the reference model, which is kept if learner.kl_coefficient is above 0, and
+those of methods."""
 LOGITS = 1 << 27
 """Number of logits that the learner computes at a time (`models.logprobs.CHUNK`)."""
 LOGITS_BYTES = 8
@@ -26,11 +26,11 @@ CONTEXT_BYTES = 1 << 30
 ENGINE_BYTES = 4 << 30
 """Memory of vLLM on a GPU beside weights and cache: activations of a prefill, logits, and recorded CUDA graphs."""
 SHARERS = 8
-"""The transformers engine holds a prefix once if one in so many running requests has it."""
+"""The transformers engine shares a prefix if at least 1 / `SHARERS` of the running requests have it."""
 
 
 class Shape(NamedTuple):
-    """What the memory of a model depends on."""
+    """Model dimensions that determine its memory."""
 
     parameters: int
     """Number of parameters. Tied parameters count once."""
@@ -39,7 +39,7 @@ class Shape(NamedTuple):
     intermediate: int
     """Width of the feed-forward part. Of a mixture of experts, that of all experts which see a token."""
     keys: int
-    """Numbers in the key-value cache for a token in one layer."""
+    """Size of the key-value cache per token and layer, in values."""
     vocabulary: int
     tied: bool = False
     """Whether the embedding is the lm_head."""
@@ -53,7 +53,7 @@ class LearnerMemory(NamedTuple):
     activations: float
     logits: float
     publishing: float = 0.0
-    """All that it takes at the peak of publishing."""
+    """Peak memory while publishing weights."""
 
     @property
     def training(self) -> float:
@@ -88,8 +88,8 @@ def shape_of(path: str, key: str = "model.path") -> Shape:
 
 
 def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once: bool | None = None) -> LearnerMemory:
-    """Return what each of `ranks` takes with full passes, or with the longest row if that is more. `reduce_once` stands
-    in for `learner.reduce_gradients`. `benchmarks/memory.py` compares the result with torch's tracker."""
+    """Return the memory of each of `ranks` with full passes, or with the longest row if that is more. `reduce_once`
+    stands in for `learner.reduce_gradients`. `benchmarks/memory.py` compares the result with torch's tracker."""
     learner, size = config.learner, DTYPE_BYTES[config.model.dtype]
     sharded, lora = ranks > 1 or learner.offload_state, bool(learner.lora_rank)
     head = shape.vocabulary * shape.hidden
@@ -149,7 +149,7 @@ def reduces_once(config: Config, ranks: int, capacity: int) -> bool:
 
 
 def _resting_bytes(config: Config, shape: Shape, trained: int) -> int:
-    """Return what all ranks together keep between two steps."""
+    """Return the bytes that all ranks together keep between two steps."""
     learner = config.learner
     copies = 3 + bool(learner.average) + 2 * bool(learner.bema) + bool(learner.gradient_agreement)
     frozen = sum(shape_of(source, key).parameters for key, source in load_methods(config, "shared").models().items())
@@ -187,7 +187,8 @@ def cache_rows(config: Config) -> int:
 
 
 def shared_rows(slots: int) -> int:
-    """Return the number of rows for shared prefixes in the cache of a transformers engine with so many slots."""
+    """Return the number of rows for shared prefixes in the cache of a transformers engine with the given number of
+    slots."""
     return min(SHARERS, -(-slots // SHARERS))
 
 

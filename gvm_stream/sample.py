@@ -33,15 +33,15 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     kind: SampleKind = SampleKind.TRAINING
     rollout_id: int = 0
-    """0 for a demonstration."""
+    """Id of the rollout; 0 for a demonstration."""
     group_id: int = 0
     index: int = 0
     """Position in its group."""
     prompt_ids: Int32
     response_ids: Int32
-    """[T], with the tokens of an environment."""
+    """Response token ids, [T], including the tokens of an environment."""
     loss_mask: npt.NDArray[np.bool_]
-    """[T], False for the tokens of an environment."""
+    """Mask of the loss tokens, [T]; False for the tokens of an environment."""
     logprobs: Float32
     """Log-probs at sampling, [T], in nats; NaN for a demonstration."""
     versions: Int32
@@ -52,13 +52,13 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     success: bool = True
     truncated: bool = False
     lag: int = 0
-    """Number of batches that its oldest token is behind."""
+    """Policy lag in batches, measured at the oldest token."""
     score_weight: float = 0.0
     """The allocator's c_j: its estimate of the prompt's gradient is sum_j c_j grad log pi(y_j)."""
     extra_rewards: tuple[float | None, ...] = ()
     """Rewards of its extra requests (`methods.RequestMethod`); None for those without a verdict."""
     advantage: float | npt.NDArray[np.float64] | None = None
-    """One number, or one for each trained token, [N]. None until the sample has been compared with its group."""
+    """Advantage: a scalar, or one for each loss token, [N]. None until the sample has been compared with its group."""
     loss_weight: float = 0.0
     """Weight of its token terms in the loss (`TrainingObjective.loss_weights`)."""
 
@@ -76,22 +76,22 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     @property
     def key(self) -> SampleKey:
-        """Its identity in a batch, on all ranks."""
+        """Identity of the sample in a batch, the same on all ranks."""
         return self.group_id, self.index
 
     @property
     def token_ids(self) -> Int32:
-        """Prompt and response, [P + T]."""
+        """Token ids of prompt and response, [P + T]."""
         return np.concatenate([self.prompt_ids, self.response_ids])
 
     @property
     def length(self) -> int:
-        """P + T."""
+        """Number of tokens of prompt and response, P + T."""
         return self.prompt_ids.size + self.response_ids.size
 
     @property
     def num_loss_tokens(self) -> int:
-        """N."""
+        """Number of loss tokens, N."""
         return int(np.count_nonzero(self.loss_mask))
 
     def contexts(self) -> Iterator[Sample]:
@@ -134,6 +134,6 @@ class SampleGroup(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     solution_ids: Int32
     """The worked solution of the prompt's row, if a method asks for it."""
     rollouts: tuple[Sample, ...]
-    """All that the allocator has sent."""
+    """All samples that the allocator has sent."""
     samples: tuple[Sample, ...]
-    """Those to learn from: the learner leaves out stale and empty ones, and methods may add others."""
+    """The samples to train on: the learner leaves out stale and empty ones, and methods may add others."""

@@ -35,7 +35,8 @@ def hide_unmatched() -> None:
 
 @contextmanager
 def hidden_meanwhile() -> Iterator[None]:
-    """Hide them while the block runs, in a program of the user, whose other libraries must find things as they were."""
+    """Hide these packages while the block runs, in a program of the user, whose other libraries must find things as
+    they were."""
     present, path = sys.modules.keys() & UNUSED, os.environ.get("PYTHONPATH", "")
     hide_unmatched()
     try:

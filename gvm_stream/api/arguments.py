@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from gvm_stream.api.model_objects import Origin
 
 HELD_OUT = ("validation", "test", "eval")
-"""Splits of a `DatasetDict` of which the first that it has is held out."""
+"""Names of the held-out split of a `DatasetDict`; the first one present is used."""
 OF_TRAINER = {
     "train_dataset": "data",
     "eval_dataset": "eval_data",
@@ -35,7 +35,7 @@ OF_TRAINER = {
     "processing_class": "tokenizer",
     "tokenizer": "tokenizer",
 }
-"""The names that TRL's trainer has for arguments."""
+"""Argument names of TRL's trainer."""
 
 
 @dataclass
@@ -59,7 +59,7 @@ class Arguments:
 @dataclass
 class Translated:
     keys: dict[str, object]
-    """All that the call says, by whole names."""
+    """Config values that the call gives, by dotted key."""
     output_dir: str | PathLike[str] | None
     resume: bool
     code: str = ""
@@ -68,7 +68,7 @@ class Translated:
     """The path in `resume_from_checkpoint`."""
     notes: list[str] = field(default_factory=list)
     origin: Origin | None = None
-    """Where the model is from, if it was given as an object."""
+    """Origin of the model, if it was given as an object."""
 
 
 def translate(call: Arguments, staging: Path) -> Translated:
@@ -110,7 +110,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
 
 
 def _plain(key: str, value: object, findings: Findings) -> object:
-    """Return a value as JSON has it."""
+    """Return a value converted to JSON types."""
     try:
         return json.loads(json.dumps(msgspec.to_builtins(value, enc_hook=_builtin)))
     except (AttributeError, TypeError):
@@ -146,7 +146,7 @@ def _own_keys(call: Arguments, findings: Findings) -> dict[str, object]:
 def _leaves(
     config: Mapping[str, object], findings: Findings, *, sections: bool = False
 ) -> Iterator[tuple[str, object]]:
-    """Yield whole names with their values, also of `sections` that are given as dicts."""
+    """Yield dotted keys with their values, also of `sections` that are given as dicts."""
     for key, value in config.items():
         if "." in key:
             yield key, value

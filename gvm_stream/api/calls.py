@@ -25,15 +25,15 @@ from gvm_stream.files import INPUTS
 CALL = Path(INPUTS) / "call.json"
 LENGTH = tuple(f"run.{key}" for key in ("steps", *BUDGETS))
 INCIDENTAL = (*LENGTH, "stream.", "metrics.", "run.restarts", "run.log_format")
-"""Beginnings of the keys that may differ between two calls of the same run."""
+"""Prefixes of the keys that may differ between two calls of the same run."""
 OWN = ("run.recipe", *FIXED)
-"""Beginnings of those with which a call is one of another run."""
+"""Prefixes of the keys that identify a run: a call that changes one belongs to another run."""
 SOURCE = re.compile(r"model\.path|data\.(train|heldout|\w+_sets\..+\.path)")
 WRITTEN = re.compile(rf"/{INPUTS}/(train|heldout|model)-[0-9a-f]{{16}}")
 """Rows or a model that `train` has written. They have their checksum in their name."""
 OF_MODEL = (".safetensors", ".bin", ".json", ".jinja", ".model")
 BLOCK, BLOCKS = 1 << 16, 256
-"""Of a file of a model, so many blocks of so many bytes are read, evenly spread. Training changes nearly all."""
+"""Size in bytes and number of the evenly spread blocks that are read of a model file. Training changes nearly all."""
 CODE = "the code of the reward functions"
 
 
@@ -55,7 +55,7 @@ class Match(NamedTuple):
     changed: list[str]
     """What the new call changes, apart from `INCIDENTAL` keys."""
     foreign: list[str]
-    """Those changes that no run can go on with, in words."""
+    """Descriptions of the changes with which the run cannot be resumed."""
 
 
 def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:

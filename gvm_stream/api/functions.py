@@ -78,7 +78,7 @@ FRESH: Mapping[type, Callable[[], object]] = {
 class SavedFunctions(NamedTuple):
     source: bytes
     checksum: str
-    """Of the code and its constants. Unlike that of `source`, it is the same in every start of the script."""
+    """Checksum of the code and its constants. Unlike that of `source`, it is the same in every start of the script."""
 
 
 def save_functions(functions: Mapping[str, Callable[..., object]]) -> SavedFunctions:
@@ -108,7 +108,7 @@ def save_functions(functions: Mapping[str, Callable[..., object]]) -> SavedFunct
 
 @dataclass
 class _Called:
-    """Is loaded as the result of a call."""
+    """Object that is unpickled as the result of a call."""
 
     function: Callable[..., object]
     arguments: tuple[object, ...]
@@ -118,7 +118,7 @@ class _Called:
 
 
 class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Notes what it comes across while it saves."""
+    """Pickler that records the modules and names that it meets."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)

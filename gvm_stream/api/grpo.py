@@ -91,10 +91,10 @@ class GrpoTranslation:
         self._total: int | None = None
         """Number of optimiser steps of the run, if it is known."""
         self._epoch: int | None = None
-        """That of an epoch."""
+        """Number of optimiser steps in an epoch, if it is known."""
 
     def keys(self, rows: int | None, context: int | None) -> dict[str, object]:
-        """Return the keys for so many rows of data, and a model with so many positions; None if that is not known."""
+        """Return the config keys, given the number of data rows and the model's context window (None if unknown)."""
         self._batches(rows)
         self._length()
         self._optimiser()

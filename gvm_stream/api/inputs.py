@@ -60,7 +60,7 @@ def data_source(data: Data, name: str, stem: Path, *, resume: bool) -> str:
 
 
 def _builtin(value: Any) -> object:  # noqa: ANN401
-    """Return a value of numpy or pandas as Python has it."""
+    """Convert a numpy or pandas value to a built-in type."""
     if type(value).__name__ in ("NaTType", "NAType"):
         return None
     conversion = next((name for name in ("to_pydatetime", "to_pytimedelta") if hasattr(value, name)), "tolist")
@@ -112,7 +112,7 @@ def weighted_parts(reward: Reward) -> list[tuple[RewardPart, float]]:
 
 
 def saved_reward(weighted: Sequence[tuple[Any, float]], path: Path) -> tuple[dict[str, object], str]:
-    """Do the same as `reward_keys`, and return the checksum of the functions too."""
+    """Return the result of `reward_keys` and the checksum of the reward functions."""
     kinds: dict[str, float] = {}
     functions: dict[str, float] = {}
     saved: dict[str, Callable[..., object]] = {}
@@ -140,7 +140,7 @@ def saved_reward(weighted: Sequence[tuple[Any, float]], path: Path) -> tuple[dic
 
 
 def _free_name(function: Callable[..., object], taken: Mapping[str, object]) -> str:
-    """Return the name of its part of the reward."""
+    """Return an unused name for a reward component."""
     own = getattr(undecorated(getattr(function, "func", function)), "__name__", type(function).__name__)
     name = own if re.fullmatch(r"[^\W\d]\w*", own) else "reward"
     return next(free for n in range(1, len(taken) + 2) if (free := name + f"_{n}" * (n > 1)) not in taken)

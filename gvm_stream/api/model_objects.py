@@ -20,7 +20,7 @@ from gvm_stream.models.tokens import load_tokenizer
 
 
 class Origin(NamedTuple):
-    """Where a model is to be had as the script has it."""
+    """Source from which the script's model object can be loaded."""
 
     source: str
     lora: object = None

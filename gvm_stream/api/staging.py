@@ -13,7 +13,7 @@ from gvm_stream.errors import StreamError
 from gvm_stream.files import INPUTS, write_atomically
 
 STAGING = ".gvm-stream-"
-"""Beginning of the name of a temporary folder."""
+"""Name prefix of staging folders."""
 
 
 @contextmanager

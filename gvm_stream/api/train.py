@@ -222,7 +222,7 @@ def _in_the_words_of_python() -> Iterator[None]:
 
 
 def _on_free_port(config: Config) -> Config:
-    """Another notebook may have a run on the usual port."""
+    """Move the run to a free port, since another notebook may have a run on the usual port."""
     try:
         check_address(config.stream)
     except (ConfigError, StreamError):

@@ -68,7 +68,7 @@ class Broker:
         self.peers = PeerTable()
         self.outbox: deque[tuple[bytes, m.ToPeer]] = deque()
         self.replays: deque[tuple[bytes, int]] = deque()
-        """Settled batches to send again, as (identity of the learner, batch)."""
+        """Committed batches to send again, as (identity of the learner, batch)."""
         self.failure = ""
         """Why the run failed; empty if it has not failed."""
         self.weights: m.WeightsInfo | None = None
@@ -385,7 +385,7 @@ class Broker:
             self._send(learners[0].identity, dispatcher.hand_out(batch, self.seconds(now)))
 
     def _cancel_what_is_over(self) -> None:
-        """Tell producers to cancel the rollouts whose visit has ended."""
+        """Tell producers to cancel the rollouts whose group has closed."""
         over, self.dispatcher.cancel = self.dispatcher.cancel, set()
         if not over:
             return

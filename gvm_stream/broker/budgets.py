@@ -19,7 +19,7 @@ class Spent(NamedTuple):
     seconds: float
     epochs: float
     accuracy: float
-    """The highest of all evaluations."""
+    """Highest held-out accuracy so far."""
 
     @classmethod
     def of_report(cls, report: Mapping[str, Any]) -> Spent:

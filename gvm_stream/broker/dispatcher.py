@@ -94,7 +94,7 @@ class Dispatcher:
         heldout_sets = {set_of(prompt.id) for prompt in prompts.heldout} - {""}
         metrics.name_labels("gvm_heldout_set_accuracy", sorted(heldout_sets))
         self.cancel: set[tuple[int, int]] = set()
-        """Running rollouts to cancel because their visit has ended, as (rollout id, attempt)."""
+        """Running rollouts to cancel because their group has closed, as (rollout id, attempt)."""
         self._batch: m.Batch | None = None
         """The last complete batch."""
         self.tally = Tally()

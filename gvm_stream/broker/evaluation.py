@@ -37,7 +37,7 @@ def pass_at_k_errors(counts: Iterable[tuple[int, int]]) -> dict[str, float]:
 
 
 def _chances(counts: Iterable[tuple[int, int]]) -> dict[str, list[float]]:
-    """Return for each k the estimated chance of every prompt that has at least k samples."""
+    """Return for each k the pass@k estimate of every prompt that has at least k samples."""
     counts = list(counts)
     max_k, k, found = max((n for n, _ in counts), default=0), 1, {}
     while k <= max_k:
@@ -61,9 +61,9 @@ class EvalRound(msgspec.Struct):
     prompts: list[PromptId] = []
     """The prompt of each reward in `rewards`. Rounds saved by an older version of the program may have fewer."""
     truncated: int = msgspec.field(default=0, name="cut")
-    """Number of scored responses that were cut off at the length cap."""
+    """Number of scored responses that were truncated at `max_tokens`."""
     successes: list[bool] = []
-    """Of the last rewards. Any before them are a success from 0.5 on."""
+    """Success flags of the last entries of `rewards`. Earlier entries count as a success from 0.5 on."""
     parts: PartMeans = msgspec.field(default_factory=PartMeans)
 
     def add(self, prompt: PromptId, reward: float, *, success: bool) -> None:

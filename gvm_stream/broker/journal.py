@@ -39,7 +39,7 @@ class AttemptResult(_Entry, frozen=True, array_like=True, gc=False):
     rejected: str = ""
     parts: dict[str, float] = {}
     guessed: bool = False
-    """These three as in `Rollout`."""
+    """Whether the success was guessed; as in `Rollout`, like `rejected` and `parts`."""
 
 
 class Reported(_Entry, tag="report", frozen=True, array_like=True, gc=False):

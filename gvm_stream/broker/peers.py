@@ -68,7 +68,7 @@ class Peer:
         self.leases[item.rollout_id] = Lease(item.rollout_id, item.attempt, 0, now, now)
 
     def returned(self, rollout_id: int, attempt: int) -> None:
-        """Remove the lease of work that it has returned."""
+        """Remove the lease of a rollout that the producer has returned."""
         lease = self.leases.get(rollout_id)
         if lease is not None and lease.attempt == attempt:
             del self.leases[rollout_id]

@@ -54,7 +54,7 @@ class StepRow(msgspec.Struct, frozen=True):
     stats: StepStats
     census: Census | None = None
     parts: dict[str, float] = {}
-    """Means of the parts of the reward."""
+    """Mean of each reward component."""
 
 
 class SetRow(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ class Record(msgspec.Struct):
     diagnosis: str = ""
     """What is likely wrong with the last batches; empty if nothing is."""
     diagnosed: list[str] = []
-    """All that has ever been in `diagnosis`."""
+    """Every diagnosis made so far in the run."""
     judged: int = 0
     """Number of responses that the verifier has been asked about."""
     without_verdict: dict[str, int] = {}
@@ -180,7 +180,7 @@ class Record(msgspec.Struct):
     def diagnose_evaluation(
         self, result: EvalRound, max_tokens: int, of_rewards: str = "", overlong: str = "wrong"
     ) -> str:
-        """Do the same with the responses of an evaluation."""
+        """Look for faults in the responses of an evaluation, as `diagnose` does for batches."""
         if result.step == 0:
             self.diagnosis = _both(
                 of_rewards,

@@ -43,7 +43,7 @@ FIXED = (
     "learner.optimizer",
     "learner.lora_",
 )
-"""Keys, and beginnings of keys, whose values a run keeps from its beginning to its end. The prompts, the meaning of the
+"""Keys, and key prefixes, whose values a run keeps from its beginning to its end. The prompts, the meaning of the
 rewards and the content of the checkpoints depend on them. All other values may be changed when a run is resumed."""
 
 

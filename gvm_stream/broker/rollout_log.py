@@ -25,10 +25,9 @@ from gvm_stream.wire.messages import Rollout
 from gvm_stream.wire.payload import unpack
 
 FOLDER = "rollouts"
-"""Name of their folder within the run directory."""
+"""Name of the folder of logged rollouts within the run directory."""
 EACH = 4
-"""Number of rollouts that are kept of each batch and each evaluation: so many complete ones, so many that were cut off,
-and so many without a verdict."""
+"""Number of rollouts kept per batch or evaluation, of each kind: complete, truncated and unscorable."""
 
 
 class LoggedRollout(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,13 +36,13 @@ class LoggedRollout(msgspec.Struct, frozen=True, kw_only=True):
     rollout_id: int = msgspec.field(name="work")
     prompt: PromptId
     reward: float | None
-    """None if it has no verdict."""
+    """Reward; None if the rollout is unscorable."""
     reason: str
     """Why it has no verdict; empty if it has one."""
     length: int
     """Number of response tokens."""
     truncated: bool = msgspec.field(name="cut")
-    """True if it was cut off at the length cap."""
+    """True if the response was truncated at `max_tokens`."""
     version: int | None
     """Policy version that sampled its oldest token; None if that is not known."""
     tokens: bytes
@@ -64,7 +63,7 @@ class LoggedRound(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RolloutReservoir:
-    """The samples of the batches and evaluations that go on."""
+    """Reservoir samples of the rollouts of open batches and evaluations."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed

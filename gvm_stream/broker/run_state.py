@@ -76,9 +76,9 @@ class Effects:
         self.unused: list[tuple[int, int]] = []
         """Rollouts whose payload was kept and is not needed, as (batch, rollout id)."""
         self.cancel: list[tuple[int, int]] = []
-        """Running rollouts to cancel because their visit has ended, as (rollout id, attempt)."""
+        """Running rollouts to cancel because their group has closed, as (rollout id, attempt)."""
         self.closed: list[ClosedGroup] = []
-        """Groups whose visit has ended."""
+        """Groups that have closed."""
         self.evaluated: list[EvalRow] = []
         """Results of finished evaluations."""
         self.problem = ""
@@ -131,7 +131,7 @@ class RunState:
         self.ended = False
         """True once there is nothing left to do."""
         self.last: LastBatchChosen | None = None
-        """Set once a budget has ended the sampling for training."""
+        """The run's last batch, set once a budget has ended the sampling for training."""
         self.length: LengthEstimated | None = None
         self.costs: MeasuredCosts | None = None
         self._set_trends(False)

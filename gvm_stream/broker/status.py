@@ -149,7 +149,7 @@ def expected_steps(broker: Broker, now: float) -> int:
 
 def comparable_gain(allocator: OnlineAllocator, *, in_seconds: bool = False) -> Gain:
     """Return the gain over uniform sampling. It has no value if the policy's estimate of the gradient is biased,
-    because its noise is then not comparable with that of uniform sampling, or if shadow visits are like all others."""
+    because its noise is then not comparable with that of uniform sampling, or if control groups are like all others."""
     gain = allocator.time_gain if in_seconds else allocator.gain
     if allocator.planner.capabilities.design == "reference" or allocator.planner.gain_measure is None:
         return Gain(None, None, None, gain.uniform_groups, gain.allocated_groups)
@@ -279,7 +279,7 @@ def _export_census(census: Census, metrics: Metrics) -> None:
 
 
 def _export_difficulty(allocator: OnlineAllocator, version: int, metrics: Metrics) -> None:
-    """Update the metrics that show how hard the prompts are, and how many visits and rollouts they got by
+    """Update the metrics that show how hard the prompts are, and how many groups and rollouts they got by
     difficulty."""
     usable = allocator.prompts.usable()
     means = allocator.estimates.posterior(usable[counted(len(usable))], version).mean()
@@ -294,7 +294,7 @@ def _export_difficulty(allocator: OnlineAllocator, version: int, metrics: Metric
 
 
 def per_prompt(budget: AnyBudget) -> dict[str, float]:
-    """Return the average budget of a visit, in tokens or in rollouts, or nothing for another kind of budget."""
+    """Return the average budget of a group, in tokens or in rollouts, or nothing for another kind of budget."""
     match budget:
         case Tokens(tokens=tokens):
             return {"tokens": tokens}

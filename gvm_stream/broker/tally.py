@@ -1,5 +1,5 @@
-"""Counts ended visits for the metrics. It collects them as they end and updates the metrics only once per heartbeat, to
-save time in an allocator that takes tens of thousands of rollouts a second."""
+"""Counts closed groups for the metrics. It collects them as they close and updates the metrics only once per heartbeat,
+to save time in an allocator that takes tens of thousands of rollouts a second."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from gvm_stream.metrics import Metrics
 
 
 class Tally:
-    """Visits that have ended and are not in the metrics yet."""
+    """Closed groups that are not in the metrics yet."""
 
     def __init__(self) -> None:
         self._groups: list[ClosedGroup] = []
 
     def ended(self, groups: Sequence[ClosedGroup]) -> None:
-        """Add visits that have ended."""
+        """Add groups that have closed."""
         self._groups += groups
 
     def show(self, metrics: Metrics) -> None:
-        """Add the visits that have ended since the last call to the metrics."""
+        """Add the groups that have closed since the last call to the metrics."""
         groups, self._groups = self._groups, []
         metrics.observe_counts("gvm_group_tokens", Counter([group.tokens for group in groups]))
         ends = Counter([(len(group.members), group.successes, group.exit) for group in groups])

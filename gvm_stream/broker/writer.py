@@ -33,7 +33,7 @@ FRAMES_AT_ONCE = 16
 """Number of frames of a batch that are prepared before the event loop runs other tasks."""
 
 OBSERVER = b"observer/"
-"""Beginning of the identity of every observer."""
+"""Prefix of every observer's identity."""
 
 _batch = msgspec.msgpack.Decoder(m.Batch)
 
@@ -51,7 +51,7 @@ class WriteTurn:
     outbox: tuple[tuple[bytes, m.ToPeer], ...]
     """Messages to send, as (identity, message)."""
     replays: tuple[tuple[bytes, int], ...]
-    """Settled batches to send again, as (identity, batch)."""
+    """Committed batches to send again, as (identity, batch)."""
 
     @property
     def has_batch(self) -> bool:

@@ -17,7 +17,7 @@ from gvm_stream.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.errors import ConfigError
 
 MIN_ROOM = 4096
-"""Number of free bytes on a disk below which a log may have been cut off."""
+"""Number of free bytes on a disk below which a log may have been truncated."""
 
 
 class Child:

@@ -39,7 +39,7 @@ from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable,
 
 NOT_ENDED = VerdictUnscorable("the rollout did not end", "environment")
 NEARLY_ALL = 0.9
-"""Share of responses that were cut off, above which there is a warning."""
+"""Share of truncated responses above which there is a warning."""
 
 
 def evaluate(config: Config, checkpoint: Path | None, *, as_json: bool, source: Path | None = None) -> str:

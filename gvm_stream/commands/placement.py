@@ -26,14 +26,14 @@ from gvm_stream.system import cpu_count
 
 class Gpu(NamedTuple):
     number: str
-    """Its number as in CUDA_VISIBLE_DEVICES, in the order of the machine's slots."""
+    """GPU index as in CUDA_VISIBLE_DEVICES, in the order of the machine's slots."""
     name: str
     memory: int
-    """In bytes."""
+    """GPU memory in bytes."""
 
 
 class Placement(NamedTuple):
-    """What a process gets."""
+    """The GPUs, memory and config overrides assigned to a process."""
 
     gpus: tuple[Gpu, ...]
     numbered: str = ""

@@ -24,7 +24,7 @@ class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
     pass_rate: float
     """Posterior mean of the acceptance rate."""
     strength: float
-    """Number of rollouts that the estimate is worth."""
+    """Effective number of rollouts behind the estimate."""
     visits: int
     successes: int
     failures: int
@@ -33,7 +33,7 @@ class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
     energy: float
     """Expected squared gradient norm of an accepted rollout."""
     rejected_answer: str | None
-    """The most frequent one, as the verifier has read it."""
+    """Most frequent rejected answer, as the verifier extracted it."""
     rejected_count: int
     answer: str
     prompt: str

@@ -31,14 +31,14 @@ class ShownRollout(NamedTuple):
     answer: str
     """The gold answer."""
     response: str | None
-    """None if only the verdict was kept."""
+    """Response text; None if only the verdict was kept."""
     reward: float | None
-    """None if it has no verdict."""
+    """Reward; None if the rollout is unscorable."""
     reason: str
     """Why it has no verdict; empty if it has one."""
     tokens: int
     cut: bool
-    """True if the response was cut off at the length cap."""
+    """True if the response was truncated at `max_tokens`."""
     version: int | None
     """Policy version that sampled its oldest token."""
 
@@ -124,7 +124,7 @@ def decoded(run: Path, config: Config, samples: Sequence[tuple[LoggedRound, Logg
 
 
 def _decoder(model_path: str) -> Callable[[list[int]], str]:
-    """Return what makes text of token ids, special tokens included. Raise ModelError if there is no tokenizer."""
+    """Return a function that decodes token ids, special tokens included. Raise ModelError if there is no tokenizer."""
     file = Path(model_path) / "tokenizer.json"
     if file.is_file():  # without transformers, whose import takes longer than all else here
         from tokenizers import Tokenizer

@@ -82,9 +82,9 @@ class Supervisor:
         self.problem = ""
         """Why the run ended early, if a process other than the allocator was the cause."""
         self.cannot_start = ""
-        """The same with releases and log, if a process has never worked. Resuming would not help then."""
+        """`problem` with package versions and log, if a process has never worked. Resuming would not help then."""
         self.exit_status = -signal.SIGKILL
-        """That of the allocator, which is killed if the run is ended at once."""
+        """Exit status of the allocator, which is killed if the run is ended at once."""
 
     async def run(self, embedded: bool = False) -> None:
         """Start all processes, wait until the allocator ends, and then wait for the others."""

@@ -114,7 +114,7 @@ def without_verdict(reasons: dict[str, int]) -> str:
 
 
 def responses(tokens: float, cut_share: float) -> str:
-    """Return the mean length of the responses of a batch, and the share that was cut off at the length cap. A length of
+    """Return the mean length of the responses of a batch, and the share that was truncated at `max_tokens`. A length of
     0 is not known."""
     return f"{tokens:,.0f} tokens, {cut_share:.0%} cut off" if tokens else UNKNOWN
 
@@ -219,7 +219,7 @@ def account(status: Status) -> str:
 
 
 def fates(status: Status, bar: int) -> Table:
-    """Return a table of what became of the tokens. It has the dispositions with at least one token, largest first, with
+    """Return a table of the tokens by disposition. It has the dispositions with at least one token, largest first, with
     bars of up to `bar` cells."""
     table = Table.grid(padding=(0, 2))
     for _ in range(2):

@@ -44,12 +44,12 @@ class OldNames(MetaPathFinder, Loader):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """It has run already; only the import system has just given it the spec of its old path."""
+        """The module has run already; only the import system has just given it the spec of its old path."""
         assert module.__spec__ is not None
         module.__spec__ = module.__spec__.loader_state
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """For `python -m`."""
+        """Return the module's code, for `python -m`."""
         found = find_spec(PACKAGE + MOVED[fullname.removeprefix(PACKAGE)])
         assert found is not None
         assert isinstance(found.loader, InspectLoader)

@@ -1,4 +1,4 @@
-"""`gvm_stream.learner.batch` as released, on top of `Sample`. A demonstration has the work id -1 - group here."""
+"""`gvm_stream.learner.batch` as released, on top of `Sample`. A demonstration has the rollout id -1 - group here."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ def attempt_of(ledger: Ledger, rollout_id: int) -> int | None:
 
 
 def last_version(estimates: Estimates, prompts: Ints) -> Ints:
-    """Return the policy version of the latest visit [len(prompts)], or -1 if there was none."""
+    """Return the policy version of the latest group [len(prompts)], or -1 if there was none."""
     from gvm_stream.allocator.estimates.table import VERSION
 
     versions: Ints = estimates._table[prompts, VERSION].astype("int64")

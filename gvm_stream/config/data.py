@@ -256,7 +256,7 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     @property
     def feature_keys(self) -> list[str]:
-        """Those keys for the priors of prompts that are set."""
+        """The keys for prompt priors that are set."""
         return [
             key for key in ("label_columns", "vector_column", "pass_rate_column", "estimates") if getattr(self, key)
         ]

@@ -132,7 +132,7 @@ REFUSED = {
 """Why some keys that other programs have do not exist here."""
 LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
 MODEL = "model: "
-"""Beginning of the names under which the content of the model is compared."""
+"""Prefix of the names under which the content of the model is compared."""
 
 
 def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
@@ -307,7 +307,7 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of all keys that would have another value if they were left out."""
+    """Return the keys that would have another value if they were left out."""
     implied = {**defaults(), **implied_keys(values)}
     return {key: value for key, value in values.items() if key not in implied or value != implied[key]}
 

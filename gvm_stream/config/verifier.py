@@ -189,8 +189,8 @@ def used_kinds(verifier: VerifierSection) -> tuple[str, ...]:
 
 
 def functions_of(verifier: VerifierSection) -> dict[str, tuple[str, float]]:
-    """Return path and weight of each function by the name of its part. That is the function's own name, after that of
-    its module if another part is called the same."""
+    """Return path and weight of each function by the name of its reward component. That is the function's own name,
+    after that of its module if another part is called the same."""
     functions = verifier.functions or ({verifier.function: 1.0} if verifier.function else {})
     names = [*(path.rpartition(":")[2] for path in functions), *verifier.weights]
     return {

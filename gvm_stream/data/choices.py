@@ -27,7 +27,7 @@ MEANINGS: Mapping[ChoiceAnswer, str] = {
 class Choices(NamedTuple):
     texts: Sequence[str]
     labels: Sequence[str] = ()
-    """What the row itself calls the options, if it does."""
+    """The row's own labels of the options, if it has any."""
 
     def shown(self) -> str:
         return "\n".join(f"{letter}. {text}" for letter, text in zip(LETTERS, self.texts, strict=False))

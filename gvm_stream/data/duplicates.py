@@ -14,7 +14,8 @@ from gvm_stream.verify.golds import alternatives
 from gvm_stream.verify.verdict import VerdictScored, VerifyItem
 
 SEVERAL_ANSWERS = frozenset({"reasoning_gym", "code"})
-"""A reasoning-gym task may have two right answers, and a program may pass two sets of tests."""
+"""Verifiers that allow several gold answers: a reasoning-gym task may have two right answers, and a program may pass
+two sets of tests."""
 
 
 class Repeats:

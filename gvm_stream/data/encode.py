@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 SHOWN = 200
 """Number of characters that `PromptEncoder.show` includes from the beginning and of the end of a long prompt."""
 TEMPLATE_ERRORS = (jinja2.TemplateError, TypeError, ArithmeticError)
-"""What a template raises about messages or variables that it does not expect."""
+"""Errors that a chat template raises for messages or variables that it does not expect."""
 THINKING = re.compile(r"[<\[◁]\|?/?(?:think|thinking|channel)\|?[>\]▷]", re.IGNORECASE)
 """Tags with which chat templates frame the reasoning of a model."""
 

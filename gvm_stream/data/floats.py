@@ -12,7 +12,8 @@ from gvm_stream.data.files import Row
 
 NARROW = ("float32", "float16")
 MAX_LIST = 256
-"""Longer lists are embeddings, whose decimals matter to nobody and would take long to find."""
+"""Maximum length of a list whose decimals are restored. Longer lists are embeddings, whose decimals matter to nobody
+and would take long to find."""
 
 
 def dataset_rows(dataset: Any) -> Iterator[Row]:  # noqa: ANN401

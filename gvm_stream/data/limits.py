@@ -10,13 +10,13 @@ from typing import IO, TypeVar
 from gvm_stream.errors import DataError
 
 MAX_ROW_CHARACTERS = 1 << 28
-"""Rows of programming tasks have tests of 100 MB."""
+"""Maximum size of a row in characters. Rows of programming tasks have tests of 100 MB."""
 MAX_VALUES = 5_000_000
 MAX_DEPTH = 100
 MAX_TEXT_CHARACTERS = 1 << 20
-"""Of a worked solution, and of a gold answer that is compared with the text of a response."""
+"""Maximum characters of a worked solution, and of a gold answer that is compared with the text of a response."""
 MAX_UNPACKED_MIB = 512
-"""Of one part of a workbook, and of the packed tests of a row."""
+"""Maximum unpacked size in MiB of one part of a workbook, and of the packed tests of a row."""
 PIECE_CHARACTERS = 1 << 20
 
 TOO_LONG = f"is too large: a row may have up to {MAX_ROW_CHARACTERS:,} characters"

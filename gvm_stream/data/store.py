@@ -28,7 +28,7 @@ class LeftOut(TypedDict):
     rows: int
     """Number of rows."""
     text: str
-    """The same as a sentence, with the first row numbers."""
+    """Description as a sentence, with the first row numbers."""
 
 
 def save_prompt_set(prompt_set: PromptSet, path: Path) -> None:

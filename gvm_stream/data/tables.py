@@ -36,9 +36,9 @@ class Header(NamedTuple):
     """What is known about the columns of a table before it is read."""
 
     names: Sequence[str] = ()
-    """Their names, if the table has no header."""
+    """Column names, if the table has no header."""
     alone: Collection[str] = ()
-    """What the only column may be called, in lower case."""
+    """Accepted names of a table's only column, in lower case."""
     section: str = "data"
     """Section of the configuration with the keys of the table."""
 

@@ -33,7 +33,7 @@ class TaskSample(NamedTuple):
     taken: list[Any]
     """A seeded random sample, in the order of the environment."""
     first: list[Any]
-    """The first ones, which the stored prompts of older runs name."""
+    """The first tasks, which the stored prompts of older runs name."""
     left_out: int
 
 

@@ -55,19 +55,20 @@ class Begin(EnvironmentMessage, tag="begin", frozen=True, kw_only=True):
     task: int
     key: str = ""
     data: str = ""
-    """As in `Task`. The prompts of older runs have neither, and go by the number alone."""
+    """Task content as JSON, as in `Task`. Prompts of older runs have neither `key` nor `data`, and go by the number."""
 
 
 class TurnCompletion(EnvironmentMessage, tag="said", frozen=True, kw_only=True):
-    """What the model has said: the answer to a `Turn`."""
+    """The model's completion: the answer to a `Turn`."""
 
     turn: int
     tokens: tuple[int, ...]
     logprobs: tuple[float, ...]
     truncated: bool
-    """True if the length limit ended it."""
+    """True if the completion was truncated at `max_tokens`."""
     problem: str = ""
-    """Why the model cannot speak, because there is no room for another token. The rollout is then judged as it is."""
+    """Why the model cannot generate, because there is no room for another token. The rollout is then judged as it
+    is."""
 
 
 class EndEpisode(EnvironmentMessage, tag="end", frozen=True, kw_only=True):
@@ -91,21 +92,21 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     answer: str
     """What a person would call the right answer; empty if the task has none."""
     key: str = ""
-    """Hash of its content."""
+    """Hash of the task's content."""
     data: str = ""
-    """Its content as JSON; empty if it cannot be made again from that."""
+    """The task's content as JSON; empty if it cannot be made again from that."""
 
 
 class Tasks(EnvironmentMessage, tag="tasks", frozen=True, kw_only=True):
     train: list[Task]
     heldout: list[Task]
-    """Empty if the environment has no tasks of its own for this."""
+    """Held-out tasks; empty if the environment has none of its own."""
     beyond_size: dict[str, int] = {}
     """Number of tasks that `Setup.size` leaves out, by split."""
 
 
 class Turn(EnvironmentMessage, tag="turn", frozen=True, kw_only=True):
-    """The model is to speak."""
+    """Request to generate the model's next turn."""
 
     rollout: int
     turn: int
@@ -122,9 +123,9 @@ class EpisodeEnded(EnvironmentMessage, tag="ended", frozen=True, kw_only=True):
     rollout: int
     reward: float = 0.0
     parts: dict[str, float] = {}
-    """Parts of the reward by name, each with its weight applied."""
+    """Reward components by name, each with its weight applied."""
     scores: dict[str, float] = {}
-    """The parts before their weights, and the metrics, by name."""
+    """The reward components before their weights, and the metrics, by name."""
     speakers: tuple[str, ...] = ()
     """Conversations whose tokens may be trained on."""
     problem: str = ""

@@ -35,7 +35,7 @@ from gvm_stream.program import run_program
 from gvm_stream.verify.frames import HEADER, content_length, frame
 
 Speaker = Callable[[str], None]
-"""Called with the identity of every conversation of a rollout before the model speaks in it."""
+"""Called with the identity of every conversation of a rollout before the model generates in it."""
 
 
 class Environment(Source, Protocol):

@@ -1,4 +1,4 @@
-"""Advantages whose baselines are the rewards of further answers that producers make (`ExtraAnswers`)."""
+"""Advantages whose baselines are the rewards of extra answers that producers generate (`ExtraAnswers`)."""
 
 from __future__ import annotations
 

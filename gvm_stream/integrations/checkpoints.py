@@ -14,7 +14,8 @@ STATE = "gvm_stream.msgpack"
 
 
 def save_state(folder: Path, state: dict[str, Any]) -> None:
-    """Call this before the trainer saves, so that every checkpoint that it completes or uploads has the file."""
+    """Write the allocator's state to a checkpoint folder. Call this before the trainer saves, so that every checkpoint
+    that it completes or uploads has the file."""
     folder.mkdir(parents=True, exist_ok=True)
     write_atomically(folder / STATE, msgspec.msgpack.encode(state))
 

@@ -9,7 +9,7 @@ from gvm_stream.allocator import Features
 
 
 def prompt_features(prompts: Sequence[Any], labels: Mapping[str, Sequence[Any]]) -> Features:
-    """`prompts` are texts or lists of chat messages."""
+    """Return the features of `prompts`, which are texts or lists of chat messages."""
     texts = [p if isinstance(p, str) else "\n".join(_text(message.get("content")) for message in p) for p in prompts]
     return Features(tokens=texts, labels=labels)
 

@@ -52,7 +52,7 @@ from gvm_stream.integrations.verl_options import OWN_ESTIMATOR, read_options  # 
 
 
 class Run:
-    """What the three parts share."""
+    """State that the manager, the sampler and the advantage estimator share."""
 
     allocator: BatchAllocator
     success: Success
@@ -248,11 +248,11 @@ class Learning(ReplayBuffer):
 
 
 class Sampler(Learning):
-    """For `trainer.v1.trainer_mode=sync`."""
+    """Sampler for `trainer.v1.trainer_mode=sync`."""
 
 
 class SamplerAsync(Learning, ReplayBufferAsync):
-    """For the other modes."""
+    """Sampler for the asynchronous trainer modes."""
 
 
 @register_adv_est(OWN_ESTIMATOR)

@@ -27,12 +27,12 @@ class BatchPlan:
     fates: dict[str, tuple[int, ...]]
     """Disposition -> rollout ids. Each rollout of the batch occurs once."""
     lags: tuple[int, ...]
-    """For every rollout with tokens, including stale ones, how many batches its oldest token is behind."""
+    """Lag in batches of every rollout with tokens, stale ones included, measured at its oldest token."""
     zero_signal_groups: int
     shares: dict[int, float]
     """Group id -> its share of the total weight of the prompts, for all groups with a usable rollout."""
     compared: tuple[tuple[Group, tuple[Sample, ...]], ...]
-    """The groups with a signal as the advantage has seen them, with the samples that they were made of."""
+    """The groups with a signal, as passed to the advantage estimator, each with its samples."""
     untrained: tuple[float, int] = (0.0, 0)
     """For usable rollouts outside `rows`: the sum of -log-prob at sampling, in nats, and the number of tokens."""
 
@@ -98,8 +98,8 @@ def plan_batch(
 
 
 def copies(group: SampleGroup) -> int:
-    """Return the number of responses that are the same as another one of the group, although chance does not do that.
-    Such responses come from engines that draw the same random numbers."""
+    """Return the number of duplicate responses in the group that are too unlikely to be chance. They come from engines
+    that draw the same random numbers."""
     seen: set[bytes] = set()
     found = 0
     for sample in group.rollouts:

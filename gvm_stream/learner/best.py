@@ -22,7 +22,8 @@ log = logging.getLogger(__name__)
 
 
 class BestModel:
-    """Every method is quick, except on a file system without hard links, where each evaluated model is copied."""
+    """Keeps the weights with the best held-out accuracy. Every method is quick, except on a file system without hard
+    links, where each evaluated model is copied."""
 
     def __init__(self, run: Path, evaluation: EvalSection, steps: int, describe: Callable[[Path], None]) -> None:
         """`steps` is the run's number of batches. `describe` writes all files but the weights to a folder."""

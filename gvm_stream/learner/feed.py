@@ -123,7 +123,7 @@ class Feed:
         self._token.run_sync_soon(self._put, message)
 
     post = send
-    """The same; it may be called from any thread."""
+    """Send a message like `send`, from any thread."""
 
     def close(self) -> None:
         """Send what is left, for at most `FAREWELL_S`, and end the connection."""

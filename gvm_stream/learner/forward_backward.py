@@ -77,8 +77,8 @@ class ForwardBackward:
         self._models = [model]
         self._reduces_once = isinstance(model, FSDPModule) and all(ranks.gather(self._has_room_for_gradients()))
         self.reference: PreTrainedModel | None = None
-        """The start model of the KL penalty; with a new adapter, the model without it. It is computed like the policy,
-        so their log-probs are equal bit for bit as long as their weights are."""
+        """The reference model of the KL penalty; with a new adapter, the model without it. It is computed like the
+        policy, so their log-probs are equal bit for bit as long as their weights are."""
         if config.learner.kl_coefficient:
             new_adapter = has_adapter(model) and not is_adapter(config.model.source)
             start = model if new_adapter else load_and_shard(config.model.source, config, ranks).requires_grad_(False)

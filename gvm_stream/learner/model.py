@@ -80,7 +80,8 @@ def checkpoint_layers(model: PreTrainedModel, *, offload: bool = False, compiled
 
 
 def _checkpointed(forward: Callable[..., Any], layer: torch.nn.Module, *inputs: Any, **options: Any) -> Any:  # noqa: ANN401
-    """The forward pass of a layer. Its hooks, such as those of FSDP, stay outside and are not run again."""
+    """The forward pass of a layer, with gradient checkpointing. Its hooks, such as those of FSDP, stay outside and are
+    not run again."""
     return checkpoint(partial(forward, layer, **options), *inputs, use_reentrant=False)
 
 

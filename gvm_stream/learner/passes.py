@@ -19,13 +19,14 @@ takes about 50 ms, and gathering and reducing the layers of a large one some ten
 
 @dataclass(frozen=True)
 class PassPlanner:
-    """A pass takes as long as the tokens of its largest micro-batch, padding included, and `pass_cost` more."""
+    """Plans the passes of a step. A pass takes as long as the tokens of its largest micro-batch, padding included, and
+    `pass_cost` more."""
 
     max_tokens: int
     ranks: int = 1
     pass_cost: int = PASS
     trees: TreeCosts | None = None
-    """Given these, micro-batches are prefix trees wherever that is faster."""
+    """Cost model of prefix trees. If given, micro-batches are prefix trees wherever that is faster."""
 
     @classmethod
     def on(cls, device: str, max_tokens: int, ranks: int, trees: TreeCosts | None = None) -> PassPlanner:

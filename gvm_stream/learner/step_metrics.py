@@ -61,13 +61,15 @@ class StepMetrics:
 
     @property
     def effective_sample_size(self) -> float:
-        """(sum w)^2 / sum w^2 over the number of tokens, where w are the importance weights of the tokens."""
+        """Effective sample size per token: (sum w)^2 / sum w^2 over the number of tokens, where w are the importance
+        weights of the tokens."""
         squares = self.ratio_squared.sum() * self.tokens.sum()
         return float(self.ratio.sum() ** 2 / squares) if squares else 1.0
 
     @property
     def effective_rollouts(self) -> float:
-        """(sum w)^2 / sum w^2 / R, where w are the importance weights of whole responses."""
+        """Effective sample size per rollout: (sum w)^2 / sum w^2 / R, where w are the importance weights of whole
+        responses."""
         if not self.log_ratio.size:
             return 1.0
         weights = np.exp(self.log_ratio - self.log_ratio.max())

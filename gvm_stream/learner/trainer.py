@@ -58,7 +58,7 @@ class StepResult(msgspec.Struct, frozen=True, kw_only=True):
 class _Done(NamedTuple):
     metrics: StepMetrics
     norm: float
-    """Norm of the gradient before clipping."""
+    """Gradient norm before clipping."""
     padding: float
     """Share of padding in all tokens of the forward passes."""
     noise: NoiseStats | None

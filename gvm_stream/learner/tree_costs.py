@@ -34,19 +34,19 @@ def why_rows(models: Sequence[PreTrainedModel], methods: Methods, kernel: str = 
 
 @dataclass(frozen=True)
 class TreeCosts:
-    """Time of attention, by which a token of a tree differs from a token of a row."""
+    """Cost model of attention, in which a token of a prefix tree differs from a token of a padded row."""
 
     keys: float
     """Number of keys with which a token's attention in a row takes as long as all the rest of it."""
     slowdown: float
-    """Time for a key in a tree, over that in a row."""
+    """Attention time per key in a tree, divided by that in a row."""
     block: int
     """Number of keys that a token of a tree has beside its path."""
 
     @classmethod
     def of(cls, model: PreTrainedModel, device: str) -> TreeCosts:
-        """The figures for a CPU are estimated from timings of sdpa. On a GPU, a mask rules out flash
-        attention."""
+        """Return the costs for a model and device. Those for a CPU are estimated from timings of sdpa. On a GPU, a mask
+        rules out flash attention."""
         keys = 3 * model.config.get_text_config().hidden_size
         if kernel_of(model) == "flex_attention":
             return cls(keys, 1.2, FLEX_BLOCK)
@@ -67,7 +67,7 @@ class SortedRows:
         return TreeRows(self._rows[first:stop]) if stop - first > 1 else self._rows[first:stop]
 
     def cost(self, first: int, stop: int) -> int:
-        """Return the number of tokens of padded rows that take as long."""
+        """Return the cost of a tree, in tokens of padded rows that take as long."""
         lengths, shared, costs = self._lengths[first:stop], self._shared[first + 1 : stop], self._costs
         if len(lengths) == 1:
             return int(lengths[0])

@@ -64,7 +64,7 @@ def random_parts(shadow: Sequence[bool], seed: int, wanted: int = 0) -> list[lis
 
 
 class PartObserver(Protocol):
-    """Something that is told of every part of a step when it has been added to the gradient."""
+    """Observer that is called after each part of a step has been added to the gradient."""
 
     def part(self, share: float, tokens: int, shadow: bool = False) -> None: ...
 
@@ -92,7 +92,7 @@ class GradientNoise:
         self._seed = seed
         count = 2 * min(CHUNK, max(parameter.numel() for parameter in self._parameters))
         self._signs = _signs(count, torch.Generator(self._device).manual_seed(seed)).float()
-        """Each chunk takes these from a random offset on, and a random sign of its own."""
+        """Random signs of the sketch. Each chunk reads them from a random offset, and has a random sign of its own."""
         self._gradients: list[Tensor] = []
         """Sketches of the parts."""
         self._before = self._now = torch.zeros(BUCKETS, device=self._device)

@@ -84,7 +84,7 @@ class ExtraRequest:
 
     max_tokens: int
     temperature: float
-    """0: greedy."""
+    """Sampling temperature; 0 is greedy."""
     prefix_ids: Int32 = field(default_factory=lambda: np.zeros(0, np.int32))
     """Given tokens with which the response begins."""
 
@@ -101,7 +101,7 @@ class RequestMethod(Method):
             )
 
     def max_extra_tokens(self) -> Sequence[int]:
-        """Return the length cap of every extra request that a rollout can have."""
+        """Return `max_tokens` of every extra request that a rollout can have."""
         raise NotImplementedError
 
     def setup_producer(self) -> None:
@@ -117,7 +117,7 @@ class RequestMethod(Method):
 
 
 class LearnerContext(Protocol):
-    """What the learner offers to its methods."""
+    """Interface that the learner offers to its methods."""
 
     model: PreTrainedModel
 
@@ -142,23 +142,24 @@ class Forward:
     """Set this, [B, T], to report a divergence as `gvm_kl` in a run without a KL penalty."""
     candidate_logprobs: Tensor = field(init=False)
     hidden_states: Tensor = field(init=False)
-    """The last ones, from which the N trained tokens are predicted, [N, d]."""
+    """Last hidden states, from which the N loss tokens are predicted, [N, d]."""
     entropies: Tensor = field(init=False)
-    """[B, T], in nats."""
+    """Entropy of the policy at each token, [B, T], in nats."""
     responses: Responses = field(init=False)
-    """What the loss gets. A method may replace it."""
+    """Input of the loss. A method may replace it."""
 
 
 @dataclass(frozen=True, eq=False)
 class OptimizerStep:
-    """What the next optimiser step is made of."""
+    """Inputs of the next optimiser step."""
 
     micro_batches: Sequence[MicroBatch]
-    """Those of this rank, in the order of their passes. A rank with fewer than others repeats a row of weight 0."""
+    """Micro-batches of this rank, in the order of their passes. A rank with fewer than others repeats a row of weight
+    0."""
     samples: Sequence[Sample]
-    """Those of all ranks."""
+    """Samples of all ranks."""
     compared: Sequence[tuple[Group, Sequence[Sample]]]
-    """The groups with a signal as the advantage has seen them, with their samples."""
+    """The groups with a signal, as passed to the advantage estimator, each with its samples."""
 
 
 class LearnerMethod(Method):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from gvm_stream.models.packing import MicroBatch
 
 DEPTH = 0.6
-"""Place of the layer, from 0 for the first to 1 for the last."""
+"""Relative depth of the layer that the critic reads, from 0 for the first to 1 for the last."""
 NUMBERS = 126
 """Largest number of values to which a hidden state is reduced. Two states, the entropies and a constant are then 256
 numbers."""
@@ -71,7 +71,7 @@ class CriticMethod(LearnerMethod):
         self._projection = projection.to(compute_device(model))
         self._critic = self.advantage.critic(projection.shape[1], projection.shape[1] + ENTROPIES)
         self.states: dict[SampleKey, States] = {}
-        """Those of this rank in the first pass of a step."""
+        """Critic features of this rank's samples, from the first pass of a step."""
         self._batch: list[tuple[Floats, list[States]]] = []
 
     def before_step(self, step: OptimizerStep) -> Mapping[SampleKey, Floats]:
@@ -111,7 +111,7 @@ class CriticMethod(LearnerMethod):
             self._critic.load_state_dict({name: tensor.numpy() for name, tensor in state["critic"].items()})
 
     def _reduce(self, states: Tensor, batch: MicroBatch, entropies: Tensor) -> None:
-        """Keep the numbers of every row, given the output of the layer and the entropies [B, T]."""
+        """Store the critic features of every row, given the output of the layer and the entropies [B, T]."""
         import torch
 
         row, column, position = batch.index

@@ -42,8 +42,8 @@ TEXT = "The sum of 17 and 25 is 42.\n"
 
 
 class TeacherScores(NamedTuple):
-    """For the N trained tokens of a micro-batch: their log-probs [N], and the ids and log-probs [N, K] of the likeliest
-    tokens in their place."""
+    """Teacher log-probs [N] of the N loss tokens of a micro-batch, and the ids and log-probs [N, K] of the teacher's
+    top-k tokens at these positions."""
 
     sampled: Tensor
     tokens: Tensor
@@ -209,7 +209,7 @@ class ServerTeacher:
                 )
 
     def _score(self, client: httpx2.Client, sample: Sample) -> list[tuple[float, list[int], list[float]]]:
-        """Return for each trained token its log-prob, and the likeliest tokens with theirs."""
+        """Return the log-prob of each loss token, and the top-k tokens with theirs."""
         row = [*sample.prompt_ids.tolist(), *sample.response_ids.tolist()]
         known = [token if token < self._shared else 0 for token in row]
         body = {"model": self._name, "prompt": known, "max_tokens": 1, "prompt_logprobs": self._top_k}

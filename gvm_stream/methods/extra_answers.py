@@ -20,7 +20,7 @@ FINAL_ANSWER = "\n\n**Final Answer**\n"
 
 class ExtraAnswersMethod(RequestMethod):
     forcing_ids: Int32
-    """The tokens after which the model answers."""
+    """Token ids of the text that forces an answer."""
 
     @cached_property
     def wanted(self) -> ExtraAnswers:

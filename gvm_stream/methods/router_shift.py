@@ -65,7 +65,8 @@ class RouterShiftMethod(LearnerMethod):
         forward.responses = RoutedResponses.moved(forward.responses, forward.batch.padded(torch.stack(shifts).mean(0)))
 
     def _find_routers(self, model: PreTrainedModel) -> None:
-        """transformers names their class in every mixture of experts. Raise ConfigError if there are none."""
+        """Return the routers; transformers names their class in every mixture of experts. Raise ConfigError if there
+        are none."""
         from gvm_stream.models.loading import text_model
 
         recorder = getattr(text_model(model), "can_record_outputs", {}).get("router_logits")

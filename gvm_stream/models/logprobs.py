@@ -41,7 +41,7 @@ def token_logprobs(
 
 @torch.no_grad()
 def likeliest_tokens(hidden: Tensor, weight: Tensor, top_k: int, temperature: float, softcap: float = 0.0) -> Tensor:
-    """Return the ids of the likeliest tokens at every place, int64 [N, top_k]. See `token_logprobs` for arguments."""
+    """Return the ids of the top-k tokens at every position, int64 [N, top_k]. See `token_logprobs` for arguments."""
     low = weight.to(hidden.dtype)
     chunk = max(1, CHUNK // len(weight))
     with torch.autocast(hidden.device.type, enabled=False):
@@ -108,7 +108,8 @@ class _TokenLogprobs(torch.autograd.Function):
         low = weight.to(hidden.dtype)
 
         def slopes(part: slice) -> Tensor:
-            """For the logit of v: d log p_y = 1[v = y] - p_v, and dH = -p_v (log p_v + H) for the entropy H."""
+            """Gradients in the logit of token v: d log p_y = 1[v = y] - p_v, and dH = -p_v (log p_v + H) for the
+            entropy H."""
             scores, of_cap = kept, None
             if scores is None:
                 scores = _logits(hidden[part], low, ctx.temperature, ctx.softcap)

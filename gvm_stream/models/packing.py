@@ -37,9 +37,10 @@ class MicroBatch:
 
     samples: tuple[Sample, ...]
     token_ids: Tensor
-    """int64 [B, L], 0 in the padding. A causal model needs no attention mask: no token sees the padding after it."""
+    """Token ids, int64 [B, L], 0 in the padding. A causal model needs no attention mask: no token sees the padding
+    after it."""
     index: tuple[Tensor, Tensor, Tensor]
-    """For each trained token, int64 [N] each: its row, its column in tensors [B, T], and its column in `token_ids`."""
+    """Indices of the loss tokens, int64 [N] each: row, column in tensors [B, T], and column in `token_ids`."""
     mask: Tensor
     """Mask of the loss tokens, bool [B, T], False in the padding."""
     logprobs: Tensor

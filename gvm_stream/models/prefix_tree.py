@@ -19,7 +19,7 @@ class PrefixTree:
     """M nodes in depth-first order. Node i attends to node j if j <= i < ends[j]."""
 
     token_ids: Int64
-    """[M]."""
+    """Token id of each node, [M]."""
     positions: Int64
     """Depth of each node, which is its position in its sequences, [M]."""
     ends: Int64

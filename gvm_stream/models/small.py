@@ -20,7 +20,8 @@ AT_MOST = {
     "num_local_experts": 16,
     "n_routed_experts": 16,
 }
-"""Sizes that are cut. The heads of attention stay, since kernels and tensor parallelism depend on them."""
+"""Upper limits of the model's dimensions. The heads of attention stay, since kernels and tensor parallelism depend on
+them."""
 
 
 def save_small_model(source: str, folder: Path) -> None:

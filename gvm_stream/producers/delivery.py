@@ -24,7 +24,7 @@ class Delivery:
         # The channel needs no bound: it never holds more than the work in flight, which is bounded by the credits.
         self._to_send, self._rollouts = trio.open_memory_channel[m.Rollout](math.inf)
         self.in_flight: dict[int, int] = {}
-        """Rollout id -> attempt of every order whose rollout the allocator has not confirmed."""
+        """Rollout id -> attempt of every work item whose rollout the allocator has not confirmed."""
         self._sent: deque[m.RolloutReport] = deque()
         """Messages that the allocator has not confirmed, oldest first."""
         self._seq = 0

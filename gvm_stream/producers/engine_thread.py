@@ -46,7 +46,7 @@ class Completed:
 class WeightsLoaded:
     version: int
     seconds: float
-    """Time for which generation stood still."""
+    """Time for which generation was paused, in seconds."""
     difference: float | None
     """Mean absolute difference of the engine's canary log-probs from the learner's, in nats; None without a canary."""
 

@@ -62,7 +62,7 @@ class RolloutInFlight:
 
 
 class WithExtraRequests(Relay):
-    """Rollouts of the training with their extra responses. Those of evaluations have none."""
+    """Relay that adds extra responses to training rollouts. Evaluation rollouts have none."""
 
     def __init__(
         self,

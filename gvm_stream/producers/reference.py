@@ -20,9 +20,9 @@ from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.system import cpu_count
 
 BYTES_PER_THREAD = 1 << 30
-"""The pass gets a thread for so many bytes of weights, as far as there are processors."""
+"""Bytes of weights per thread of the forward pass, up to the number of CPUs."""
 DITHERED = 3
-"""Every so many rows are computed twice, to measure rounding."""
+"""Stride of the rows that are computed twice, to measure rounding."""
 
 
 def reference_logits(source: str, weights: Path, dtype: str, rows: list[list[int]]) -> tuple[Tensor, float]:

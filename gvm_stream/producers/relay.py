@@ -14,7 +14,7 @@ from gvm_stream.wire.messages import Canary, EngineTime
 
 
 class Relay(ABC):
-    """Has the methods that the session calls on `EngineThread`. Its events are in `events`."""
+    """Adapter with the methods that the session calls on `EngineThread`. Its events are in `events`."""
 
     def __init__(self, engine: EngineThread, nursery: trio.Nursery) -> None:
         self._engine, self._nursery = engine, nursery

@@ -26,9 +26,9 @@ TEMPERATURES = (0.5, 1.0, 1.5)
 RESPONSES, TOKENS, PROMPT = 3, 16, 6
 """Number of responses at each temperature, tokens per response, and tokens of the prompt."""
 LIMIT = {"float32": 2e-3, "bfloat16": 0.05}
-"""Mean difference in nats that always passes, by `model.dtype`."""
+"""Mean log-prob difference in nats that always passes, by `model.dtype`."""
 ROUNDINGS = 2.5
-"""In bfloat16, so many times the measured rounding of the model passes as well."""
+"""Multiple of the model's measured rounding error that also passes in bfloat16."""
 EVIDENCE = 3.0
 """Number of standard errors by which a fault must fit better. For a correct engine it fits worse."""
 UNEXPLAINED = 0.9

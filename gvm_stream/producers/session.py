@@ -67,8 +67,8 @@ class Session:
         self._requests: dict[int, Request] = {}
         """Requests in the engine, by rollout id."""
         self._next: dict[int, m.WorkOrder] = {}
-        """Orders whose rollout id is still in the engine with an earlier attempt, which the allocator has given up as
-        lost."""
+        """Work items whose rollout id is still in the engine with an earlier attempt, which the allocator has given up
+        as lost."""
         self._delivery = Delivery(link, config.stream.silence_s / 3)
         self._credits = Credits(config.producer.slots)
         self._updates = WeightUpdates(

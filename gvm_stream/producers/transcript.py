@@ -1,4 +1,4 @@
-"""What a model has seen and said in a rollout with several turns, as the tokens that the learner trains on."""
+"""The prompts and responses of a multi-turn rollout, as the tokens that the learner trains on."""
 
 from __future__ import annotations
 

@@ -26,9 +26,9 @@ TOLERANCE = {"float32": 1e-3, "bfloat16": 0.1}
 """Largest accepted mean difference of the canary's log-probs in nats, by `model.dtype`. It is above the difference
 between two correct programs and below the difference that one wrong tensor makes."""
 TF32_TOLERANCE = 0.02
-"""The same for float32 if the learner runs on a GPU, where it multiplies in TF32."""
+"""Canary tolerance in nats for float32 if the learner runs on a GPU, where it multiplies in TF32."""
 ROUNDINGS = 2.0
-"""In a model that rounds more, a difference of so many times `Canary.rounding` is accepted."""
+"""Multiple of `Canary.rounding` that is accepted if it exceeds the tolerance."""
 
 
 def canary_tolerance(config: Config, canary: m.Canary | None) -> float:

@@ -23,7 +23,7 @@ class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
     response: str
     """Decoded response, without the end token."""
     truncated: bool = False
-    """True if the response was cut off at the length cap."""
+    """True if the response was truncated at `max_tokens`."""
     kind: str = ""
     """Verifier of this row, or an empty string for the configured one."""
     prompt: str = ""
@@ -31,13 +31,13 @@ class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int = 0
     """Length of the response, in tokens."""
     max_tokens: int = 0
-    """Length cap, in tokens, or 0 if there is none."""
+    """Maximum response length in tokens, or 0 if there is none."""
     question: str = ""
     """The prompt as people read it, for the user's functions that take it."""
     columns: str = ""
     """The columns of the data row that the user's function takes, as a JSON object."""
     token_ids: Sequence[int] = ()
-    """Of the response; given only with `columns`."""
+    """Token ids of the response; given only with `columns`."""
     step: int = 0
     """Number of batches before the one of this response."""
     max_steps: int = 1
@@ -55,11 +55,11 @@ class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):
     rule: str = ""
     """The rule that decided, in a few words."""
     success: bool | None = None
-    """None leaves it to the size of the reward; see `accepted`."""
+    """Whether the response is a success; None leaves it to the size of the reward (see `accepted`)."""
     guessed: bool = False
     """True if neither the configuration nor the values say what success means."""
     parts: dict[str, float] = {}
-    """Summands of the reward before their weights, and further figures that a function returned."""
+    """Reward components before their weights, and further figures that a function returned."""
 
     @property
     def accepted(self) -> bool:

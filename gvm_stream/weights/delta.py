@@ -20,7 +20,7 @@ _GAP_BYTES, _ENTRY_BYTES = 3, 5
 
 
 def encode_delta(old: bytes, new: bytes) -> bytes | None:
-    """Return what makes `new` of `old`, or None if that would not pay."""
+    """Return the delta from `old` to `new`, or None if it would not pay."""
     if len(old) != len(new) or len(new) % 2:
         return None
     before, after = np.frombuffer(old, "<i2"), np.frombuffer(new, "<i2")

@@ -44,7 +44,7 @@ class Fetch:
     base: Base | None = None
     adapter: bool = False
     received: int = 0
-    """Number of bytes that have come."""
+    """Number of bytes received."""
 
     @property
     def _size(self) -> int:

@@ -25,7 +25,7 @@ CONFIG = "adapter_config"
 
 
 class Merger:
-    """Starts the process when it is first needed."""
+    """Merges adapters into the base weights in a separate process, which starts when it is first needed."""
 
     def __init__(self, source: str, dtype: str) -> None:
         self._command = [sys.executable, "-m", __name__, source, dtype]

@@ -38,7 +38,7 @@ class Hello(Message, tag="hello", frozen=True, kw_only=True):
     name: str
     epoch: int
     agreed: dict[str, str]
-    """Configuration values that must be the same in all processes (`config.file.agreed_values`)."""
+    """Configuration values that must be the same in all processes (`config.file.shared_config_of`)."""
     checkpoints: tuple[int, ...] = ()
     """Learner: for each complete checkpoint that it could start from, the number of batches trained on before it."""
     step: int | None = None
@@ -129,7 +129,7 @@ class Rollout(Message, HasRolloutId, tag="rollout", frozen=True, kw_only=True):
     """If the response was rejected, the beginning of what the verifier took for its answer."""
     parts: dict[str, float] = {}
     guessed: bool = False
-    """Both as in `VerdictScored`."""
+    """Whether the success was guessed; as in `VerdictScored`, like `parts`."""
 
 
 class RolloutReport(Message, tag="rollouts", frozen=True, kw_only=True):
@@ -203,7 +203,8 @@ class NoiseStats(Message, frozen=True, kw_only=True):
     """Variance times tokens of the groups whose size the allocation policy chose, scaled to the whole batch, so that it
     does not depend on the number of these groups. None if the batch has none."""
     shadow: float | None
-    """The same figure for the shadow-uniform groups. To compare the two, average each of them over many batches."""
+    """Variance times tokens, as in `allocated`, of the shadow-uniform groups. To compare the two, average each of them
+    over many batches."""
 
     @property
     def variance_tokens(self) -> float:
@@ -239,7 +240,7 @@ class StepStats(Message, frozen=True, kw_only=True):
     mismatch: float
     """Mean of |log-prob at the learner - log-prob at sampling| over the response tokens trained on."""
     effective_sample_size: float
-    """(sum w)^2 / sum w^2 of the importance weights w, divided by their number; in (0, 1]."""
+    """Effective sample size: (sum w)^2 / sum w^2 of the importance weights w, divided by their number; in (0, 1]."""
     seconds: float
     """Duration of the training step."""
     padding_share: float
@@ -254,11 +255,11 @@ class StepStats(Message, frozen=True, kw_only=True):
     response_tokens: float = 0.0
     """Mean length of the responses."""
     cut_share: float = 0.0
-    """Share of the responses that were cut off at the length cap."""
+    """Share of the responses that were truncated at `max_tokens`."""
     unsolved_groups: int = 0
-    """Number of groups without any accepted rollout."""
+    """Number of groups without any success."""
     copies: int = 0
-    """Number of responses that are the same as another response to their prompt, although chance does not do that."""
+    """Number of responses that equal another response to their prompt, beyond what chance explains."""
     pass_seconds: float = 0.0
     """The part of `seconds` that went into forward and backward passes."""
     computed_tokens: int = 0
@@ -406,17 +407,17 @@ class TrainRollout(Message, HasRolloutId, frozen=True, kw_only=True):
 
 
 class TrainGroup(Message, frozen=True, kw_only=True):
-    """All scored rollouts of one visit to a prompt, in launch order. Groups differ in size."""
+    """All scored rollouts of one prompt in a batch, in launch order. Groups differ in size."""
 
     group: int
     prompt: str
     prompt_tokens: bytes
     weight: float
     prior: tuple[float, float]
-    """Beta prior (successes, failures) of the prompt's acceptance rate, from earlier visits only."""
+    """Beta prior (successes, failures) of the prompt's acceptance rate, from earlier groups only."""
     shadow: bool = False
-    """True for a shadow-uniform visit: it gets the same number of rollouts as every other such visit, whatever the
-    allocation policy says."""
+    """True for a shadow-uniform control group, which gets the average number of rollouts whatever the allocation policy
+    says."""
     rollouts: tuple[TrainRollout, ...]
     solution: bytes = b""
     """Token ids of a worked solution, with the end token, int32 [S]; empty if `learner.demonstrations` takes none."""
@@ -428,7 +429,7 @@ class Evaluated(Message, frozen=True, kw_only=True):
     newest: int
     """The last weights that were evaluated."""
     best: int
-    """Those with the highest accuracy, the newer ones if two are equal."""
+    """The weights with the highest accuracy, the newer ones if two are equal."""
 
 
 class Batch(Message, tag="batch", frozen=True, kw_only=True):
@@ -437,7 +438,7 @@ class Batch(Message, tag="batch", frozen=True, kw_only=True):
     step: int
     groups: tuple[TrainGroup, ...]
     evaluated: Evaluated | None = None
-    """None before the first evaluation of trained weights."""
+    """Newest and best evaluated weights; None before the first evaluation of trained weights."""
     last: bool = False
     """True if the run ends after this batch, before `run.steps`."""
     steps: int = 0
@@ -539,7 +540,7 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     diagnosis: str = ""
     """What is likely wrong with the last batches, and which key to change; empty if nothing is."""
     census: Census | None = None
-    """After the newest committed batch."""
+    """The allocator's estimates after the newest committed batch."""
     left_out: tuple[str, ...] = ()
     """A sentence for each reason for which rows of the data are left out or changed."""
     selects_prompts: bool = False

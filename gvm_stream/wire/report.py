@@ -181,7 +181,7 @@ class AllocationReport(TypedDict):
     gain_over_uniform: GainReport
     """Measured token efficiency."""
     time_gain_over_uniform: NotRequired[GainReport]
-    """The same in seconds, by the measured `costs`."""
+    """Measured efficiency in seconds, by the measured `costs`."""
     gain_measure: NotRequired[Literal["signal", "variance"] | None]
     """What the gain holds equal: the reward variance to learn from (`signal`) or the variance of the gradient. Null if
     the control groups are like all others."""

@@ -26,11 +26,11 @@ class CostToTarget(msgspec.Struct, frozen=True):
     """The tokens or seconds until the target."""
 
     runs: list[float | None]
-    """None for a run that never reaches it."""
+    """Cost of each run; None for a run that never reaches the target."""
     mean: MeanInterval | None
-    """None unless all runs reach it."""
+    """Mean cost; None unless all runs reach the target."""
     ratio: RatioInterval | None
-    """The cost of the first arm over that of this one."""
+    """Cost of the first arm divided by that of this arm."""
     at_least: bool
     """Whether the ratio is a lower bound, because a run of the first arm ended below the target."""
 
@@ -52,15 +52,15 @@ class ArmResult(msgspec.Struct, frozen=True):
     tokens_to_target: CostToTarget | None
     seconds_to_target: CostToTarget | None
     tokens: MeanInterval
-    """Generated for training until the last evaluation."""
+    """Tokens generated for training until the last evaluation."""
     accuracy_before: MeanInterval
     accuracy_after: MeanInterval
     accuracy_at_equal_tokens: MeanInterval
     pass_at_k: dict[str, MeanInterval]
-    """At the last evaluation, for the k that all its runs have measured."""
+    """pass@k at the last evaluation, for each k that all runs of the arm have measured."""
 
     def accuracy_at(self, cost: Cost, at: float) -> MeanInterval | None:
-        """Return the accuracy after so many tokens or seconds, interpolated, over the runs that got so far."""
+        """Return the accuracy at a cost in tokens or seconds, interpolated, over the runs that reached that cost."""
         curves = [(getattr(run, cost), run.accuracy) for run in self.runs]
         values = [float(np.interp(at, x, y)) for x, y in curves if at <= max(x)]
         return mean_interval(values) if values else None
@@ -80,7 +80,7 @@ class RunComparison(msgspec.Struct, frozen=True):
     """The most tokens that every run has generated for training."""
     arms: list[ArmResult]
     differing_keys: dict[str, list[Any]]
-    """The value in each arm."""
+    """Value in each arm of every key that differs between arms."""
     notes: list[str]
 
 

@@ -14,13 +14,13 @@ import mpmath  # type: ignore[import-untyped]
 class MeanInterval(TypedDict):
     mean: float
     half_width: float | None
-    """None for a single value."""
+    """Half-width of the 95 % interval; None for a single value."""
 
 
 class RatioInterval(TypedDict):
     times: float
     interval: list[float] | None
-    """None for a single value."""
+    """95 % interval of the ratio; None for a single value."""
 
 
 def mean_interval(values: Sequence[float]) -> MeanInterval:

@@ -12,7 +12,7 @@ INCIDENTAL = (
     *("run.seed", "run.dir", "run.log_format", "run.restarts", "run.rollouts_mib", "stream.", "metrics."),
     *("producer.servers", "learner.checkpoint_every", "learner.keep_checkpoints"),
 )
-"""Keys, and beginnings of keys, in which the runs of one arm may differ."""
+"""Keys, and key prefixes, in which the runs of one arm may differ."""
 DEVICES = ("learner.device", "producer.device")
 PROMPTS = (
     *("data.source", "data.heldout", "data.name", "data.revision", "data.prompt_", "data.answer_column"),

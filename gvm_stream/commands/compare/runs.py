@@ -35,7 +35,7 @@ class CurvePoint(msgspec.Struct, frozen=True):
     evaluation: Amount
     pass_at_k: dict[Annotated[str, Meta(pattern=r"^[1-9]\d{0,8}$")], Score | None] = {}
     reward: float | None = None
-    """None in versions whose accuracy is the mean reward."""
+    """Mean reward; None in reports of versions whose accuracy is the mean reward."""
 
     @property
     def tokens(self) -> float:
@@ -48,7 +48,7 @@ class ComparedRun(msgspec.Struct, frozen=True):
     outcome: str
     steps: int
     evaluations: list[CurvePoint]
-    """Those that have an accuracy."""
+    """Evaluations that have an accuracy."""
     config: dict[str, Any]
     """Values by dotted keys. A key that the run's version did not have has its default."""
     heldout_rows: Literal["all", "sample", "first"] = "all"

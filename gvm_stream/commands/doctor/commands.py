@@ -22,7 +22,7 @@ that is another host's it is checked that it can be reached. The last check gene
 a backward pass. Exit status 1 if a check fails."""
 
 BEFORE_TRIAL = ("gpus", "engine", "model", "combination")
-"""Checks that must not have failed."""
+"""Checks that must not have failed for the trial to run."""
 
 Check = Callable[[], "Finding"]
 

@@ -132,7 +132,7 @@ def first_prompt(config: Config, encoder: PromptEncoder | None) -> Prompt | None
 
 
 def _encoder(config: Config) -> PromptEncoder | None:
-    """Return what makes token ids of prompts, or None if the model's tokenizer cannot be loaded."""
+    """Return the prompt encoder, or None if the model's tokenizer cannot be loaded."""
     try:
         tokenizer = load_tokenizer(config.model.source)
     except ModelError:

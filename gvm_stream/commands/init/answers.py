@@ -26,11 +26,11 @@ class AnswerForm(NamedTuple):
     share: float = 0.95
     """Smallest share of answers that must match."""
     instruction: str = "Please reason step by step, and put your final answer within \\boxed{}."
-    """What tells a chat model to answer so that the verifier finds the answer."""
+    """Instruction that makes a chat model answer in a form that the verifier finds."""
     max_tokens: int = REASONING_TOKENS
-    """Room for a response. 0: twice the longest gold answer."""
+    """`max_tokens` of a response; 0 means twice the longest gold answer."""
     thinking_tokens: int = 4096
-    """Further room for a model whose chat template has it think before it answers."""
+    """Additional tokens for a model whose chat template has it think before it answers."""
 
 
 FORMS = (
@@ -46,7 +46,7 @@ FORMS = (
     AnswerForm("the answers are mathematics", "math", r"\\boxed|\A(?=.*[\\\d]).{1,200}\Z", share=0.5, max_tokens=2048),
     AnswerForm("the answers are short texts", "exact", r"\A.{1,200}\Z", max_tokens=0),
 )
-"""The first one that fits is taken."""
+"""Known answer forms; the first that fits is taken."""
 CODE = AnswerForm(
     "the answers are tests of programs",
     "code",

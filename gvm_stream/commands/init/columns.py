@@ -40,7 +40,7 @@ ANSWERS = (
     *("gold", "expected", "target", "result", "label", "solution", "output", "completion", "response"),
     *("answerkey", "answer_key", "correct_answer", "correct", "answer_index", "answer_idx", "answers.text", "answers"),
 )
-"""Usual names of the two columns, the likeliest first."""
+"""Usual names of the prompt and answer columns, the likeliest first."""
 CONTEXTS = ("context", "passage", "article", "paragraph", "story", "body", "premise")
 """Usual names of a column that is read before the question."""
 OPTION_LISTS = (*CHOICES, "endings", "answer_choices")

@@ -150,7 +150,7 @@ def _read(data: DataSection, reader: VerifierSection, rows: Sequence[RawRow]) ->
 
 
 def decide_machine(draft: Draft, size: int, gpus: int) -> None:
-    """Decide on engine and devices for a model of `size` parameters on this machine, which has so many GPUs."""
+    """Choose engine and devices for a model of `size` parameters, given this machine's number of GPUs."""
     vllm = engine(ProducerSection(engine="vllm"))
     if size < TINY:
         draft.decide("producer.engine", "transformers", "the model is so small that vLLM would not pay off")

@@ -71,7 +71,8 @@ def implied(config: Config, design: str) -> Implied:
 
 
 def _emphasis(settings: Settings) -> Floats:
-    """Return how much the policy makes prompts with the known rates `POINTS` count, by visits or by weights."""
+    """Return the emphasis that the policy puts on prompts with the pass rates `POINTS`, by sampling them more often or
+    by weights."""
     planner = Planner(settings, settings.make_estimates(), seed=0)
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)

@@ -156,7 +156,7 @@ def _curves(report: RunReport) -> list[Chart]:
 
 
 def _reward_parts(batch: list[int], steps: list[BatchReport]) -> list[Chart]:
-    """Return a chart for each part of the reward, because their scales differ."""
+    """Return a chart for each reward component, because their scales differ."""
     parts = [row.get("parts", {}) for row in steps]
     return [
         charts.line_chart(
@@ -269,8 +269,8 @@ def _tokens(report: RunReport) -> list[tuple[str, int, float]]:
 
 
 def _difficulty(report: RunReport) -> Chart:
-    """Return the chart of rollouts per visit by the acceptance rate expected before the visit, on which the policy
-    based its decision."""
+    """Return the chart of group size by the acceptance rate expected before sampling, on which the policy based its
+    decision."""
 
     def bin_of(row: dict[str, float]) -> ChartBin:
         visits, scored = row["visits"], max(row["rollouts"], 1)

@@ -121,7 +121,7 @@ def selects_prompts(report: RunReport) -> bool:
 
 
 def _all_alike(report: RunReport) -> bool:
-    """Return whether all prompts had their turn with a single rollout, which shadow visits have, too."""
+    """Return whether every prompt was sampled in turn with a single rollout, as control groups are too."""
     allocation, settings = report["allocation"], report["config"]["allocation"]
     visits, rollouts = (sum(row[key] for row in allocation.get("by_acceptance", [])) for key in ("visits", "rollouts"))
     return not selects_prompts(report) and settings["rollouts_per_prompt"] == 1 and 0 < rollouts <= visits

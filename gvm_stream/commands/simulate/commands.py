@@ -71,7 +71,7 @@ FOR_RECORDS = ("records", "model", "policies", "per_prompt", "batch", "seeds", "
 
 
 class _Given(argparse.Action):
-    """Stores an option, and notes that it was given."""
+    """Argparse action that stores an option and records that it was given."""
 
     def __call__(self, parser: object, namespace: argparse.Namespace, values: object, option: object = None) -> None:
         setattr(namespace, self.dest, values)

@@ -37,7 +37,7 @@ class SimulatedStep:
     correct: dict[int, bool]
     """Maps each rollout id scored for this batch to whether the response is right, whatever the verifier said."""
     generated: float
-    """Tokens generated for this batch and earlier ones, whatever became of them, with the fixed cost of visits."""
+    """Tokens generated for this batch and earlier ones, of any disposition, with the fixed cost of groups."""
     prompts: int
     """Number of prompts that share the batch."""
 

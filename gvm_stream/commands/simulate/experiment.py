@@ -18,7 +18,8 @@ class ExperimentResult:
     measured: Measurement
     oracle_over_uniform: float
     predicted: float
-    """Mean of V / (n - offset) over that for uniform numbers of rollouts; V is the allocator's last estimate."""
+    """Predicted variance relative to uniform group sizes: the ratio of the means of V / (n - offset), where V is the
+    allocator's last estimate."""
     shadow_gain: float | None
 
 

@@ -1,10 +1,10 @@
 """The error of a policy's gradients, computed from the coefficients that the library gave out and the true values of
 the world.
 
-The measurement does not rely on any formula of the library. Given the rewards of a visit, its gradient estimate w sum_j
+The measurement does not rely on any formula of the library. Given the rewards of a group, its gradient estimate w sum_j
 c_j score_j has the variance `noise` = w^2 sum_j c_j^2 sigma^2(class of j) and a known mean along the prompt's
 direction. `deviation` is that mean minus the target. The mean of noise + deviation^2 is the exact mean squared error.
-The target has weight 1, so a policy that reweights prompts has a larger error. A prompt without a visit in a step
+The target has weight 1, so a policy that reweights prompts has a larger error. A prompt without a group in a step
 counts as the estimate 0.
 
 If only B of the P prompts share a batch, the gradient of the batch is their mean. Each of them then counts P/B times,
@@ -34,16 +34,16 @@ class Measurement:
     noise: Floats
     deviation: Floats
     variance: Floats
-    """V / (n - offset) with true values, where n is the number of the visit's rollouts that are trained on. If n -
-    offset is below 1, it counts as 1, which makes policies that leave prompts out look better."""
+    """Variance bound V / (n - offset) with true values, where n is the number of the group's rollouts that are trained
+    on. If n - offset is below 1, it counts as 1, which makes policies that leave prompts out look better."""
     rollouts: Ints
     resolved: Bools
-    """Whether at least one of these rollouts was accepted."""
+    """Whether the group has at least one success."""
     acceptance: Floats
     generated: Floats
-    """[T] Tokens per prompt generated up to the end of a step, whatever became of them."""
+    """Tokens per prompt generated up to the end of a step, of any disposition, [T]."""
     prompts: Ints
-    """[T] Number of prompts that share the batch."""
+    """Number of prompts in the batch, [T]."""
 
     @property
     def whole(self) -> bool:
@@ -58,7 +58,7 @@ class Measurement:
     @property
     def bias_squared(self) -> float:
         """The part of the error that averaging over steps does not reduce. It is estimated without bias from all pairs
-        of visits to a prompt, so it may be below 0. It is NaN for a single step, and if batches have only some of the
+        of groups of a prompt, so it may be below 0. It is NaN for a single step, and if batches have only some of the
         prompts."""
         steps = len(self.deviation)
         if steps < 2 or not self.whole:
@@ -88,7 +88,8 @@ class Measurement:
         return np.asarray(((noise + deviation**2) / steps[:, None] ** 2).mean(1))
 
     def resolved_by_difficulty(self) -> Floats:
-        """Return the share of resolved visits [len(BINS) - 1] in each difficulty bin. It is NaN for empty bins."""
+        """Return the share of groups with a success [len(BINS) - 1] in each difficulty bin. It is NaN for empty
+        bins."""
         where = np.searchsorted(BINS, self.acceptance, side="right").ravel() - 1
         visits = np.bincount(where, minlength=len(BINS) - 1)
         resolved = np.bincount(where, self.resolved.ravel(), minlength=len(BINS) - 1)

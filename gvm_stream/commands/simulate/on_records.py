@@ -23,11 +23,12 @@ from gvm_stream.errors import ConfigError, plain
 
 POLICIES = ("neyman", "vade", "elimination")
 BUDGETS = (2.0, 8.0, 32.0)
-"""Rollouts a prompt."""
+"""Budgets to compare, in rollouts per prompt."""
 MAX_ROLLOUTS = 25_000
-"""Of one simulated run, unless `--prompts` is given. Where a budget would take more, each seed samples the prompts."""
+"""Maximum number of rollouts in one simulated run, unless `--prompts` is given. Where a budget would take more, each
+seed samples the prompts."""
 GROUP = 4
-"""Mean rollouts of a visit for a policy that does not choose prompts."""
+"""Mean group size of a policy that does not select prompts."""
 RECORDED_BATCH = 128
 
 Configure = Callable[[str, dict[str, Any], dict[str, Any]], Settings]

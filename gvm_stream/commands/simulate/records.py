@@ -20,7 +20,7 @@ from gvm_stream.data.prompts import set_of
 from gvm_stream.errors import ConfigError, DataError
 
 POOLED_VISITS = 20
-"""A prompt's rate is that of its first so many visits."""
+"""Number of a prompt's first groups from which its pass rate is pooled."""
 MAX_META_KEYS = 16
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class _Estimate(msgspec.Struct):
 
 @dataclass(frozen=True, kw_only=True)
 class Records:
-    """P prompts under one model."""
+    """Recorded outcomes of P prompts under one model."""
 
     rates: Floats
     costs: Floats
@@ -64,9 +64,9 @@ class Records:
     lengths: Floats | None = None
     texts: list[str] | None = None
     strengths: Floats | None = None
-    """If the rates are a run's estimates, the numbers of rollouts that they are worth."""
+    """Effective number of rollouts behind each rate, if the rates are a run's estimates."""
     history: Sequence[Sequence[tuple[int, int]]] = ()
-    """(successes, rollouts) of each visit to each prompt, in the order of time."""
+    """(successes, rollouts) of each group of each prompt, in the order of time."""
     model: str = ""
     other_models: Sequence[str] = ()
 

@@ -52,10 +52,10 @@ def oracle(records: Records, policy: Elimination, seed: int) -> float:
 
 
 def carry_over(records: Records, batch: int) -> list[dict[str, float]]:
-    """Return R^2 of estimates from a prompt's first visit alone, for the share accepted in later visits of a recorded
-    run with `batch` prompts a step. Empty unless most prompts have several visits.
+    """Return R^2 of estimates from a prompt's first group alone, for the share accepted in later groups of a recorded
+    run with `batch` prompts a step. Empty unless most prompts have several groups.
 
-    `old_count` is the share of the first visit itself. `learned` is told nothing else, so its drift is the default. For
+    `old_count` is the share of the first group itself. `learned` is told nothing else, so its drift is the default. For
     `learned_in_run`, either half of the prompts is followed through the run while the other half is asked about.
     """
     seen = np.array([len(of) for of in records.history] or [0])

@@ -32,7 +32,7 @@ class SimulationReport(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seeds: int
     variance_over_uniform: float | None
-    """The bound, which is the mean of V / (n - offset) with true values."""
+    """Variance bound: the mean of V / (n - offset) with true values."""
     mse_over_uniform: float | None
     """The exact mean squared error."""
     bias_share: float | None
@@ -41,16 +41,16 @@ class SimulationReport(msgspec.Struct, frozen=True, kw_only=True):
     """Share of the oracle's decrease of the bound that the policy reached. None if uniform numbers are the best."""
     oracle_over_uniform: float | None
     tokens_per_prompt: float | None
-    """Tokens generated per prompt and step, whatever became of them."""
+    """Tokens generated per prompt and step, of any disposition."""
     rollouts_per_prompt: float | None
     """Rollouts trained on per prompt and step."""
     predicted_over_uniform: float | None
     """The bound with the allocator's own estimates instead of the true values."""
     shadow_gain: float | None
-    """The allocator's own measurement (`gain.py`), which compares shadow-uniform visits with the others. Above 1, the
+    """The allocator's own measurement (`gain.py`), which compares shadow-uniform groups with the others. Above 1, the
     policy saves tokens."""
     resolved: dict[str, float | None]
-    """Share of visits with an accepted rollout, by true acceptance rate."""
+    """Share of groups with a success, by true acceptance rate."""
     standard_errors: dict[str, float | None]
     """Standard errors of all figures above, with those of `resolved` by range. None for a single seed."""
 
@@ -100,7 +100,7 @@ def _standard_error(values: Floats) -> float | None:
 
 
 def show(reports: Sequence[SimulationReport]) -> None:
-    """Print a table of the figures and a table of the resolved visits."""
+    """Print a table of the figures and a table of the groups with a success."""
     console = Console(highlight=False, markup=False, emoji=False)
     if not console.is_terminal:
         console.width = PIPE_WIDTH

@@ -48,7 +48,7 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
     is G^2 / p. It affects only the reported bound, not the simulation."""
     mean_tokens: float = 200.0
     prompt_tokens: float = 0.0
-    """Cost of a visit before its first rollout, in generated tokens."""
+    """Fixed cost of a group before its first rollout, in generated tokens."""
     cost_sd: float = 0.0
     """Log standard deviation of the mean response lengths of prompts."""
     length_sd: float = 0.5
@@ -86,7 +86,7 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
 class SimulatedRollout(NamedTuple):
     correct: bool
     accepted: bool
-    """The verdict."""
+    """Whether the verifier accepts the response."""
     tokens: int
     energy: float
     fault: Literal["failed", "expired", "unscorable"] | None
@@ -128,7 +128,7 @@ class World:
         """Acceptance rates [P] by policy version. Without drift there is only one entry."""
         self._rates = [p.tolist()]
         self.energy = np.exp(2 * settings.energy_sd * prompts.standard_normal(count))
-        """G^2 of each prompt."""
+        """Squared gradient norm G^2 of each prompt."""
         self._length = settings.mean_tokens * _mean_one(settings.cost_sd * prompts.standard_normal(count))
         self._flaky = prompts.random(count) < settings.flaky
         self._energies, self._lengths, self._coins = (a.tolist() for a in (self.energy, self._length, self._flaky))

@@ -154,7 +154,7 @@ def _check(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _encoder(config: Config) -> PromptEncoder | None:
-    """Return what makes token ids of prompts, or None if the model's tokenizer is not on this machine."""
+    """Return the prompt encoder, or None if the model's tokenizer is not on this machine."""
     from gvm_stream.config.rules import check_template
     from gvm_stream.data.encode import PromptEncoder
     from gvm_stream.data.prepare import load_tokenizer, without_torch

@@ -1,4 +1,4 @@
-"""AdamW with state that is there from the beginning."""
+"""AdamW with its state allocated at creation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes what a configuration names: optimisers, an average of the weights, a filter of the gradient."""
+"""Creates the configured optimisers, weight average and gradient filter."""
 
 from __future__ import annotations
 

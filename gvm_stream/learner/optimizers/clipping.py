@@ -1,4 +1,4 @@
-"""Clipping of the gradient's norm."""
+"""Gradient norm clipping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a step may leave out of its gradient."""
+"""Base class of filters that leave parts of an optimiser step out of its gradient."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from gvm_stream.learner.variance import GradientNoise
 
 
 class GradientFilter:
-    """Is told of each part of a step when it has been added to the gradient. This one leaves nothing out."""
+    """Gradient filter, called after each part of a step has been accumulated. This base class leaves nothing out."""
 
     def __init__(self, noise: GradientNoise | None) -> None:
         """`noise` measures all parts, also those that are left out."""

@@ -12,9 +12,10 @@ from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
 
 MEMORY = 0.9
-"""Weight of the earlier measurements of the gradient's signal when there is a new one."""
+"""Decay of the moving average of the gradient's measured signal."""
 MIN_SCALE = 0.1
-"""Smallest factor that follows from these measurements, which have much noise and may even be negative."""
+"""Smallest learning-rate factor that follows from these measurements, which have much noise and may even be
+negative."""
 
 
 class LearningRates:
@@ -37,12 +38,13 @@ class LearningRates:
         check_learner(config.learner)
 
     def move_to(self, batches: float, of: int = 0) -> None:
-        """Set the position in the schedule: after so many batches `of` all (0: `run.steps`), skipped ones included."""
+        """Set the position in the schedule: the number of batches done, `of` a total (0: `run.steps`), skipped ones
+        included."""
         mini_batches = self._learner.mini_batches
         self._position, self._steps = batches * mini_batches, (of or self._planned) * mini_batches
 
     def scale(self, step: int, metrics: StepMetrics) -> float:
-        """Return the factor at optimiser step `step`, whose mini-batch has these metrics."""
+        """Return the learning-rate factor at optimiser step `step`, whose mini-batch has these metrics."""
         scale = rate_scale(self._learner, step, self._steps, self._position)
         if self._learner.ess_scaling:
             scale *= min(1.0, metrics.effective_rollouts / self._learner.ess_scaling) ** 0.5

@@ -31,7 +31,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """Token ids of the prompt, int32 [P]."""
     max_tokens: int
     temperature: float
-    """0: greedy, always the likeliest token."""
+    """Sampling temperature; 0 is greedy."""
     judged: VerifyItem = VerifyItem(answer="", response="")
     """What the verifier needs beside the response; in an environment, `columns` has the task. Engines ignore it."""
     stop_token_ids: tuple[int, ...] = ()
@@ -39,10 +39,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     kind: SampleKind = SampleKind.TRAINING
     attempt: int = 0
     submitted_at: float = 0.0
-    """These three are the producer's own notes. Engines ignore them."""
+    """Time of submission. Engines ignore it, like `kind` and `attempt`."""
     top_p: float = 1.0
-    """Sample only from the likeliest tokens with this total probability. Only evaluations do; their log-probs are not
-    used."""
+    """Probability mass of nucleus sampling. Only evaluations set it; their log-probs are not used."""
     keep_prompt: bool = False
     """True if further requests with this prompt may follow after it has ended, so that it should stay cached."""
 
@@ -64,7 +63,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict | None = None
     """Verdict of the environment; None if the response has yet to be judged."""
     extra_cost: float = 0.0
-    """What its environment has cost, in tokens."""
+    """Cost of its environment, in tokens."""
     answers: tuple[float | None, ...] = ()
     """Rewards of its extra requests; None for those without a verdict."""
     extra_tokens: int = 0
@@ -85,11 +84,11 @@ class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
     running: int
     """Number of requests in generation."""
     waiting: int
-    """Number of requests in the engine's queue, including those that it has put back for lack of memory."""
+    """Number of requests in the engine's queue, including those that it has preempted for lack of memory."""
     cache_used: float
     """Share of the key-value cache in use, from 0 to 1."""
     preemptions: int
-    """How often running requests were put back for lack of key-value memory since the engine was created."""
+    """Number of preemptions for lack of key-value memory since the engine was created."""
 
 
 class Engine(Protocol):

@@ -30,7 +30,7 @@ CALL_SETUP = (
     "".join(f"from {module} import *\n" for module in _GIVEN.split())
     + f"import json, sys, {', '.join(_GIVEN.split())}\nsys.setrecursionlimit(50_000)\n"
 )
-"""What the sites from which tasks with calls come let a function use without importing it."""
+"""Imports that the sites which publish call-based tasks provide to every solution."""
 HOLLOW = """\
 class _Hollow:
     __call__ = __getattr__ = __add__ = __sub__ = __mul__ = __abs__ = lambda *_, **__: _Hollow()

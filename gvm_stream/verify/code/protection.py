@@ -25,7 +25,7 @@ class Protection(NamedTuple):
     isolated: bool
     """Whether programs get namespaces."""
     lacks: str = ""
-    """What is weaker than it should be, and why."""
+    """Protections that are weaker than they should be, and why."""
     refusal: str = ""
     """Why no program can be run at all."""
 

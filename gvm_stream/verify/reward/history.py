@@ -1,4 +1,5 @@
-"""What a run remembers of its rewards: the means of their parts, and whether they are used as the user may expect."""
+"""What a run remembers of its rewards: the means of their components, and whether they are used as the user may
+expect."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ class PartMeans(msgspec.Struct):
 
 class RewardHistory(msgspec.Struct):
     parts: dict[int, PartMeans] = {}
-    """For each batch that is not committed."""
+    """Means of the reward components, for each uncommitted batch."""
     guessed: bool = False
     unstated: bool = False
     """True if some outcomes came from a version that took every reward from 0.5 on for a success."""

@@ -52,7 +52,7 @@ def _does_not_apply(name: str, verdict: VerdictScored) -> bool:
 
 
 def _deciding(settings: VerifierSection, parts: list[str]) -> list[str]:
-    """Return the parts that may mean success, or none if the whole reward does."""
+    """Return the reward components that may mean success, or none if the whole reward does."""
     summands = [*settings.weights, *functions_of(settings)]
     if settings.success:
         is_whole = settings.success not in parts and settings.success in (*summands, settings.kind)

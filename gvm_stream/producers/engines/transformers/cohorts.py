@@ -13,7 +13,7 @@ from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.slots import cache_argument
 
 FILL_TOKENS = 8192
-"""Maximum number of tokens, including padding, in one pass over prompts."""
+"""Maximum number of tokens, including padding, in one prefill pass."""
 
 
 @dataclass
@@ -26,8 +26,8 @@ class _Cohort:
 
 
 class CohortRunner:
-    """Has the methods of `SlotRunner`. Rows can leave a cache of transformers but not join it, so every step takes a
-    pass for each cohort."""
+    """Runner with the interface of `SlotRunner`. Rows can leave a cache of transformers but not join it, so every step
+    takes a pass for each cohort."""
 
     patience, shares = 4, False
 

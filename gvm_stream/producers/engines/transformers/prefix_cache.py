@@ -19,7 +19,7 @@ from gvm_stream.models.prefix_tree import Int64, PrefixTree
 from gvm_stream.producers.engines.base import Int32
 
 MIN_SHARED = 16
-"""Number of tokens from which a prefix is worth the second part of attention."""
+"""Minimum length in tokens at which sharing a prefix is worth a second attention call."""
 MAX_PREFIXES = 128
 _NOWHERE = np.iinfo(np.int64).max
 _NONE = np.zeros(0, np.int64)
@@ -31,7 +31,7 @@ class Cached:
 
     tokens: Int32
     shared: Int64
-    """Addresses of those that are held once. The others follow each other from the beginning of the request's slot."""
+    """Addresses of the shared tokens. The others follow each other from the beginning of the request's slot."""
     finite: bool = True
 
 

@@ -12,14 +12,14 @@ from gvm_stream.producers.engines.transformers.slot_cache import SlotCache
 
 
 class SharedAttention(NamedTuple):
-    """For `sharing.hook_attention`. The shared keys are read once for all requests (as in Hydragen, arXiv 2402.05099),
-    and no keys are repeated for the heads of a group."""
+    """Decode attention for `sharing.hook_attention`. The shared keys are read once for all requests (as in Hydragen,
+    arXiv 2402.05099), and no keys are repeated for the heads of a group."""
 
     cache: SlotCache
     addresses: Tensor
-    """Of the S shared tokens."""
+    """Cache addresses of the S shared tokens."""
     mask: Tensor
-    """Additive, for the shared tokens and then the W columns of the slots, float32 [n, 1, 1, S + W]."""
+    """Additive attention mask for the shared tokens and then the W columns of the slots, float32 [n, 1, 1, S + W]."""
 
     def __call__(
         self,

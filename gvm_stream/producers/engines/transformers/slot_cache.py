@@ -34,9 +34,9 @@ class SlotCache(Cache):
         self._updates = 0
         """Number of calls of `update` in the running pass."""
         self._needed: int | None = None
-        """Their number in a whole pass, which the first pass shows."""
+        """Number of calls of `update` in a whole pass, as counted in the first pass."""
         self.layer = 0
-        """The one that was updated last."""
+        """The layer that was updated last."""
 
     def expect_prefill(self, targets: Tensor, past: Tensor) -> None:
         """Prepare for a pass over one sequence of tokens with the addresses `targets`, which attend to those at `past`

@@ -27,7 +27,7 @@ from gvm_stream.producers.engines.transformers.shared_attention import SharedAtt
 from gvm_stream.producers.engines.transformers.slot_cache import Filled, SlotCache
 
 PREFILL_TOKENS, GPU_PREFILL_TOKENS = 256, 2048
-"""Maximum number of tokens in one pass over prompts. Each computes scores with all others, which the mask discards."""
+"""Maximum number of tokens in one prefill pass. Each computes scores with all others, which the mask discards."""
 
 
 def attends_to_all(model: PreTrainedModel, max_length: int) -> bool:
@@ -52,11 +52,11 @@ class SlotRunner:
     patience = 1
     """Factor on how long free rows wait for others, with which they are filled together."""
     _shared: Tensor
-    """Addresses of the S tokens that the n running rows hold once."""
+    """Cache addresses of the S tokens that the n running rows share."""
     _has_shared: Tensor
-    """Which row has which of them, bool [n, S]."""
+    """Mask of the shared tokens of each row, bool [n, S]."""
     _shared_lengths: Tensor
-    """How many of them each row has, [n, 1]."""
+    """Number of shared tokens of each row, [n, 1]."""
 
     @torch.inference_mode()
     def __init__(self, model: PreTrainedModel, rows: RowTable) -> None:
@@ -76,8 +76,7 @@ class SlotRunner:
         self._forward(model.base_model, first[None], first[None], first.new_zeros((1, 1, 1, 1), dtype=self._dtype))
 
     def admit(self, rows: range) -> int:
-        """Compute the keys and values of all tokens of new rows except the last one. Return how many were not
-        cached."""
+        """Prefill all tokens of new rows except the last one. Return how many were not cached."""
         new = {row: tokens[:-1] for row, (tokens, _) in zip(rows, self._rows.read(rows), strict=True)}
         prefill = self._prefixes.place(new)
         if not self._fill(prefill):  # a value that is not finite has spread to all rows of its pass

@@ -57,7 +57,7 @@ class Sampled:
     scheduled: VllmRequest | None = None
     """The request object in vLLM's scheduler."""
     put_back: int = 0
-    """How often a weight update, and not a lack of memory, has put the request back into vLLM's queue."""
+    """Number of times that a weight update, and not a lack of memory, has preempted the request."""
 
     @property
     def preemptions(self) -> int:

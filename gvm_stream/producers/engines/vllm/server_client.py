@@ -21,7 +21,8 @@ from gvm_stream.wire.weight_messages import CallName
 ANSWER_S = 30.0
 """Longest wait in seconds for the answer to a quick request. A server that takes longer counts as dead."""
 WORK_S = 600.0
-"""The same for a slow request, such as loading large weights, or a score that waits for running requests."""
+"""Longest wait in seconds for a slow request, such as loading large weights, or a score that waits for running
+requests."""
 STREAM_INTERVAL = 8
 """Number of tokens between two messages of a generation."""
 API_KEY = "VLLM_API_KEY"

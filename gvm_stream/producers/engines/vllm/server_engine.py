@@ -73,7 +73,7 @@ class Replica:
     silent: bool = False
     """True while the server does not answer."""
     tried_at: float = -math.inf
-    """When it could not be taken back."""
+    """Time of the last failed attempt to take the server back."""
     pull: Callable[[int], None] | None = None
     """Loads the weights of a version by NCCL; None if weights come from files."""
 
@@ -277,7 +277,7 @@ class VllmServerEngine(QueuedEngine):
         }
 
     def score(self, tokens: Int32) -> Float32:
-        """There is no row for a server that is left out."""
+        """Return the servers' log-probs of the tokens. There is no row for a server that is left out."""
         rows = [np.empty((0, len(tokens) - 1), np.float32)]
         for replica in self._well:
             try:
