@@ -319,7 +319,7 @@ class Broker:
     def _checkpointed(self, peer: Peer, message: m.Checkpointed) -> None:
         committed = self.dispatcher.state.allocator.committed_steps
         if not message.steps or not all(0 <= step <= committed for step in message.steps):
-            self.refuse(f"{peer.label} has checkpoints after batches {list(message.steps)}, {committed} are settled")
+            self.refuse(f"{peer.label} has checkpoints after batches {list(message.steps)}, {committed} are committed")
             return
         self.checkpoints = message.steps
         self.dispatcher.cover(message.steps)
@@ -394,7 +394,7 @@ class Broker:
                 rollout_id for rollout_id, lease in peer.leases.items() if (rollout_id, lease.attempt) in over
             )
             if rollout_ids:
-                self._send(peer.identity, m.Cancel(works=rollout_ids, reason="its visit has ended"))
+                self._send(peer.identity, m.Cancel(works=rollout_ids, reason="its group has closed"))
 
     def stop(self, reason: str, now: float) -> None:
         """End the run early but in order, with a checkpoint, the report and goodbyes."""

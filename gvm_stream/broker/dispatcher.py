@@ -187,7 +187,7 @@ class Dispatcher:
             if outcome.tokens > max_tokens:
                 problem = f"{outcome.tokens} tokens, sampling.max_tokens is {max_tokens}"
             if problem:
-                problems.append(f"work {rollout_id} of {peer.label}: {problem}")
+                problems.append(f"rollout {rollout_id} of {peer.label}: {problem}")
                 outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, max_tokens)))
             elif payload is not None:
                 digest = xxhash.xxh3_64_intdigest(payload.tokens)
@@ -225,7 +225,7 @@ class Dispatcher:
         self._note(entry)
         self._take_effect(effects)
         for lease in leases:
-            log.debug("work %d expired: %s", lease.rollout_id, why)
+            log.debug("rollout %d expired: %s", lease.rollout_id, why)
             peer.lose(lease)
 
     def release(self, peer: Peer, why: str, seconds: float) -> None:
@@ -296,7 +296,7 @@ class Dispatcher:
         grad_sq_norms = {}
         for rollout_id, grad_sq_norm in done.energies.items():
             if problem := grad_sq_norm_problem(grad_sq_norm):
-                log.warning("the learner's energy of work %d is not used: %s", rollout_id, problem)
+                log.warning("the learner's squared gradient norm of rollout %d is not used: %s", rollout_id, problem)
                 self._metrics.count("gvm_messages_refused")
             else:
                 grad_sq_norms[rollout_id] = grad_sq_norm
@@ -307,7 +307,7 @@ class Dispatcher:
         self._note(entry)
         self._skipped = 0 if done.trained else self._skipped + 1
         assert batch is not None
-        assert groups is not None, "a batch that is settled was complete"
+        assert groups is not None, "a batch that is committed was complete"
         self._changes.committed.append((done.step, _encode(batch)))
         if costs := self.costs.committed(done.stats, self._trained_tokens(groups, done), seconds):
             self._apply(CostsMeasured(costs))

@@ -177,7 +177,7 @@ class Evaluation:
             self._account.extend(Disposition.FAILED, tokens)
             return reception, None
         current = self.current
-        assert current is not None, "work of a round is issued and settled while the round is current"
+        assert current is not None, "rollouts of a round are issued and ended while the round is current"
         match outcome:
             case Scored(reward=reward):
                 current.add(item.prompt, reward, success=outcome.accepted)

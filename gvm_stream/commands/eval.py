@@ -114,7 +114,7 @@ def _evaluate(config: Config, run: Config, checkpoint: Path | None, *, as_json: 
         ends = " or ".join(repr(tokenizer.decode([token])) for token in end_tokens) or "not known"
         key = "eval" if config.eval.max_tokens else "sampling"
         sys.stderr.write(
-            f"warning: {truncated} of {len(completions)} responses were cut off at {key}.max_tokens = "
+            f"warning: {truncated} of {len(completions)} responses were truncated at {key}.max_tokens = "
             f"{config.eval_sampling.max_tokens}; these are too few, or the model does not write its end token "
             f"({ends}){lost_rewards(config.verifier.overlong.mode)}\n"
         )

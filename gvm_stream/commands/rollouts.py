@@ -48,14 +48,14 @@ class ShownRollout(NamedTuple):
 
     @property
     def length(self) -> str:
-        return f"{self.tokens:,} tokens" + (", cut off" if self.cut else "")
+        return f"{self.tokens:,} tokens" + (", truncated" if self.cut else "")
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream rollouts`."""
     parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still go on")
     parser.add_argument("--worst", action="store_true", help="those with the lowest reward first, not the newest")
-    parser.add_argument("--cut", action="store_true", help="only those that were cut off at the length cap")
+    parser.add_argument("--cut", action="store_true", help="only those that were truncated at max_tokens")
     parser.add_argument("--prompt", metavar="ID", help="only those of one prompt, such as train-17")
     parser.add_argument("--number", type=int, default=SHOWN, metavar="N", help=f"how many (default: {SHOWN})")
     parser.add_argument("--json", action="store_true", help="print one JSON object a line")

@@ -116,7 +116,7 @@ def without_verdict(reasons: dict[str, int]) -> str:
 def responses(tokens: float, cut_share: float) -> str:
     """Return the mean length of the responses of a batch, and the share that was truncated at `max_tokens`. A length of
     0 is not known."""
-    return f"{tokens:,.0f} tokens, {cut_share:.0%} cut off" if tokens else UNKNOWN
+    return f"{tokens:,.0f} tokens, {cut_share:.0%} truncated" if tokens else UNKNOWN
 
 
 def sparkline(values: Sequence[float], width: int) -> str:

@@ -104,7 +104,7 @@ def _unpacked(column: str, packed: str) -> str:
         unpacker = zlib.decompressobj()
         content = unpacker.decompress(base64.b64decode(packed), MAX_UNPACKED_MIB << 20)
         if not unpacker.eof:
-            raise ValueError(f"it is cut off, or larger than {MAX_UNPACKED_MIB} MiB")
+            raise ValueError(f"it is truncated, or larger than {MAX_UNPACKED_MIB} MiB")
         steps = islice(pickletools.genops(content), 8)
         match [(op.name, value) for op, value, _ in steps if not re.search("PROTO|FRAME|MEMOIZE|PUT", op.name)]:
             case [(name, str(text)), ("STOP", _)] if "UNICODE" in name:

@@ -22,7 +22,7 @@ after it; its log says which. A learner on several GPUs is one process here: ran
 - A counter is exposed with `_total`. A histogram has `_bucket`, `_sum` and `_count`; what is not a finite number never
   enters a sum.
 - Counters start at 0 with a process, unless they continue what a resumed run has counted. Use `rate` and `increase`.
-- Averages are over everything that their sentence names: response lengths over all scored responses, cut-off ones
+- Averages are over everything that their sentence names: response lengths over all scored responses, truncated ones
   included; the mean reward over scored rollouts, with what is not scored counted in `gvm_rollouts_total`.
 
 `ops/grafana/` has dashboards for them, `ops/prometheus/alerts.yml` alerts, and [runbook.md](runbook.md) says what to do

@@ -243,7 +243,7 @@ TABLE: tuple[Spec, ...] = (
         "allocator",
         "gauge",
         "gvm_gradient_variance_predicted",
-        "Variance of the mean gradient of the newest settled batch, predicted from its squared gradient norms and "
+        "Variance of the mean gradient of the newest committed batch, predicted from its squared gradient norms and "
         "in their unit.",
         start=UNKNOWN,
     ),
@@ -274,7 +274,7 @@ TABLE: tuple[Spec, ...] = (
         "allocator",
         "counter",
         "gvm_visits",
-        "Groups of settled batches, by the prior mean of the prompt's acceptance rate (from earlier groups only). "
+        "Groups of committed batches, by the prior mean of the prompt's acceptance rate (from earlier groups only). "
         "Shadow-uniform groups are left out.",
         "acceptance",
         ACCEPTANCE,

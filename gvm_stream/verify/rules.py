@@ -26,7 +26,7 @@ from gvm_stream.verify.reward.success import rescored, with_success
 from gvm_stream.verify.reward.sums import weighted_sum
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem, failed
 
-CUT_OFF = VerdictScored(0.0, rule="cut off at the length cap")
+CUT_OFF = VerdictScored(0.0, rule="truncated at max_tokens")
 
 
 def judge(settings: VerifierSection, item: VerifyItem) -> Verdict:

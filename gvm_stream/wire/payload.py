@@ -95,7 +95,7 @@ def fill(batch: Batch, frames: Sequence[bytes]) -> Batch:
         try:
             p = unpack(next(rest))
         except msgspec.MsgspecError as error:
-            raise WireError(f"the payload of work {rollout.rollout_id} cannot be read: {error}") from error
+            raise WireError(f"the payload of rollout {rollout.rollout_id} cannot be read: {error}") from error
         return replace(
             rollout,
             tokens=bytes(p.tokens),

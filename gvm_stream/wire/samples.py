@@ -39,7 +39,7 @@ def decode_group(group: TrainGroup) -> SampleGroup:
 
 def _decode(rollout: TrainRollout, group_id: int, index: int, prompt_ids: Int32) -> Sample:
     if problem := _problem(rollout):
-        raise TrainingError(f"group {group_id}, work {rollout.rollout_id}: {problem}")
+        raise TrainingError(f"group {group_id}, rollout {rollout.rollout_id}: {problem}")
     response_ids = np.frombuffer(rollout.tokens, "<i4")
     loss_mask, versions = np.zeros(response_ids.size, np.bool_), np.zeros(response_ids.size, np.int32)
     for version, start, stop in sampled_spans(rollout.spans):

@@ -265,7 +265,7 @@ def test_a_malformed_rollout_counts_as_failed_and_is_tried_again(
     order, *_ = d.training(peer)
     d.commit()
     (said,) = d.tell(peer, spoil(rollout_of(order)))
-    assert said.startswith("work 1 of producer p0: ")
+    assert said.startswith("rollout 1 of producer p0: ")
     assert problem in said
     assert d.state.allocator.account.rollouts[Disposition.FAILED] == 1
     assert d.commit().rollouts == {}

@@ -177,7 +177,7 @@ def test_a_rollout_is_shown_with_its_prompt_answer_response_and_verdict(run, cap
     ids = AutoTokenizer.from_pretrained(MODEL)("1+1=2\n####2")["input_ids"]
     keep(run, (sample(tokens=np.array(ids, "<i4").tobytes(), length=len(ids), truncated=True),))
     assert shown(run, capsys).splitlines() == [
-        f"batch 0, train-1: reward 1, {len(ids)} tokens, cut off",
+        f"batch 0, train-1: reward 1, {len(ids)} tokens, truncated",
         "  prompt    1+1=",
         "  answer    2",
         "  response  1+1=2",

@@ -22,7 +22,7 @@ def test_nearly_only_cut_responses_are_a_warning(
     keys = ["eval.prompts=8", "eval.samples=1", f"sampling.max_tokens={max_tokens}"]
     evaluate(load_config(EXAMPLE, keys), None, as_json=True)
     warning = capsys.readouterr().err
-    assert ("8 of 8 responses were cut off at sampling.max_tokens = 3" in warning) == warned
+    assert ("8 of 8 responses were truncated at sampling.max_tokens = 3" in warning) == warned
     assert ("its end token ('<|end|>')" in warning) == warned
 
 

@@ -48,7 +48,7 @@ def test_lengths_are_in_the_line_and_a_likely_fault_is_said_once(capsys: pytest.
             progress.show(status(seconds=seconds, last_step=MEASURED, diagnosis="all is cut off"))
     _, fault, line = capsys.readouterr().out.splitlines()
     assert fault == "likely wrong: all is cut off"
-    assert line.split("  ")[-3:] == ["61 tokens, 12% cut off", "9 of 32 unsolved", "held-out 0.465"]
+    assert line.split("  ")[-3:] == ["61 tokens, 12% truncated", "9 of 32 unsolved", "held-out 0.465"]
 
 
 def test_a_run_in_which_nothing_has_happened_has_a_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -88,7 +88,7 @@ def test_the_summary_has_lengths_and_what_is_likely_wrong(capsys: pytest.Capture
     record.diagnose(80)
     plain().summary(report(record), Path("runs/a"))
     text = " ".join(capsys.readouterr().out.split())
-    assert "40 tokens, 95% cut off at first; 44 tokens, 95% cut off at last" in text
+    assert "40 tokens, 95% truncated at first; 44 tokens, 95% truncated at last" in text
     assert "raise sampling.max_tokens = 80" in text
 
 

@@ -304,7 +304,7 @@ def test_all_that_was_asked_for_is_on_the_page() -> None:
         "Did it learn?", "Does allocation help?", "What held it up?", "Was it sound?", "Did entropy collapse?",
         "Where the tokens went", "Held-out accuracy by tokens", "Held-out accuracy by updates", "Held-out pass@k",
         "Entropy", "Loss", "Gradient norm", "Effective sample size",
-        "Mismatch", "Lag", "Gradient variance", "Noise scale", "Rollouts of a visit by difficulty", "Implied objective",
+        "Mismatch", "Lag", "Gradient variance", "Noise scale", "Group size by difficulty", "Implied objective",
         "Faults on the way", "attempts whose process died or got stuck", "keys are not as by default",
     ):  # fmt: skip
         assert words in page
@@ -351,7 +351,7 @@ def test_samples_of_the_evaluations_are_on_the_page(tmp_path: Path) -> None:
     assert re.findall("<summary>(.*(?:training|batches))</summary>", page) == ["Before training", "After 2 batches"]
     assert "<td>&lt;b&gt;1+1=&lt;/b&gt;\nthen?</td><td>2</td><td>1+1=2\n" in page
     assert "\n... 2,000 characters ...\n" in page
-    assert f"<td>reward 0, {len(ids):,} tokens, cut off</td>" in page
+    assert f"<td>reward 0, {len(ids):,} tokens, truncated</td>" in page
 
 
 def test_why_there_are_no_samples_is_said(tmp_path: Path) -> None:
@@ -380,7 +380,7 @@ def test_only_the_loss_has_a_negative_axis() -> None:
     steps = [step_row(i, noise=noise if i else NOISE, response_tokens=9.0, cut_share=0.0) for i in range(3)]
     page = render(report(Record(steps=steps, evaluations=[eval_row(0, 0.0), eval_row(3, 0.01)])), "a run")
     drawn = re.findall('<svg [^>]*aria-label="(.*?)"(.*?)</svg>', page)
-    assert {"Gradient variance", "Cut off", "Held-out accuracy by tokens"} <= dict(drawn).keys()
+    assert {"Gradient variance", "Truncated", "Held-out accuracy by tokens"} <= dict(drawn).keys()
     assert [title for title, svg in drawn if re.search('class="tick[^>]*>-', svg)] == ["Loss"]
 
 

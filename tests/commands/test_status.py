@@ -182,7 +182,7 @@ def test_tokens_show_where_they_went_largest_first() -> None:
 def test_lengths_and_a_likely_fault_are_shown() -> None:
     last = msgspec.structs.replace(STATS, response_tokens=61.2, cut_share=0.125, unsolved_groups=9)
     text = printed(status(last_step=last, diagnosis="all is cut off"))
-    assert "61 tokens, 12% cut off; 9 of 32 prompts without success" in text
+    assert "61 tokens, 12% truncated; 9 of 32 prompts without success" in text
     assert "all is cut off" in text
 
 

@@ -95,7 +95,7 @@ def test_long_names_are_cut_and_large_numbers_are_not(size: tuple[int, int]) -> 
     shown = ["training, 10 d 10 h", "tokens/s", "1.23 M, 1,234 rollouts/s", "noise/signal", "12345 (-12)", "10,240"]
     shown += ["1 h 06 min", "999,999", "12,345 expired, 123 reported twice, 1,234 refused"]
     if size[0] == 120:
-        shown += ["12,261 tokens, 12% cut off", "grad norm 0.000123", "0.996 GiB, 1,234 turns not on disk yet"]
+        shown += ["12,261 tokens, 12% truncated", "grad norm 0.000123", "0.996 GiB, 1,234 turns not on disk yet"]
     assert [words for words in shown if words not in "\n".join(lines)] == []
 
 
@@ -165,7 +165,7 @@ def test_lengths_and_a_likely_fault_are_drawn() -> None:
     last = msgspec.structs.replace(STATS, response_tokens=61.2, cut_share=0.125, unsolved_groups=9)
     lines = drawn(view_of(status(last_step=last, diagnosis="all is cut off")))
     assert lines[2].rstrip() == "all is cut off"
-    assert "61 tokens, 12% cut off" in "".join(lines)
+    assert "61 tokens, 12% truncated" in "".join(lines)
     assert "9 of 32 groups" in "".join(lines)
 
 

@@ -240,7 +240,7 @@ def broken(
     ],
 )
 def test_a_rollout_that_breaks_the_protocol_is_named(bad: TrainRollout, complaint: str) -> None:
-    with pytest.raises(TrainingError, match=f"group 5, work 8.*{complaint}"):
+    with pytest.raises(TrainingError, match=f"group 5, rollout 8.*{complaint}"):
         planned([group(5, rollout(1, 1.0), bad)], RLOO, 1)
 
 

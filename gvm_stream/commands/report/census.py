@@ -54,5 +54,5 @@ def _calibration(rows: list[dict[str, float]]) -> Chart:
     series = [Series("observed", [row["observed"] for row in rows], errors), Series("expected", expected)]
     note = "Share of accepted rollouts. Above the diagonal, the policy learns faster than the estimates follow."
     return line_chart(
-        "Calibration", "acceptance rate expected before the visit", expected, series, note=note, shares=True
+        "Calibration", "acceptance rate expected before sampling", expected, series, note=note, shares=True
     )

@@ -133,7 +133,7 @@ def _curves(report: RunReport) -> list[Chart]:
         *_reward_parts(batch, steps),
         _entropy(batch, steps),
         _responses(batch, steps, "Response length", "tokens", "response_tokens", "Mean over the batch."),
-        _responses(batch, steps, "Cut off", "share", "cut_share", "Responses cut off at the length cap."),
+        _responses(batch, steps, "Truncated", "share", "cut_share", "Responses truncated at max_tokens."),
         _responses(
             batch, steps, "Prompts without success", "prompts", "unsolved_groups", "No response was accepted."
         ),
@@ -280,12 +280,12 @@ def _difficulty(report: RunReport) -> Chart:
         return ChartBin(row["low"], row["high"], mean, cells)
 
     return charts.bar_chart(
-        "Rollouts of a visit by difficulty",
-        "acceptance rate expected before the visit",
-        "rollouts a visit",
+        "Group size by difficulty",
+        "acceptance rate expected before sampling",
+        "rollouts per group",
         [bin_of(row) for row in report["allocation"].get("by_acceptance", [])],
-        ["visits", "rollouts a visit", "tokens a visit", "accepted"],
-        "A visit is one group of a prompt. Uniform control groups are left out.",
+        ["groups", "rollouts per group", "tokens per group", "accepted"],
+        "Uniform control groups are left out.",
     )
 
 

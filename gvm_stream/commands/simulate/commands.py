@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from gvm_stream.commands.simulate.world import WorldSettings
 
 DESCRIPTION = """Run allocation policies in a made-up world with known truth and compare them with the uniform policy at
-equal tokens, first visits and pilots included. variance: the bound mean V / n (raft; V / (n - 1) for rloo) with true
+equal tokens, first groups and pilots included. variance: the bound mean V / n (raft; V / (n - 1) for rloo) with true
 values, V = G^2 / (p + damping/p) (raft) or p (1-p) G^2 (rloo), n = 0 taken as 1; mse: the exact error of the gradients
 made with the coefficients that the library gave out. Both are multiplied with tokens over uniform's, except for the
 squared bias, which averaging more steps does not reduce. With --batch, steps have only some of the prompts: the error
@@ -50,11 +50,11 @@ WORLD = (
     ("coefficient", str, "rloo", "NAME", "gradient estimator: rloo, reinforce (both of p) or raft (of log p)"),
     ("acceptance", _pair, "0.5,0.8", "A,B", "Beta distribution of acceptance rates"),
     ("energy-sd", float, "0.6", "S", "log-sd of gradient norms between prompts"),
-    ("energy-noise", float, "0.5", "S", "log-sd of the energies seen"),
-    ("signal", float, "0.3", "X", "share of the energy that is signal"),
+    ("energy-noise", float, "0.5", "S", "log-sd of the measured squared gradient norms"),
+    ("signal", float, "0.3", "X", "share of the squared gradient norm that is signal"),
     ("damping", float, "0.001", "X", "alpha of raft's V = G^2 / (p + alpha/p), which the bound is of"),
     ("mean-tokens", float, "200", "N", "mean length of responses"),
-    ("prompt-tokens", float, "0", "N", "what a visit costs before its first rollout, in generated tokens"),
+    ("prompt-tokens", float, "0", "N", "what a group costs before its first rollout, in generated tokens"),
     ("cost-sd", float, "0", "S", "log-sd of mean lengths between prompts; above 0 the budget is in tokens"),
     ("length-sd", float, "0.5", "S", "log-sd of lengths within a prompt"),
     ("length-bias", float, "0", "X", "correct responses are shorter by exp(-X)"),

@@ -78,7 +78,7 @@ def _settings(name: str, configure: Configure) -> Settings:
     settings = of(int(wanted or GROUP))
     does = settings.capabilities
     if does.changes_plan:
-        raise ConfigError(f"policy {name} changes its plan during a visit; --records takes planned designs only")
+        raise ConfigError(f"policy {name} changes its plan within a group; --records takes planned designs only")
     return of(1) if not wanted and (does.picks_prompts or does.draws_prompts or does.is_control) else settings
 
 
@@ -109,7 +109,7 @@ def _show(records: Records, rows: list[dict[str, Any]], carried: list[dict[str, 
     table.add_row("prompts a seed", *(f"{size:,}" for size in rows[0]["prompts"].values()), style="dim")
     console.print(table)
     if carried:
-        console.print("\nR^2 of estimates from a prompt's first visit, so many steps later:")
+        console.print("\nR^2 of estimates from a prompt's first group, so many steps later:")
         table = Table(*(name.replace("_", " ") for name in carried[0]), box=None)
         for steps, *scores in map(dict.values, carried):
             table.add_row(f"{steps:,}", *(f"{score:.2f}" for score in scores))

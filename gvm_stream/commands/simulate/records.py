@@ -119,7 +119,7 @@ def _convert(rows: Rows, kind: type[T], where: str) -> list[T]:
 def _of_model(records: list[_Record], model: str | None, where: str) -> Records:
     models = list(dict.fromkeys(visit.model for record in records for visit in record.visits))
     if not models:
-        raise DataError(f"{where} has no prompt with a visit")
+        raise DataError(f"{where} has no prompt with a recorded group")
     model = models[0] if model is None else model
     if model not in models:
         raise ConfigError(f"--model {model} is not in {where}; expected one of {', '.join(map(repr, models))}")

@@ -115,7 +115,7 @@ def show(reports: Sequence[SimulationReport]) -> None:
         "shadow_gain": "shadow gain",
     }
     figures = Table("policy", *columns.values(), title="over uniform at equal tokens; per prompt and step")
-    resolved = Table("policy", *BIN_NAMES, title="visits with an accepted rollout, by acceptance rate")
+    resolved = Table("policy", *BIN_NAMES, title="groups with an accepted rollout, by acceptance rate")
     for one in reports:
         figures.add_row(one.policy, *(_text(getattr(one, name), one.standard_errors[name]) for name in columns))
         resolved.add_row(one.policy, *(_text(share, one.standard_errors[name]) for name, share in one.resolved.items()))

@@ -56,7 +56,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
     verb.add_argument(
         "--columns", default="{}", type=_object, metavar="JSON", help="columns of the row that a reward function takes"
     )
-    verb.add_argument("--truncated", action="store_true", help="the response was cut off at the length cap")
+    verb.add_argument("--truncated", action="store_true", help="the response was truncated at max_tokens")
     verb.add_argument("--json", action="store_true", help="print one JSON object")
 
     verb = add("bench", _bench, "compare the verifier with the verdicts expected in a case file")

@@ -100,7 +100,7 @@ ALLOCATION = dashboard(
             VARIANCE,
             graph(
                 "Predicted gradient variance",
-                "Of the newest settled batch, from the energies and coefficients of its rollouts, in their unit.",
+                "Of the newest committed batch, from its rollouts' squared gradient norms and coefficients.",
                 "sci",
                 Curve("gvm_gradient_variance_predicted", "predicted"),
                 Curve("gvm_gradient_variance_target", "target"),
@@ -129,7 +129,7 @@ ALLOCATION = dashboard(
             ),
             graph(
                 "Tokens not spent",
-                "What the visits that were passed over would have taken.",
+                "What the skipped groups would have taken.",
                 TOKENS_PER_S,
                 rate("gvm_tokens_skipped_total", "{{state}}"),
                 stacked=True,
@@ -144,18 +144,18 @@ ALLOCATION = dashboard(
         "What it spends": [
             graph(
                 "Budget spent",
-                "What a visit takes over what the budget gives it. Empty for what the budget does not limit.",
+                "What a group takes over what the budget gives it. Empty for what the budget does not limit.",
                 SHARE,
                 Curve(spent("gvm_group_rollouts", "rollouts"), "rollouts"),
                 Curve(spent("gvm_group_tokens", "tokens"), "tokens"),
             ),
             histogram("Group size", "Rollouts of the groups that closed.", "none", "gvm_group_rollouts"),
-            graph("Why visits end", "A second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True),
+            graph("Why groups close", "A second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True),
         ],
         "On whom": [
             graph(
-                "Rollouts a visit, by difficulty",
-                "Difficulty is the mean acceptance rate of earlier visits.",
+                "Group size, by difficulty",
+                "Difficulty is the mean acceptance rate of earlier groups.",
                 "none",
                 Curve(
                     f"sum by (acceptance) (rate(gvm_visit_rollouts_total[{PER_S}]))"
@@ -190,7 +190,7 @@ ALLOCATION = dashboard(
                 Curve("gvm_prompts_quarantined", "quarantined"),
             ),
             quantiles(
-                "Response length", "Of all scored responses, cut-off ones included.", "none", "gvm_response_tokens"
+                "Response length", "Of all scored responses, truncated ones included.", "none", "gvm_response_tokens"
             ),
         ],
     },

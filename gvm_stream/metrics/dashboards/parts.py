@@ -113,10 +113,10 @@ LEARNER = dashboard(
                 Curve("gvm_kl", "KL"),
             ),
             graph(
-                "Cut off and unsolved",
-                "Of the last batch: responses cut off at the length cap, and groups without any accepted response.",
+                "Truncated and unsolved",
+                "Of the last batch: responses truncated at max_tokens, and groups without any accepted response.",
                 SHARE,
-                Curve("gvm_cut_share", "cut off"),
+                Curve("gvm_cut_share", "truncated"),
                 Curve("gvm_unsolved_share", "unsolved"),
             ),
             graph(
@@ -204,13 +204,17 @@ STREAM = dashboard(
             ),
             graph("Running", "Attempts issued and not ended.", "none", Curve("gvm_rollouts_running", "running")),
             graph(
-                "Rollouts by fate", "As for tokens.", "none", Curve("gvm_rollouts_by_fate", "{{fate}}"), stacked=True
+                "Rollouts by disposition",
+                "As for tokens.",
+                "none",
+                Curve("gvm_rollouts_by_fate", "{{fate}}"),
+                stacked=True,
             ),
             graph(
-                "Cut off a second",
-                "Scored responses at the length cap.",
+                "Truncated per second",
+                "Scored responses that reached max_tokens.",
                 "none",
-                Curve(f"sum(rate(gvm_rollouts_truncated_total[{PER_S}]))", "cut off"),
+                Curve(f"sum(rate(gvm_rollouts_truncated_total[{PER_S}]))", "truncated"),
             ),
             TOKENS_BY_FATE,
         ],

@@ -25,15 +25,15 @@ def spent(metric: str, limit: str) -> str:
 
 PROGRESS = Curve("time() - gvm_last_progress_timestamp_seconds", "{{role}} {{instance}}")
 TOKENS_BY_FATE = graph(
-    "Tokens by fate",
-    "Every generated token has one fate; the height is all that was generated. The trained ones are the aim.",
+    "Tokens by disposition",
+    "Every generated token has one disposition; the height is their total. The trained ones are the aim.",
     "short",
     Curve("sum by (fate) (gvm_tokens)", "{{fate}}"),
     stacked=True,
 )
 SPEED = graph(
     "Tokens a second",
-    "Sampled by the engines, and trained on. The gap is what tokens by fate explains.",
+    "Sampled by the engines, and trained on. The gap is what tokens by disposition explains.",
     TOKENS_PER_S,
     Curve(f"sum(rate(gvm_engine_tokens_total[{PER_S}]))", "sampled"),
     Curve(f"sum(rate(gvm_learner_tokens_total[{PER_S}]))", "trained"),
