@@ -11,8 +11,8 @@ from pathlib import Path
 
 
 def published(command: Sequence[str], run: Path, limit: float, interval: float, first: float = 0) -> dict[float, Path]:
-    """Run `command`, whose run directory is `run`, for `limit` seconds. Return trained weights from `first` seconds on, at least
-    `interval` seconds apart, and the last ones, by the seconds at which they were written."""
+    """Run `command`, whose run directory is `run`, for `limit` seconds. Return trained weights from `first` seconds on,
+    at least `interval` seconds apart, and the last ones, by the seconds at which they were written."""
     kept: dict[float, Path] = {}
     started = time.time()
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:

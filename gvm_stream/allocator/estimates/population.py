@@ -7,7 +7,9 @@ choice of the prompts to sample does not bias them (see `OnlinePrior`). A small 
 either solved or hopeless.
 
 As the policy learns, logit m and the logarithm of the cost follow a trend that all prompts share, and logit m another
-one for each label. Their time is the logarithm of the policy version, because learning slows down.
+one for each label. Their time is the logarithm of the policy version, because learning slows down. It passes
+only as far as the sampled prompts are new: those with counts of their own say little about the prior, which would
+then wander.
 """
 
 from __future__ import annotations
@@ -68,6 +70,8 @@ class Population:
         """Policy version of the first fit."""
         self._time = 0.0
         """Time of the last fit."""
+        self._speed = 1.0
+        """Factor on the time that passes for the trends."""
         self._newest: tuple[Ints, Floats] | None = None
         """Cache of the last prediction, because rates and costs are requested one after the other."""
         self._refresh()
@@ -86,7 +90,7 @@ class Population:
         """Return the parameters a and b of the Beta priors at this policy version, [N] each."""
         logit, strength, _, slope = self._predict(prompts)
         logit = (
-            logit + min(self._since_fit(version), MAX_FORECAST) * slope + self.design.logits(prompts, self._start_logit)
+            logit + min(self._speed * self._since_fit(version), MAX_FORECAST) * slope + self.design.logits(prompts, self._start_logit)
         )
         mean = 1 / (1 + np.exp(-logit.clip(-MAX_LOGIT, MAX_LOGIT)))
         strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
@@ -113,10 +117,10 @@ class Population:
 
     def fit(self, prompts: Ints, visits: Observed, version: float) -> None:
         matrix, (prior_a, prior_b) = self.design.matrix(prompts), self.prior(prompts, version)
-        if self.trends:
-            self._advance(version)
         a, b, n = prior_a + visits.known_successes, prior_b + visits.known_failures, visits.successes + visits.failures
         total = a + b
+        if self.trends:
+            self._advance(version, float(np.mean(((prior_a + prior_b) / total) ** 2)))
         of_all = _digamma_rise(total, n)
         by_a, by_b = _digamma_rise(a, visits.successes) - of_all, _digamma_rise(b, visits.failures) - of_all
         # Scores and information in the logit of the posterior's mean and the logarithm of its strength, which are
@@ -150,11 +154,11 @@ class Population:
 
     def state_dict(self) -> dict[str, Any]:
         regressions = [regression.state_dict() for regression in (self._mean, self._trust, self._cost)]
-        return {"design": self.design.state_dict(), "regressions": regressions, "clock": [self._first, self._time]}
+        return {"design": self.design.state_dict(), "regressions": regressions, "clock": [self._first, self._time, self._speed]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.design.load_state_dict(state["design"])
-        self._first, self._time = state.get("clock", (None, 0.0))
+        self._first, self._time, self._speed = state.get("clock", (None, 0.0, 1.0))
         for regression, saved in zip((self._mean, self._trust, self._cost), state["regressions"], strict=True):
             regression.load_state_dict(saved)
         self._refresh()
@@ -164,12 +168,12 @@ class Population:
             return 0.0
         return max(log1p(max(version - self._first, 0) / FIRST_VERSIONS) - self._time, 0.0)
 
-    def _advance(self, version: float) -> None:
+    def _advance(self, version: float, speed: float) -> None:
         self._first, passed = version if self._first is None else self._first, self._since_fit(version)
-        self._time += passed
+        self._time, self._speed = self._time + passed, speed
         names = self.design.names
-        self._mean.advance(names, [0, *(i for i, name in enumerate(names) if name.startswith("labels["))], passed)
-        self._cost.advance(names, [0], passed)
+        self._mean.advance(names, [0, *(i for i, name in enumerate(names) if name.startswith("labels["))], speed * passed)
+        self._cost.advance(names, [0], speed * passed)
 
     def _predict(self, prompts: Ints) -> Floats:
         """Return the logit, the log concentration, the log cost and the slope of the logit, [4, N]."""

@@ -15,7 +15,7 @@ START_WEIGHT = 0.1
 """Weight of `START_VARIANCE` in the fitted prior variance, as a number of well-determined weights."""
 MAX_VARIANCE = 25.0
 TREND = "trend of "
-WALK = (0.1, 1.0)
+WALK = (0.02, 3.0)
 """Variance of the random walk of a weight and of its slope per unit of time, over the prior variance of the slope."""
 
 

@@ -56,7 +56,7 @@ class CostMeter:
         totals |= {"verify_seconds": heartbeat.verifier.seconds, "verdicts": heartbeat.verifier.verdicts}
         before = self._totals.get(producer, totals)
         new = {name: total - before[name] for name, total in totals.items()}
-        if not all(0 <= value < 1e12 for value in new.values()) or heartbeat.verifier.workers < 1:
+        if not all(0 <= value < 1e12 for value in (*totals.values(), *new.values())) or heartbeat.verifier.workers < 1:
             return
         self._totals[producer], self._workers[producer] = totals, heartbeat.verifier.workers
         _add(self._sums, new)

@@ -52,6 +52,11 @@ def implied(config: Config, design: str) -> Implied:
         curve, text = np.ones(len(POINTS)), "Every prompt's gradient counts the same, whatever its difficulty."
     elif advantage == "allocated":
         curve, text = _of_allocator(config, design, n)
+        if allocation.coefficient == "rloo" and (failed := config.learner.advantage_options.get("failed", 1)) != 1:
+            curve = curve * (1 - POINTS + failed * POINTS)
+            text = f"Failed rollouts have the weight {failed:g}, which scales a gradient by 1 - p + {failed:g} p."
+        if design == "sequential" and config.learner.aggregate == "token_mean":
+            text += " With token_mean, a group also counts by its size, which its rewards have decided."
     else:
         return Implied(
             (), f'What the advantage "{advantage}" does to the weights of prompts is not known in closed form.'

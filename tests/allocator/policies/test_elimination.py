@@ -23,6 +23,7 @@ from gvm_stream.allocator import (
 )
 from gvm_stream.allocator.coefficients import FIXED
 from gvm_stream.allocator.selection.inclusion import capped_shares, systematic_sample
+from gvm_stream.estimators.advantages import Allocated
 
 RATES = np.tile([0.0, 0.5, 1.0], 100)
 IDS = [str(i) for i in range(len(RATES))]
@@ -250,3 +251,28 @@ def test_a_users_policy_may_have_an_option_called_weights() -> None:
     allocator = OnlineAllocator(Settings(), seed=0, policy=Mine())
     allocator.add(IDS)
     assert {group.weight for group in train(allocator, 1)} == {1.0}
+
+
+@pytest.mark.parametrize("p", [0.1, 0.5, 0.8])
+@pytest.mark.parametrize("failed", [1.0, 0.25, 0.0])
+@pytest.mark.parametrize("design", ["planned", "sequential"])
+def test_the_advantages_of_a_group_follow_their_objective_by_enumeration(design: str, failed: float, p: float) -> None:
+    """Over all sequences of six outcomes. The score of a success is 1 / p, and that of a failure -1 / (1 - p)."""
+    given = {"prompts_per_step": 1, "budget": Rollouts(rollouts=3), "max_rollouts": 6, "shadow_uniform": 0}
+    gradient, sizes = 0.0, set()
+    for rewards in product((0.0, 1.0), repeat=6):
+        allocator = OnlineAllocator(settings(design=design, options={"round_size": 2}, **given), seed=0)
+        allocator.add(["only"])
+        while (groups := allocator.batch(0)) is None:
+            for item in allocator.ask(99, 0):
+                allocator.tell(
+                    item.rollout_id, 0, Scored(reward=rewards[item.index], tokens=10, seconds=0, oldest_version=0)
+                )
+        members = groups[0].members
+        group = SimpleNamespace(size=len(members), coefficients=np.array([member.coefficient for member in members]))
+        scores = np.array([1 / p if member.reward else -1 / (1 - p) for member in members])
+        chance = p ** sum(rewards) * (1 - p) ** (6 - sum(rewards))
+        gradient += chance * (Allocated(failed=failed).of_group(group) * scores).mean()
+        sizes.add(len(members))
+    assert gradient == pytest.approx(1 - p + failed * p)
+    assert (len(sizes) > 1) == (design == "sequential")

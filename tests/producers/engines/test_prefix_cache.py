@@ -30,8 +30,9 @@ def engine_for(model, slots=16, kv_policy="recompute", dtype="float32"):
     return TransformersEngine(str(model), slots=slots, kv_policy=kv_policy, dtype=dtype, **options)
 
 
-def request(number, tokens, max_tokens=3):
-    return Request(id=number, prompt_tokens=np.array(tokens, np.int32), max_tokens=max_tokens, temperature=1.0)
+def request(number, tokens, max_tokens=3, keep=False):
+    tokens = np.array(tokens, np.int32)
+    return Request(id=number, prompt_tokens=tokens, max_tokens=max_tokens, temperature=1.0, keep_prompt=keep)
 
 
 def counted(engine):
@@ -60,6 +61,17 @@ def test_a_common_prefix_is_computed_once_for_each_version(wave, kv_policy, vers
         assert sum(tokens) == len(PREFIX) + sum(2 + one.max_tokens for one in requests)
 
 
+@pytest.mark.parametrize(("keep", "again"), [(True, 0), (False, 16 * 9)])
+def test_the_next_round_of_a_group_finds_its_prompt_cached(keep, again, versions):
+    engine = engine_for(versions[0], slots=32)
+    for first, prefilled in ((0, len(PREFIX) + 16 * 9), (32, again)):
+        before = engine.prefilled_tokens
+        requests = [request(first + i, [*PREFIX, *[i // 2] * 10], 1 + i % 3, keep) for i in range(32)]
+        assert_exact(versions[0], requests, run(engine, requests))
+        assert engine.prefilled_tokens - before == prefilled
+    assert not len(engine._runner._prefixes.shared_tokens()[0])
+
+
 def test_a_common_prefix_is_held_once_and_a_rare_one_in_its_slots():
     cache = PrefixCache(length=100, shared_rows=4)
     prefill = cache.place({slot: np.array([*PREFIX, *[slot // 2] * 20], np.int32) for slot in range(32)})
@@ -78,7 +90,7 @@ def test_logprobs_are_exact_through_evictions_aborts_and_updates(versions, seed,
             before = prompts[rng.integers(len(prompts))]
             prompts.append([*before[: rng.choice([0, 10, 20, 35, 50])], *rng.integers(0, 60, rng.choice([0, 3, 30]))])
             prompts[-1] = prompts[-1][:55] or [1]
-            requests.append(request(len(requests), prompts[-1], int(rng.integers(1, 9))))
+            requests.append(request(len(requests), prompts[-1], int(rng.integers(1, 9)), rng.random() < 0.6))
             engine.submit(requests[-1])
         if rng.random() < 0.2:
             engine.abort([int(rng.integers(len(requests) + 1))])

@@ -1,0 +1,126 @@
+"""Measured costs: what they are, which side sets the pace, and that a resumed run plans with the same ones."""
+
+import math
+
+import msgspec
+import pytest
+
+from gvm_stream.broker.costs.meter import CostMeter
+from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.journal import CostsMeasured, TrendsBegan, decode_entry
+from gvm_stream.broker.run_state import recover
+from gvm_stream.wire import messages as m
+from tests.broker.test_dispatcher import Desk, producer
+from tests.support.scripted_peers import config, done, prompt_set, rollout_of
+
+STATS = done(m.Batch(step=0, groups=()), 1).stats
+
+
+def heartbeat(batches, *, verdict=0.001, prefilled=500):
+    engine = m.EngineTime(
+        prefill_seconds=0.002 * prefilled * batches,
+        prefilled_tokens=prefilled * batches,
+        decode_seconds=3.0 * batches,
+        generated_tokens=600 * batches,
+    )
+    return m.Heartbeat(
+        engine=engine, verifier=m.VerifierTime(seconds=verdict * 64 * batches, verdicts=64 * batches, workers=2)
+    )
+
+
+def measured(*, training=1.0, producers=1, overlap=True, **of_producer):
+    """Ten batches of 20 s, in which half of the learner's tokens are a common prefix."""
+    meter = CostMeter(overlap=overlap, prompt_token_cost=0.1)
+    stats = msgspec.structs.replace(STATS, wait_seconds=20 - training, pass_seconds=0.8 * training, computed_tokens=400)
+    for batch in range(10):
+        for number in range(producers):
+            meter.hear(f"p{number}", heartbeat(batch, **of_producer))
+        costs = meter.committed(stats, 200, 20.0 * batch)
+    return costs
+
+
+def test_each_cost_is_the_time_of_its_own_work():
+    costs = measured(training=10)
+    found = costs.prompt_token, costs.generated_token, costs.verdict, costs.trained_token
+    assert found == pytest.approx((0.002, 0.005, 0.001, 0.02))
+    assert costs.delays.batch == pytest.approx(6, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("given", "side"), [({}, "generation"), ({"training": 12}, "training"), ({"verdict": 0.5}, "verification")]
+)
+def test_the_busiest_side_sets_the_pace(given, side):
+    assert measured(**given).pace[side] > 0.95
+
+
+def test_only_the_side_that_sets_the_pace_delays_the_run_unless_they_take_turns():
+    assert measured(training=12).delays.generated_token < 0.02 * 0.005
+    assert measured(training=12, overlap=False).delays.generated_token == pytest.approx(0.005)
+    assert measured(producers=2).delays.generated_token == pytest.approx(0.005 / 2, rel=0.01)
+
+
+def test_an_engine_that_counts_no_prompt_tokens_has_the_configured_ratio():
+    assert measured(prefilled=0).prompt_token == pytest.approx(0.1 * 0.005)
+
+
+@pytest.mark.parametrize("seconds", [math.nan, math.inf, -1.0])
+def test_reports_that_cannot_be_true_are_ignored(seconds):
+    meter = CostMeter(overlap=True, prompt_token_cost=0.1)
+    meter.hear("p", msgspec.structs.replace(heartbeat(0), engine=m.EngineTime(decode_seconds=seconds)))
+    for batch in range(4):
+        meter.hear("p", heartbeat(batch))
+        meter.hear("p", msgspec.structs.replace(heartbeat(batch), engine=m.EngineTime(decode_seconds=seconds)))
+        costs = meter.committed(STATS, 200, 20.0 * batch)
+    assert costs.generated_token == pytest.approx(0.005)
+
+
+def train(desk, peer, batches):
+    for step in range(batches):
+        while desk.dispatcher.batch(step) is None:
+            orders = desk.training(peer)
+            desk.tell(peer, *(rollout_of(one, reward=float(one.work % 3 == 0), version=step) for one in orders))
+        desk.dispatcher.costs.hear(peer.key, heartbeat(step))
+        desk.dispatcher.commit(done(desk.dispatcher.batch(step), step + 1), 5.0 * step)
+        peer.version = step + 1
+
+
+@pytest.mark.parametrize("cost", ["seconds", "tokens"])
+def test_the_journal_and_the_snapshot_restore_the_costs_and_the_plans(cost):
+    settings = config(steps=20, per_step=8, policy="elimination", cost=cost, options={"choose_size": True})
+    desk = Desk(settings)
+    train(desk, producer(), 8)
+    changes = desk.dispatcher.take_changes(snapshot=True)
+    assert sum(isinstance(decode_entry(entry), CostsMeasured) for entry in changes.journal) == 7
+    assert (desk.state.allocator.planner.costs is not None) == (cost == "seconds")
+    for saved in ((None, changes.journal), (changes.snapshot, [])):
+        state = initial_state(settings, prompt_set())
+        recover(state, *saved)
+        assert msgspec.msgpack.encode(state.state_dict()) == changes.snapshot
+
+
+def test_the_first_batch_waits_for_the_evaluation_and_starts_from_its_accuracy():
+    desk, peer = Desk(config(policy="elimination")), producer()
+    evaluation = desk.orders(peer)
+    assert {order.work < 0 for order in evaluation} == {True}
+    desk.tell(peer, *(rollout_of(order, reward=0.0) for order in evaluation))
+    assert desk.state.allocator.explain(desk.orders(peer)[0].prompt).acceptance < 0.25
+
+
+def test_a_greedy_evaluation_says_nothing_of_training_and_is_not_waited_for():
+    settings = config(policy="elimination")
+    desk = Desk(msgspec.structs.replace(settings, eval=msgspec.structs.replace(settings.eval, temperature=0.0)))
+    assert {order.work < 0 for order in desk.orders(producer())} == {True, False}
+
+
+def test_a_journal_without_trends_replays_without_them_and_gets_them_afterwards():
+    settings, peer = config(steps=20, per_step=8, policy="elimination"), producer()
+    old = Desk(settings)
+    apply = old.dispatcher._apply
+    old.dispatcher._apply = lambda entry: isinstance(entry, TrendsBegan) or apply(entry)
+    train(old, peer, 8)
+    new = Desk(settings)
+    recover(new.state, None, old.dispatcher.take_changes().journal[1:])
+    assert new.state.allocator.state_dict() == old.state.allocator.state_dict()
+    assert not new.state.allocator.estimates.population.trends
+    assert new.orders(peer)
+    assert new.state.allocator.estimates.population.trends

@@ -1,0 +1,28 @@
+"""The working time of an engine is divided between prefill and decoding."""
+
+import numpy as np
+import pytest
+
+from gvm_stream.producers.engine_time import EngineTimer
+
+
+def test_steps_that_do_both_are_divided_by_what_a_prompt_token_adds():
+    timer, rng, generated = EngineTimer(), np.random.default_rng(0), 0
+    for _ in range(10):
+        for prefilled, rows in zip(rng.integers(1, 500, 20).tolist(), rng.integers(1, 64, 20).tolist(), strict=True):
+            timer.step(0.04 + 0.002 * prefilled + 0.005 * rows, prefilled, rows)
+            generated += rows
+        totals = timer.totals()
+    assert totals.prefill_seconds / totals.prefilled_tokens == pytest.approx(0.002)
+    assert (totals.generated_tokens, totals.decode_seconds) == (
+        generated,
+        pytest.approx(200 * 0.04 + 0.005 * generated),
+    )
+
+
+def test_an_engine_that_counts_no_prompt_tokens_spends_all_its_time_decoding():
+    timer = EngineTimer()
+    timer.step(0.5, 0, 10)
+    timer.update(2.0)
+    totals = timer.totals()
+    assert (totals.prefill_seconds, totals.decode_seconds, totals.update_seconds) == (0, 0.5, 2)
