@@ -29,8 +29,8 @@ HELD_OUT, PASS_AT = 300, 8
 SECONDS = {"slots": 80, "word_problems": 140, "calls": 200, "pool": 200}
 ARMS: dict[str, dict[str, Any]] = {
     "recommended": {},
-    "uniform": {"allocation.policy": "uniform"},
-    "grpo": {"run.recipe": "grpo"},
+    "uniform": {"allocation.policy": "uniform", "allocation.rollouts_per_prompt": 8},
+    "grpo": {"run.recipe": "grpo", "learner.kl_coefficient": 0, "allocation.max_lag": 2},
 }
 """The keys of each arm, from `tuning`. All others are those that `train` decides on."""
 

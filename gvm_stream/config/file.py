@@ -20,7 +20,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
-from gvm_stream.config.recipes import check_recipe, recipe_keys
+from gvm_stream.config.recipes import BELONGS_TO, RECIPES, check_recipe, recipe_keys
 from gvm_stream.config.trl_fields import IGNORED, TRL_NAMES, UNSUPPORTED
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError, plain
@@ -153,17 +153,24 @@ def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
     switched = recipe not in (None, dotted(raw).get("run.recipe"))
     if switched and path.suffix == ".json":  # it has every key, so that another recipe would set none
         raw = nested(own_keys(dotted(raw)))
-    elif path.suffix == ".json" and len(stored := dotted(raw)) > len(defaults()) / 2:
-        # A run has written it. The keys that its version lacked do not come from today's recipe.
-        raw = _merged(nested({key: defaults()[key] for key in recipe_keys(stored)}), raw)
+    complete = not switched and path.suffix == ".json" and len(dotted(raw)) > len(defaults()) / 2  # a run wrote it
+    if complete:
+        raw = nested(_still_fitting(dotted(raw), dotted(typed)))
     for override in overrides:
         apply_override(raw, override)
-    config = _resolve_paths(parse_config(raw, str(path), overrides), path.parent)
+    config = _resolve_paths(parse_config(raw, str(path), overrides, with_recipe=not complete), path.parent)
     if len(written(config)) > MAX_BYTES:
         raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
     if switched:
         _warn_of_hidden_keys(dotted(raw), dotted(typed), path)
     return config
+
+
+def _still_fitting(stored: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of a run, less those that its recipe has set for a replaced policy, advantage or loss."""
+    replaced = {key for key, value in typed.items() if stored.get(key, value) != value}
+    recipe = RECIPES[name].keys if (name := stored.get("run.recipe")) in list(RECIPES) else {}
+    return {key: value for key, value in stored.items() if not (key in recipe and BELONGS_TO.get(key) in replaced)}
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -190,10 +197,12 @@ def _from_toml(text: str) -> dict[str, Any]:
     return tomllib.loads(text)
 
 
-def parse_config(raw: dict[str, Any], source: str, overrides: Sequence[str] = ()) -> Config:
+def parse_config(
+    raw: dict[str, Any], source: str, overrides: Sequence[str] = (), *, with_recipe: bool = True
+) -> Config:
     """Check a parsed file, add the keys of its recipe and convert it to a `Config`. Error messages name `source`, the
     file, or the command line for the keys of `overrides`, which have been applied to `raw`. Raise ConfigError if
-    something is wrong."""
+    something is wrong. A stored run keeps its keys, whatever its recipe has become: for it, `with_recipe` is False."""
     given = [f"{override.partition('=')[0].removeprefix('--')}." for override in overrides]
 
     def place(key: str) -> str:
@@ -210,8 +219,9 @@ def parse_config(raw: dict[str, Any], source: str, overrides: Sequence[str] = ()
         raise ConfigError(f"{key} = {value} {place(key)}: expected a finite number")
     explicit = dotted(raw)
     check_recipe(explicit.get("run.recipe"), place("run.recipe"))
-    recipe = recipe_keys(explicit)
-    raw = _merged(copy.deepcopy(nested(implied_keys(explicit))), raw)
+    implying = explicit if with_recipe else explicit | {"run.recipe": ""}
+    recipe = recipe_keys(implying)
+    raw = _merged(copy.deepcopy(nested(implied_keys(implying))), raw)
     try:
         return msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:

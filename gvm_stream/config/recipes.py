@@ -38,12 +38,15 @@ _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
 RECIPES = {
     "recommended": Recipe(
-        "groups of four on average, few of them for solved and hopeless prompts, and many small steps",
+        "prompts and group sizes chosen by measured costs, and many small steps on the rollouts above their baseline",
         {
             "allocation.policy": "elimination",
+            "allocation.options": {"focus": 1.0, "choose_size": True},
+            "allocation.cost": "seconds",
             "allocation.coefficient": "rloo",
             "allocation.rollouts_per_prompt": 4,
             "learner.advantage": "allocated",
+            "learner.advantage_options": {"failed": 0.0},
             "learner.loss": "pg",
             **_SMALL_STEPS,
         },
@@ -138,6 +141,7 @@ RECIPES = {
 
 BELONGS_TO = {
     "allocation.options": "allocation.policy",
+    "allocation.cost": "allocation.policy",
     "allocation.shadow_uniform": "allocation.policy",
     "learner.advantage_options": "learner.advantage",
     "learner.loss_options": "learner.loss",
@@ -178,5 +182,16 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     by_reward = isinstance(options, dict) and options.get("metric") == "reward"
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
         del keys["learner.advantage_options"]
+    if name == "recommended":
+        keys["allocation.options"] = _fitting(keys["allocation.options"], given)
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
+
+
+def _fitting(options: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of `elimination` without those that the given keys rule out."""
+    own = found if isinstance(found := given.get("allocation.options"), dict) else {}
+    needs = {"budget": ["rollouts"], "design": ["auto", "planned"], "coefficient": ["rloo"]}
+    free = all(given.get(f"allocation.{key}", values[0]) in values for key, values in needs.items())
+    fits = {"choose_size": free and "allocation.rollouts_per_prompt" not in given, "focus": not own.get("unbiased")}
+    return {name: value for name, value in options.items() if fits[name] or name in own}

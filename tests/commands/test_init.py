@@ -13,6 +13,7 @@ from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.init.answers import form_of
 from gvm_stream.commands.init.decisions import decide, decide_machine
 from gvm_stream.commands.init.draft import Draft
+from gvm_stream.commands.init.training import decide_training
 from gvm_stream.commands.placement import Gpu, place
 from gvm_stream.config.file import load_config
 from gvm_stream.config.recipes import RECIPES
@@ -282,12 +283,15 @@ def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question
 @pytest.mark.parametrize(
     ("family", "given", "expected"),
     [
-        ("Llama", [], ("transformers", 4, 1e-5)),
-        ("Llama", ["learner.lora_rank=4"], ("transformers", 4, 1e-4)),
+        ("Llama", [], ("transformers", 2, 2e-5)),
+        ("Llama", ["learner.lora_rank=4"], ("transformers", 2, 2e-4)),
         ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 8, 1e-6)),
         ("Llama", ["producer.engine=vllm", "learner.mini_batches=8"], ("vllm", 8, 5e-6)),
-        ("Llama", ["run.recipe=rloo"], ("transformers", 1, 5e-6)),
-        ("Mistral", [], ("vllm", 4, 1e-5)),
+        ("Llama", ["run.recipe=rloo"], ("transformers", 1, 2e-5)),
+        ("Llama", ["run.recipe=grpo"], ("transformers", 1, 2e-5)),
+        ("Llama", ["run.recipe=grpo", "learner.mini_batches=2"], ("transformers", 2, 1e-5)),
+        ("Llama", ["run.recipe=grpo", "learner.mini_batches=8"], ("transformers", 8, 5e-6)),
+        ("Mistral", [], ("vllm", 2, 2e-5)),
     ],
 )
 def test_a_cpu_gets_the_faster_engine_and_fewer_steps_unless_they_are_given(
@@ -303,6 +307,19 @@ def test_a_cpu_gets_the_faster_engine_and_fewer_steps_unless_they_are_given(
         str(save_family(family, tmp_path / "model")), str(data), ["sampling.max_tokens=64", *devices, *given]
     ).config()
     assert (config.producer.engine, config.learner.mini_batches, config.learner.lr) == expected
+
+
+@pytest.mark.parametrize(("size", "rate"), [(540e6, 1e-5), (7e9, 5e-6)])
+def test_a_larger_model_gets_less_of_the_higher_rate_for_few_steps(size, rate):
+    draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", "run.recipe=grpo"])
+    decide_training(draft, range(0, 2**32, 2**22), size=size, tiny=False, gpu=True)
+    assert draft.config().learner.lr == rate
+
+
+def test_categories_are_named_as_used_by_the_recipes_that_learn_from_them(tmp_path):
+    rows = [{"question": f"{n}+1=", "answer": n + 1, "kind": "ab"[n % 2]} for n in range(64)]
+    assert "learns which prompts are hard: kind." in " ".join(drafted(tmp_path, rows).notes)
+    assert "not used: kind." in " ".join(drafted(tmp_path, rows, "run.recipe=grpo").notes)
 
 
 def test_a_pass_has_room_for_a_long_prompt_with_its_group(tmp_path):

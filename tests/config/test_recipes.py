@@ -76,6 +76,17 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("gvm_raft_pp", "allocation.policy=neyman", "allocation.options", {}),
         ("grpo", "allocation.rollouts_per_prompt=16", "allocation.rollouts_per_prompt", 16),
         ("grpo", "allocation.rollouts_per_prompt=64", "allocation.max_rollouts", 64),
+        ("recommended", "allocation.rollouts_per_prompt=4", "allocation.options", {"focus": 1.0}),
+        ("recommended", "allocation.design=sequential", "allocation.options", {"focus": 1.0}),
+        ("recommended", "allocation.budget=variance", "allocation.options", {"focus": 1.0}),
+        (
+            "recommended",
+            "allocation.options.unbiased=true",
+            "allocation.options",
+            {"unbiased": True, "choose_size": True},
+        ),
+        ("recommended", "allocation.policy=uniform", "allocation.cost", "tokens"),
+        ("recommended", "learner.advantage=rloo", "learner.advantage_options", {}),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
         ("dapo", "sampling.max_tokens=3", "verifier.overlong.buffer_tokens", 1),
         ("dapo", "eval.max_tokens=5", "verifier.overlong.buffer_tokens", 5),
@@ -158,3 +169,18 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
 def test_every_recipe_is_documented() -> None:
     page = (ROOT / "docs" / "recipes.md").read_text(encoding="utf-8")
     assert [name for name in RECIPES if f"| `{name}` |" not in page] == []
+
+
+def test_a_stored_run_keeps_its_keys_although_its_recipe_has_changed(tmp_path: Path) -> None:
+    before = msgspec.json.decode(written(with_recipe("recommended")))
+    before["allocation"]["options"] = before["learner"]["advantage_options"] = {}
+    del before["allocation"]["cost"]
+    (tmp_path / "config.json").write_bytes(msgspec.json.encode(before))
+    config = load_config(tmp_path, ["run.steps=999"])
+    assert (config.allocation.options, config.allocation.cost, config.learner.advantage_options) == ({}, "tokens", {})
+
+
+@pytest.mark.parametrize("override", ["allocation.policy=uniform", "run.recipe=grpo", "run.recipe=single"])
+def test_a_stored_run_loses_the_options_of_a_policy_that_is_replaced(override: str, tmp_path: Path) -> None:
+    allocation = load_config(stored(with_recipe("recommended"), tmp_path), [override]).allocation
+    assert (allocation.options, allocation.cost) == ({}, "tokens")

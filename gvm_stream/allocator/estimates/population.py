@@ -90,7 +90,9 @@ class Population:
         """Return the parameters a and b of the Beta priors at this policy version, [N] each."""
         logit, strength, _, slope = self._predict(prompts)
         logit = (
-            logit + min(self._speed * self._since_fit(version), MAX_FORECAST) * slope + self.design.logits(prompts, self._start_logit)
+            logit
+            + min(self._speed * self._since_fit(version), MAX_FORECAST) * slope
+            + self.design.logits(prompts, self._start_logit)
         )
         mean = 1 / (1 + np.exp(-logit.clip(-MAX_LOGIT, MAX_LOGIT)))
         strength = np.exp((strength + self._start_strength).clip(*LOG_STRENGTH_RANGE))
@@ -154,7 +156,11 @@ class Population:
 
     def state_dict(self) -> dict[str, Any]:
         regressions = [regression.state_dict() for regression in (self._mean, self._trust, self._cost)]
-        return {"design": self.design.state_dict(), "regressions": regressions, "clock": [self._first, self._time, self._speed]}
+        return {
+            "design": self.design.state_dict(),
+            "regressions": regressions,
+            "clock": [self._first, self._time, self._speed],
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.design.load_state_dict(state["design"])
@@ -172,7 +178,9 @@ class Population:
         self._first, passed = version if self._first is None else self._first, self._since_fit(version)
         self._time, self._speed = self._time + passed, speed
         names = self.design.names
-        self._mean.advance(names, [0, *(i for i, name in enumerate(names) if name.startswith("labels["))], speed * passed)
+        self._mean.advance(
+            names, [0, *(i for i, name in enumerate(names) if name.startswith("labels["))], speed * passed
+        )
         self._cost.advance(names, [0], speed * passed)
 
     def _predict(self, prompts: Ints) -> Floats:

@@ -117,7 +117,7 @@ def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = 
     note_unused_columns(draft, columns, prompts, survey.categories)
     if survey.conflicts:
         draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
-    decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0)
+    decide_training(draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0)
     preflight(draft.config())  # what was given on the command line has to go with the rest
     return draft
 

@@ -6,13 +6,20 @@ import math
 from collections.abc import Collection
 
 from gvm_stream.commands.init.draft import Draft
+from gvm_stream.config import LearnerSection
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import DataError
 
 HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""
-CPU_STEPS = 4
+CPU_STEPS = 2
 """Number of optimiser steps a batch for a pretrained model on a CPU."""
+TINY_RATE, PRETRAINED_RATE, RATE_STEPS = 7e-5, 5e-6, 8
+"""Learning rates for this many optimiser steps a batch, or more."""
+MAX_FACTOR = 4
+"""Greatest factor on these rates for fewer steps."""
+TUNED_SIZE = 135e6
+"""Number of parameters of the model for which that factor was found. It shrinks for larger ones."""
 
 
 def decide_recipe(draft: Draft, *, tiny: bool) -> None:
@@ -29,7 +36,9 @@ def decide_recipe(draft: Draft, *, tiny: bool) -> None:
     draft.decide("run.recipe", recipe, RECIPES[recipe].description)
 
 
-def decide_training(draft: Draft, checksums: Collection[int], *, tiny: bool, gpu: bool) -> None:
+def decide_training(
+    draft: Draft, checksums: Collection[int], *, tiny: bool, gpu: bool, size: float = TUNED_SIZE
+) -> None:
     """Decide how to learn from the training prompts, of which each is given by its `data.prepare.checksum`."""
     config, heldout = draft.config(), 0
     if not (config.data.heldout or config.data.heldout_sets):
@@ -46,20 +55,19 @@ def decide_training(draft: Draft, checksums: Collection[int], *, tiny: bool, gpu
     group = config.allocation.rollouts_per_prompt
     prompts = max(1, min(int((256 if gpu else 64) // group), len(checksums) - heldout))
     draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {prompts * group:g} rollouts")
-    draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
+    if gpu or tiny or config.run.recipe != "recommended":
+        draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
+    else:
+        draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
     if not gpu:
         draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
     prompts = int(str(draft.given("allocation.prompts_per_step")))
-    whole, adapter = (7e-5, 7e-4) if tiny else (5e-6, 5e-5)
     own_steps = "learner.lr" in draft or "learner.mini_batches" in draft
-    if not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= 2 * CPU_STEPS:
-        reason = "each step computes common instructions again, so on a CPU half as many at twice the rate"
-        draft.decide("learner.mini_batches", CPU_STEPS, reason)
-        whole, adapter = 2 * whole, 2 * adapter
+    if not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= RATE_STEPS:
+        draft.decide("learner.mini_batches", CPU_STEPS, "each step computes common instructions again, so few on a CPU")
     elif prompts < config.learner.mini_batches:
         draft.decide("learner.mini_batches", prompts, "no more than there are prompts in a batch")
-    rate, what = (adapter, "the adapter of a") if config.learner.lora_rank else (whole, "a")
-    draft.decide("learner.lr", rate, f"for {what} {'tiny' if tiny else 'pretrained'} model")
+    _decide_rate(draft, size, tiny=tiny)
     prompt = config.data.max_prompt_tokens
     shared = prompt + min(prompt, math.ceil(group) * config.sampling.max_tokens)  # several responses to a long prompt
     tokens = max(16384 if gpu else 2048, shared)
@@ -70,3 +78,21 @@ def decide_training(draft: Draft, checksums: Collection[int], *, tiny: bool, gpu
         "a random sample of the held-out prompts; more give a smaller standard error",
     )
     draft.decide("eval.samples", 1, "of each of them")
+
+
+def _decide_rate(draft: Draft, size: float, *, tiny: bool) -> None:
+    """Decide on the learning rate. Fewer steps a batch take larger ones."""
+    config = draft.config()
+    learner, steps = config.learner, config.learner.mini_batches
+    factor = min(RATE_STEPS / steps, MAX_FACTOR) * min(TUNED_SIZE / size, 1) ** 0.5
+    if config.allocation.coefficient == "rloo" and _trains_on_failures(learner) and steps > 1:
+        factor /= 2
+    rate = (TINY_RATE if tiny else PRETRAINED_RATE) * max(factor, 1) * (10 if learner.lora_rank else 1)
+    what = f"{'the adapter of ' * bool(learner.lora_rank)}a {'tiny' if tiny else 'pretrained'} model"
+    draft.decide(
+        "learner.lr", float(f"{rate:.2g}"), f"for {what}, with {steps} optimiser step{'s' * (steps > 1)} a batch"
+    )
+
+
+def _trains_on_failures(learner: LearnerSection) -> bool:
+    return bool(learner.advantage_options.get("failed", learner.advantage != "raft"))
