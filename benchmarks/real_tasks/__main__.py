@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.real_tasks.race import Race, train_command
+from benchmarks.real_tasks.race import GROUPS_OF_FOUR, Race, train_command
 from benchmarks.real_tasks.recipes import ARMS, Comparison
 from benchmarks.real_tasks.tasks import MODEL, TASKS, WORK
 from benchmarks.report import finish, machine, parser, say
@@ -44,7 +44,7 @@ def train(folder: Path, name: str, keys: dict[str, Any]) -> dict[str, float]:
 
 
 def cost(folder: Path, name: str, steps: int) -> dict[str, Any]:
-    ours = train(folder, name, {"run.steps": steps, "eval.prompts": 1})
+    ours = train(folder, name, GROUPS_OF_FOUR | {"run.steps": steps, "eval.prompts": 1})
     plain = timed([sys.executable, "-m", "benchmarks.real_tasks.plain_loop", str(folder), name, str(steps)])
     return {
         "train": {key: ours[key] for key in plain},

@@ -42,8 +42,18 @@ class Course(NamedTuple):
     trl: Entrant
 
 
-_OURS = [{}]
-_TWO_STEPS = [{"learner.mini_batches": 2, "learner.lr": 2e-5}]
+GROUPS_OF_FOUR = {
+    "allocation.options": {"focus": 2.0},
+    "allocation.cost": "tokens",
+    "allocation.rollouts_per_prompt": 4,
+    "allocation.max_lag": 1,
+    "learner.advantage_options": {"failed": 1.0},
+    "learner.mini_batches": 4,
+    "learner.lr": 1e-5,
+}
+"""Keys with which a batch is like those of TRL and of the plain loop: groups of four, and failures are trained on."""
+_OURS = [GROUPS_OF_FOUR]
+_TWO_STEPS = [GROUPS_OF_FOUR | {"learner.mini_batches": 2, "learner.lr": 2e-5}]
 _TRL = [TrlSetting(4, 8, 1, 2e-5), TrlSetting(4, 8, 1, 1e-5)]
 COURSES = {
     "slots": Course(0.3, (128, 2), Entrant(105, 7, _OURS), Entrant(450, 6, _TRL)),

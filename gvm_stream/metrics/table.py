@@ -220,6 +220,7 @@ TABLE: tuple[Spec, ...] = (
         "Measured time that one engine, one verifier worker or the learner takes for one of each.",
         "of",
         ("prompt_token", "generated_token", "verdict", "trained_token"),
+        unit="seconds",
         start=UNKNOWN,
     ),
     Spec(

@@ -106,6 +106,10 @@ class LearnerReport(TypedDict):
     """Number of groups without any success."""
     copies: NotRequired[int]
     """Number of responses that equal another response to their prompt, beyond what chance explains."""
+    pass_seconds: NotRequired[float]
+    """Part of `seconds` that went into forward and backward passes."""
+    computed_tokens: NotRequired[int]
+    """Number of tokens in these passes, with a shared prefix counted once."""
 
 
 class CensusReport(TypedDict):

@@ -13,68 +13,12 @@ import pytest
 
 from gvm_stream.allocator import Cancelled, Disposition, Failed, Unscorable
 from gvm_stream.broker.dispatcher import ORDER_CHUNK, Dispatcher
-from gvm_stream.broker.peers import Peer
-from gvm_stream.broker.spool import Changes, MemorySpool
-from gvm_stream.config import Config, DataSection, LearnerSection, VerifierSection
-from gvm_stream.data.prompts import PromptSet
+from gvm_stream.config import DataSection, LearnerSection, VerifierSection
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
-from gvm_stream.wire.payload import fill, frames_of, pack, rollout_ids_of, unpack
+from gvm_stream.wire.payload import pack, rollout_ids_of, unpack
+from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
-
-
-class Desk:
-    """A dispatcher with the spool that its changes go to."""
-
-    def __init__(self, config: Config, *, durable: bool = True, prompts: PromptSet | None = None) -> None:
-        self.metrics = Metrics("allocator")
-        self.dispatcher = Dispatcher(config, prompts or prompt_set(), self.metrics, durable=durable)
-        self.dispatcher.published(0, 0)
-        self.state, self.spool = self.dispatcher.state, MemorySpool()
-
-    def orders(self, *peers: Peer, now: float = 0.0) -> list[m.WorkOrder]:
-        return [order for _, work in self.dispatcher.dispatch(peers, now) for order in work.orders]
-
-    def training(self, peer: Peer) -> list[m.WorkOrder]:
-        """Orders to train on, after the evaluation that comes first."""
-        rest = []
-        for order in self.orders(peer):
-            if order.work < 0:
-                self.tell(peer, rollout_of(order, reward=0.0))
-            else:
-                rest.append(order)
-        return rest + self.orders(peer)
-
-    def tell(self, peer: Peer, *rollouts: m.Rollout, stopping: bool = False) -> list[str]:
-        return self.dispatcher.receive(peer, rollouts, 1.0, stopping=stopping)
-
-    def commit(self) -> Changes:
-        changes = self.dispatcher.take_changes() or Changes()
-        self.spool.prepare([changes])
-        return changes
-
-    def batch(self, step: int = 0) -> m.Batch:
-        """With payloads, as a learner gets it."""
-        batch = self.dispatcher.batch(step)
-        assert batch is not None
-        payloads = self.spool.rollouts(step)
-        return fill(batch, [*frames_of(payloads[work] for work in rollout_ids_of(batch))])
-
-    def counted(self, name: str) -> float:
-        return self.metrics.registry.get_sample_value(name) or 0.0
-
-
-def producer(name: str = "p0", slots: int = 100, version: int = 0) -> Peer:
-    return Peer(
-        f"producer/{name}/1".encode(),
-        "producer",
-        name,
-        1,
-        last_seen_at=0.0,
-        joined_at=0.0,
-        slots=slots,
-        version=version,
-    )
 
 
 def of_tokens(d: Desk) -> dict[Disposition, int]:

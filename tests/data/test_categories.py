@@ -9,7 +9,9 @@ from gvm_stream.config import DataSection
 from gvm_stream.config.file import load_config
 from gvm_stream.data.categories import Categories
 from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
-from tests.data.test_prompt_estimates import MAIN_JOB
+from tests.support import ROOT
+
+MAIN_JOB = ROOT / "examples" / "arithmetic.toml"
 
 
 def row(i):

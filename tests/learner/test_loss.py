@@ -191,7 +191,7 @@ def test_options_left_out_are_the_published_ones() -> None:
             {"loss": "gvpo", "loss_options": {"beta": 0}},
             'learner.loss_options.beta: Expected `float` > 0.0; "gvpo" has beta$',
         ),
-        ({"advantage_options": {"k": 4}}, '`k`; "allocated" has no options$'),
+        ({"advantage": "rloo", "advantage_options": {"k": 4}}, '`k`; "rloo" has no options$'),
         ({"advantage": "raft_pp"}, 'learner.advantage = "raft_pp" is unknown: RAFT.* with learner.loss = "ppo_clip"$'),
         ({"advantage": "stratified"}, 'the path-count estimator is "allocated", with allocation.design'),
         ({"advantage": "reinforce_ada"}, 'it is "allocated", with allocation.policy = "reinforce_ada_balance"'),

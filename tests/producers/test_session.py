@@ -204,7 +204,7 @@ async def test_a_farewell_waits_no_longer_than_the_silence_for_an_allocator_that
 async def test_the_first_weights_are_waited_for_and_newer_ones_are_followed(tmp_path: Path) -> None:
     async with staged(tmp_path) as stage:
         await stage.join(None)
-        while await stage.allocator.receive_any() != m.Heartbeat(waiting_for="the learner's first weights"):
+        while getattr(await stage.allocator.receive_any(), "waiting_for", "") != "the learner's first weights":
             pass
         stage.allocator.say(m.NewWeights(weights=stage.weights(0)))
         await stage.asked(version=0)

@@ -10,7 +10,7 @@ from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.journal import CostsMeasured, TrendsBegan, decode_entry
 from gvm_stream.broker.run_state import recover
 from gvm_stream.wire import messages as m
-from tests.broker.test_dispatcher import Desk, producer
+from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 
 STATS = done(m.Batch(step=0, groups=()), 1).stats

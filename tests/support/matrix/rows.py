@@ -69,6 +69,9 @@ SELECTING = [
     Row("Qwen3", "bfloat16", "vllm-server", ranks=2, policy="unbiased"),
     Row("gpt-oss", source="environment", policy="elimination"),
     Row("Qwen3", "bfloat16", policy="prompt_gdro"),
+    Row("Qwen2", "bfloat16", "vllm", "lora", ranks=2, policy="seconds"),
+    Row("Mistral", engine="vllm-server", source="environment", policy="seconds"),
+    Row("Gemma-3", "bfloat16", policy="sequential", extra="prefix"),
 ]
 SHAPED = [
     Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
@@ -154,6 +157,9 @@ def write_config(row: Row, folder: Path) -> Path:
     }
     if row.policy == "unbiased":
         config["allocation"] |= {"policy": "elimination", "options": {"unbiased": True}}
+    if row.policy in ("seconds", "sequential"):
+        design = {"options": {"choose_size": True}} if row.policy == "seconds" else {"design": "sequential"}
+        config["allocation"] |= {"policy": "elimination", "cost": "seconds", **design}
     if row.extra == "budget":
         config["run"]["recipe"] = "grpo"
         config["eval"] |= {"temperature": 0.6, "top_p": 0.9, "max_tokens": 48}
