@@ -44,7 +44,7 @@ class Rows:
         text = self._tokenizer.decode(done.tokens, skip_special_tokens=True)
         return float(done.finish == "stop" and score(self.task, text, self.rows[row]))
 
-    def rewards(self, engine: Engine, rows: range, samples: int) -> Floats:
+    def rewards(self, engine: Engine, rows: Sequence[int], samples: int) -> Floats:
         """Return the rewards [rows, samples] of an idle engine, at temperature 1."""
         found = np.zeros(len(rows) * samples)
         for number in sorted(range(len(found)), key=lambda number: self.tokens[rows[number // samples]].tobytes()):
@@ -62,17 +62,17 @@ class Judge:
         self.heldout, self._samples = Rows(task, task.rows(folder)[1][:prompts], model), samples
 
     def __call__(self, weights: Path | None) -> float:
-        return float(self.rewards(weights, self._samples).mean())
+        return float(self.heldout.rewards(self.engine(weights), range(len(self.heldout.rows)), self._samples).mean())
 
     @cached_property
     def at_start(self) -> float:
         return self(None)
 
-    def rewards(self, weights: Path | None, samples: int) -> Floats:
-        """Return the rewards [prompts, samples] of these weights, or of the model before training."""
+    def engine(self, weights: Path | None) -> Engine:
+        """Return an engine with these weights, or with those before training."""
         from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 
         engine = TransformersEngine(**self.heldout.engine_arguments(256, seed=0))
         if weights:
             engine.load_weights(weights, 0)
-        return self.heldout.rewards(engine, range(len(self.heldout.rows)), samples)
+        return engine

@@ -24,9 +24,10 @@ from benchmarks.real_tasks.tasks import MODEL, TASKS, WORK
 from benchmarks.report import say
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
+from gvm_stream.system import keep_freed_memory
 
 HELD_OUT, PASS_AT = 300, 8
-SECONDS = {"slots": 80, "word_problems": 140, "calls": 200, "pool": 200}
+SECONDS = {"slots": 100, "word_problems": 150, "calls": 210, "pool": 210}
 ARMS: dict[str, dict[str, Any]] = {
     "recommended": {},
     "uniform": {"allocation.policy": "uniform", "allocation.rollouts_per_prompt": 8},
@@ -45,7 +46,7 @@ class Comparison:
         for seed in seeds:
             for arm in arms:
                 runs[arm].append(self._kept(f"{arm}-{seed}", ARMS[arm], lambda a=arm, s=seed: self._run(a, s)))
-        start = self._kept("start", {}, lambda: self._judged(None, 1))
+        start = self._kept("start", {}, lambda: self._judged(None))
         result = {
             "start": start,
             "arms": {arm: _summary(of) | {"keys": ARMS[arm], "runs": of} for arm, of in runs.items()},
@@ -57,6 +58,7 @@ class Comparison:
 
     @cached_property
     def _judge(self) -> Judge:
+        keep_freed_memory(2000 << 20)
         return Judge(WORK[self._name], self._folder, HELD_OUT, 1, self._model)
 
     def _kept(self, label: str, keys: dict[str, Any], make: Any) -> dict[str, Any]:  # noqa: ANN401
@@ -68,27 +70,41 @@ class Comparison:
         say(f"{self._name}, {label}: {found.get('points', found)}")
         return found
 
-    def _judged(self, weights: Path | None, samples: int) -> dict[str, Any]:
-        rewards, rows = self._judge.rewards(weights, samples), self._judge.heldout.rows
-        found: dict[str, Any] = {"accuracy": round(rewards.mean(), 4), "samples": samples}
+    def _judged(self, weights: Path | None, repeated: range = range(0), samples: int = 1) -> dict[str, Any]:
+        """Every held-out prompt gets one sample, and the `repeated` ones get `samples`."""
+        engine, heldout = self._judge.engine(weights), self._judge.heldout
+        often = heldout.rewards(engine, repeated, samples)
+        others = [row for row in range(HELD_OUT) if row not in repeated]
+        rewards = np.empty(HELD_OUT)
+        rewards[repeated], rewards[others] = often.mean(axis=1), heldout.rewards(engine, others, 1)[:, 0]
+        found: dict[str, Any] = {"accuracy": round(rewards.mean(), 4), "samples": 1 if others else samples}
         if samples == PASS_AT:
-            found["pass"] = round((rewards >= 0.5).any(axis=1).mean(), 4)
+            found["pass"] = round((often >= 0.5).any(axis=1).mean(), 4)
         if self._name == "pool":
-            found["tasks"] = {name: round(rewards[[row["task"] == name for row in rows]].mean(), 4) for name in TASKS}
+            of_rows = np.array([row["task"] for row in heldout.rows])
+            found["tasks"] = {name: round(rewards[of_rows == name].mean(), 4) for name in TASKS}
         return found
+
+    def _judged_at_end(self, weights: Path, arm: str, seed: int) -> dict[str, Any]:
+        """Long responses are slow to sample, so there each of three seeds measures pass@k on another third."""
+        if arm == "uniform" or self._name == "pool":
+            return self._judged(weights, range(HELD_OUT), 2)
+        third = range(seed % 3 * HELD_OUT // 3, (seed % 3 + 1) * HELD_OUT // 3)
+        return self._judged(weights, range(HELD_OUT) if self._name == "slots" else third, PASS_AT)
 
     def _run(self, arm: str, seed: int) -> dict[str, Any]:
         keys = ARMS[arm] | {"model.path": self._model, "run.seed": seed, "run.steps": 10_000, "eval.prompts": 32}
         with tempfile.TemporaryDirectory() as own:
             command = train_command(self._folder, self._name, run := Path(own, "run"), keys)
-            weights = published(command, run, self._seconds, self._seconds / 4, self._seconds / 2)
+            interval = self._seconds / (4 if self._name == "slots" else 2)
+            weights = published(command, run, self._seconds, interval, (self._seconds + interval) / 2.5)
             report = json.loads((run / "report.json").read_bytes())
             batches, points = report["history"]["steps"], []
             for seconds, file in weights.items():
-                samples = 1 if seconds < max(weights) else 2 if "uniform" in arm or self._name == "pool" else PASS_AT
+                judged = self._judged(file) if seconds < max(weights) else self._judged_at_end(file, arm, seed)
                 batch = next((row for row in batches if row["version"] >= int(file.stem[1:])), batches[-1])
                 tokens = batch["generated"] - report["tokens"]["evaluation"]
-                points.append({"seconds": round(seconds, 1), "tokens": tokens, **self._judged(file, samples)})
+                points.append({"seconds": round(seconds, 1), "tokens": tokens, **judged})
         allocation = report["allocation"]
         return {
             "seed": seed,

@@ -88,7 +88,7 @@ def test_calls_with_resume_get_their_own_run_or_change_nothing(root):
     first = files(root / "runs" / "a")
     report = call(root, epochs=None, lr=None, steps=4).report
     assert (report["steps"], report["config"]["run"]["epochs"]) == (4, 0)
-    assert report["config"]["learner"]["lr"] == 7e-5  # as a call without it gets
+    assert report["config"]["learner"]["lr"] == 2.8e-4  # as a call without it gets
     assert files(root / "runs" / "a") == first
 
 

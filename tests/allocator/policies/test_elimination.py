@@ -258,7 +258,7 @@ def test_a_users_policy_may_have_an_option_called_weights() -> None:
 @pytest.mark.parametrize("design", ["planned", "sequential"])
 def test_the_advantages_of_a_group_follow_their_objective_by_enumeration(design: str, failed: float, p: float) -> None:
     """Over all sequences of six outcomes. The score of a success is 1 / p, and that of a failure -1 / (1 - p)."""
-    given = {"prompts_per_step": 1, "budget": Rollouts(rollouts=3), "max_rollouts": 6, "shadow_uniform": 0}
+    given = {"prompts_per_step": 1, "budget": Rollouts(rollouts=5), "max_rollouts": 6, "shadow_uniform": 0}
     gradient, sizes = 0.0, set()
     for rewards in product((0.0, 1.0), repeat=6):
         allocator = OnlineAllocator(settings(design=design, options={"round_size": 2}, **given), seed=0)
