@@ -102,7 +102,8 @@ async def _from_servers(urls: Sequence[str], request: Request) -> Completion:
 
     async with http_client() as client:
         for url in urls:
-            parts = VllmServer(url, client).generate(secrets.token_hex(8), request, [], secrets.token_hex(8), 0)
+            key = secrets.token_hex(8)
+            parts = VllmServer(url, client).generate(key, request, [], key, 0, versioned=False)
             chunks = [chunk async for chunk in parts]
             if not (chunks and chunks[-1].finish == "length"):
                 raise ModelError(f"the server {url} has not finished a generation")

@@ -361,10 +361,10 @@ def test_the_doctor_generates_on_a_server_and_leaves_its_version_as_it_is(arithm
         with urllib.request.urlopen(request) as answer:
             return answer.read()
 
-    ask("update_weight_version", b'{"new_version": "77"}')
+    ask("update_weight_version", b'{"new_version": "of no run"}')  # like that of a new server
     finding = trial(load_config(CONFIG, ["producer.engine=vllm-server", f'producer.servers=["{arithmetic.url}"]']))
     assert (finding.result, finding.found.startswith("vllm-server generated 8 tokens")) == ("ok", True), finding
-    assert b"77" in ask("weight_info")
+    assert b"of no run" in ask("weight_info")
 
 
 def test_a_run_goes_on_when_its_only_server_is_replaced_and_ends_with_a_sentence_when_it_stays_away(

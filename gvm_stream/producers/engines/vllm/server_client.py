@@ -66,12 +66,13 @@ class VllmServer:
             scope.cancel()
 
     async def generate(
-        self, key: str, request: Request, end_tokens: list[int], salt: str, seed: int
+        self, key: str, request: Request, end_tokens: list[int], salt: str, seed: int, *, versioned: bool = True
     ) -> AsyncIterator[StreamChunk]:
         """Yield the parts of a generation until it ends, also when `abort` ends it.
 
         Every request needs a `seed` of its own, because all servers have the same seed unless they are told otherwise,
-        and would then give the same responses. `start` finds out whether the server takes it.
+        and would then give the same responses. `start` finds out whether the server takes it. Without
+        `versioned`, the server need not have weights of a run, and the parts have no spans.
         """
         sampling = {
             **NEUTRAL,
@@ -100,7 +101,7 @@ class VllmServer:
                     raise kind(f"the server {self.url} refuses a generation: {_said(answer)}")
                 async for line in answer.aiter_lines():
                     if line.startswith("data: {"):
-                        yield chunk_of(json.loads(line.removeprefix("data: ")), self.url)
+                        yield chunk_of(json.loads(line.removeprefix("data: ")), self.url, versioned=versioned)
 
     async def abort(self, keys: list[str]) -> None:
         await self._post("abort_requests", {"request_ids": [f"generate-tokens-{key}" for key in keys]})
@@ -248,13 +249,13 @@ def _reaching(url: str) -> Iterator[None]:
         raise Unreachable(f"the server {url} is not to be reached: {str(error) or type(error).__name__}") from error
 
 
-def chunk_of(message: dict[str, Any], url: str) -> StreamChunk:
+def chunk_of(message: dict[str, Any], url: str, *, versioned: bool = True) -> StreamChunk:
     """Return the part of a generation in `message`. Raise `ModelError` if the server reports an error."""
     if "error" in message:
         raise ModelError(f"the server {url} broke off a generation: {message['error']}")
     (choice,) = message["choices"]
     content = (choice["logprobs"] or {}).get("content") or []
-    spans = choice["weight_versions"] or []
+    spans = (choice["weight_versions"] or []) if versioned else []
     if not all(str(span["version"]).isdigit() for span in spans):
         raise Unreachable(f"the server {url} has been started again, and has no weights of this run")
     return StreamChunk(
