@@ -307,6 +307,7 @@ def test_a_cpu_gets_the_faster_engine_and_fewer_steps_unless_they_are_given(
         str(save_family(family, tmp_path / "model")), str(data), ["sampling.max_tokens=64", *devices, *given]
     ).config()
     assert (config.producer.engine, config.learner.mini_batches, config.learner.lr) == expected
+    assert config.allocation.max_lag == (2 if config.run.recipe == "recommended" else 1)
 
 
 @pytest.mark.parametrize(("size", "rate"), [(540e6, 1e-5), (7e9, 5e-6)])
