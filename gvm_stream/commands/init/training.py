@@ -61,6 +61,8 @@ def decide_training(
         draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
     if not gpu:
         draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
+    if not (gpu or tiny) and config.producer.engine == "transformers" and draft.given("allocation.max_lag"):
+        draft.decide("producer.kv_policy", "keep", "on a CPU, a recomputed token costs half as much as a new one")
     prompts = int(str(draft.given("allocation.prompts_per_step")))
     own_steps = "learner.lr" in draft or "learner.mini_batches" in draft
     if not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= RATE_STEPS:
