@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
@@ -16,6 +16,7 @@ from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.costs import Costs, TimeModel, is_amount
 from gvm_stream.allocator.estimates.features import Encoded
+from gvm_stream.allocator.estimates.population import Evaluated
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
@@ -87,8 +88,8 @@ class Planner:
 
     def describe(self, prompts: Ints, features: Encoded) -> None:
         self.estimates.population.describe(prompts, features)
-        if self.capabilities.draws_prompts and features.logits is not None:
-            self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
+        if features.logits is not None:
+            self._size_candidates(prompts)
 
     def expect(self, prompts: Ints, successes: float, failures: float) -> None:
         """Raise ValueError for bad counts, or unless the estimates are learned."""
@@ -98,6 +99,12 @@ class Planner:
         population, share = self.estimates.population, min(1.0, MAX_EXPECTED / max(successes + failures, 1))
         if successes + failures:
             population.expect(prompts, share * successes, share * failures)
+
+    def expect_differences(self, parts: Sequence[Evaluated]) -> None:
+        """Take the outcomes of an evaluation by label. Raise ValueError unless the estimates are learned."""
+        capped = [part._replace(rollouts=min(part.rollouts, MAX_EXPECTED)) for part in parts]
+        self.estimates.population.expect_differences(capped)
+        self._size_candidates(np.concatenate([part.prompts for part in parts]))
 
     def plan_batch(self, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]) -> list[PlannedGroup]:
         """Select the prompts of a batch and return their groups; none if no prompt can be sampled. `busy` tells whether
@@ -251,6 +258,10 @@ class Planner:
             floor = view.min_rollouts * float(view.cost.mean()) * (1 + SLACK)
             budget = Tokens(rollouts=budget.rollouts, tokens=max(budget.tokens, floor))
         return plan(view, budget)
+
+    def _size_candidates(self, prompts: Ints) -> None:
+        if self.capabilities.draws_prompts:
+            self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
     def _rng(self, step: int, purpose: int) -> np.random.Generator:
         return np.random.default_rng((self._seed, step, purpose))

@@ -453,7 +453,7 @@ def initial_state(config: Config, prompts: PromptSet) -> RunState:
     """Return the state of a run in which nothing has happened."""
     lengths = (len(prompt.tokens) // 4 for prompt in prompts.train)
     heldout = [prompt.id for prompt in measured(prompts, config.eval.prompts)]
-    state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths)
+    state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths, prompts)
     unshared = unshared_tokens(prompts.train, config.allocation.prompts_per_step)
     state.allocator.set_prompt_tokens([prompt.id for prompt in prompts.train], unshared)
     if state.allocator.settings.learns:

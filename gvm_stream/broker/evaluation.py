@@ -65,6 +65,8 @@ class EvalRound(msgspec.Struct):
     successes: list[bool] = []
     """Success flags of the last entries of `rewards`. Earlier entries count as a success from 0.5 on."""
     parts: PartMeans = msgspec.field(default_factory=PartMeans)
+    tokens: list[int] = []
+    """Response lengths of the last entries of `rewards`."""
 
     def add(self, prompt: PromptId, reward: float, *, success: bool) -> None:
         self.prompts.append(prompt)
@@ -181,6 +183,7 @@ class Evaluation:
         match outcome:
             case Scored(reward=reward):
                 current.add(item.prompt, reward, success=outcome.accepted)
+                current.tokens.append(outcome.tokens)
                 current.truncated += outcome.tokens >= self._max_tokens
                 self._account.add(Disposition.EVALUATION, tokens)
             case Cancelled():

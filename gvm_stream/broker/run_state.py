@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -32,7 +31,8 @@ from gvm_stream.allocator.types import (
 from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.broker.entropy import ADVICE, MEANING
-from gvm_stream.broker.evaluation import EvalRound, Evaluation
+from gvm_stream.broker.evaluation import Evaluation
+from gvm_stream.broker.first_prior import take_first_prior
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
@@ -54,7 +54,7 @@ from gvm_stream.broker.record import EvalRow, Record
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import visit_frequencies
-from gvm_stream.data.prompts import set_of
+from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.errors import StreamError
 from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
@@ -92,9 +92,10 @@ class RunState:
         train: Iterable[PromptId],
         heldout: list[PromptId],
         prompt_tokens: Iterable[int] | None = None,
+        prompts: PromptSet | None = None,
     ) -> None:
-        """`prompt_tokens` gives the length of each training prompt in tokens, if it is known."""
-        self._config = config
+        """`prompt_tokens` gives the length of each training prompt in tokens, and `prompts` their labels."""
+        self._config, self._prompts = config, prompts
         self.methods = load_methods(config, "shared")
         settings = allocator_settings(config.allocation, max_tokens=self.methods.max_cost, steps=config.run.steps)
         ranks_last = config.verifier.overlong.mode != "score"
@@ -392,13 +393,6 @@ class RunState:
         alike = (sampling.temperature, sampling.top_p) == (self._config.sampling.temperature, 1)
         return self.trends and alike and self._learns
 
-    def _take_prior(self, evaluation: EvalRound) -> None:
-        """Start each training set from the held-out set of its name, and any other from the whole evaluation."""
-        ids, parts = self.allocator.prompts.ids, evaluation.by_set()
-        for name, prompts in groupby(ids, set_of) if parts.keys() & map(set_of, ids) else [("", iter(ids))]:
-            accepted = parts.get(name, evaluation).accepted
-            self.allocator.expect(sum(accepted), len(accepted) - sum(accepted), list(prompts))
-
     def _set_trends(self, trends: bool) -> None:
         self.trends = trends
         if self._learns:
@@ -423,7 +417,7 @@ class RunState:
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
             if finished is not None:
                 if finished.step == 0 and self._takes_prior:
-                    self._take_prior(finished)
+                    take_first_prior(self.allocator, finished, self._prompts)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
                     finished,

@@ -58,8 +58,14 @@ class Categories:
                 codes = np.pad(column.codes, (0, rows - len(column.codes))).astype(np.int64)
                 distinct = np.count_nonzero(np.bincount(codes))
                 if 1 < distinct <= rows / ROWS_PER_VALUE and not _gives_away(codes, np.array(self._answers)):
-                    found[name] = np.array(list(column.values), object)[codes].tolist()
+                    found[name] = self.values(name)
         return found
+
+    def values(self, name: str) -> list[str | None]:
+        """Return the values of a column for each row, however rare they are; all None unless they are short and few."""
+        column = self._columns.get(name) or _Column()
+        labels = list(column.values)
+        return [labels[code] for code in column.codes] + [None] * (len(self._answers) - len(column.codes))
 
     def _append(self, column: _Column, value: object) -> bool:
         """Return False for a value that shows that the column is no category."""

@@ -81,8 +81,11 @@ def _prepare(
     bad_rows: list[BadRow] = []
     heldout: list[Prompt] = []
     own_heldout = prompt_sources(data, "heldout")
+    held_rows: list[tuple[SourceRows, dict[str, str]]] = []  # each with its rows' ids as held-out prompts
     for source in own_heldout:
-        heldout += _read(source, verifier, "heldout", encoder, bad_rows).prompts().values()
+        rows = _read(source, verifier, "heldout", encoder, bad_rows)
+        heldout += rows.prompts().values()
+        held_rows.append((rows, {prompt.id: prompt.id for prompt in rows.prompts().values()}))
     held = {prompt.text: prompt.id for prompt in heldout}
     taken: dict[tuple[str, str], str] = {}
     train: list[Prompt] = []
@@ -91,6 +94,7 @@ def _prepare(
     for source in train_sources:
         before, reported = len(train), len(bad_rows)
         rows = _read(source, verifier, "train", encoder, bad_rows)
+        held_rows.append((rows, held_ids := dict[str, str]()))
         for name, labels in rows.categories.items():
             if name in categories or len(categories) < MAX_CATEGORIES:
                 categories.setdefault(name, {}).update(labels)
@@ -101,6 +105,7 @@ def _prepare(
                 bad_rows.append(BadRow(split=label("train", source.name), row=row, problem=problem, detail=detail))
             elif not own_heldout and is_held_out(prompt.text, data.heldout_share):
                 heldout.append(msgspec.structs.replace(prompt, id=f"{label('heldout', source.name)}-{row}"))
+                held_ids[prompt.id] = heldout[-1].id
             else:
                 train.append(prompt)
         bad_rows[reported:] = sorted(bad_rows[reported:], key=lambda bad: bad.row)
@@ -128,6 +133,12 @@ def _prepare(
         end_tokens=tuple(end_tokens),
         sampled=True,
         categories=tuple(categories),
+        heldout_labels={
+            ids[prompt]: labels
+            for rows, ids in held_rows
+            for prompt, labels in rows.labels(data.label_columns or list(categories))
+            if prompt in ids and any(labels)
+        },
     )
 
 
@@ -152,19 +163,24 @@ class SourceRows:
         rows = source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier)
         self.rows: dict[int, Prompt | Problem] = {}
         """What has become of each row, by its number."""
-        categories, searching = Categories(source.data), split == "train" and not source.data.label_columns
+        self._columns = Categories(source.data)
         try:
             for row in rows:
                 self.rows[row.number] = found = read_prompt(source.data, verifier, encoder, split, row, source.name)
-                if searching and isinstance(found, Prompt):
-                    categories.add(row.columns, found.answer)
+                if isinstance(found, Prompt):
+                    self._columns.add(row.columns, found.answer)
         except MemoryError:
             raise DataError(f"{source.key} = {getattr(source.data, split)!r} {NO_MEMORY}") from None
-        ids = [prompt.id for prompt in self.prompts().values()]
-        self.categories = {name: dict(zip(ids, labels, strict=True)) for name, labels in categories.found().items()}
+        self._ids = [prompt.id for prompt in self.prompts().values()]
+        categories = self._columns.found() if split == "train" and not source.data.label_columns else {}
+        self.categories = {name: dict(zip(self._ids, labels, strict=True)) for name, labels in categories.items()}
         """Maps each column that looks like a category, and the id of a prompt, to its value."""
         self._repeats = Repeats(self.prompts(), verifier)
         self.rows |= self._repeats.problems(source.data)
+
+    def labels(self, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str | None, ...]]]:
+        """Return the id of each prompt with its values in these columns."""
+        return zip(self._ids, zip(*map(self._columns.values, columns), strict=True), strict=False)
 
     def prompts(self) -> dict[int, Prompt]:
         return {row: prompt for row, prompt in self.rows.items() if isinstance(prompt, Prompt)}

@@ -60,6 +60,8 @@ class PromptSet(msgspec.Struct, frozen=True, kw_only=True):
     """Number of an environment's tasks that `environment.size` leaves out, by split."""
     categories: tuple[str, ...] = ()
     """The columns that look like categories, if `data.label_columns` names none."""
+    heldout_labels: dict[PromptId, tuple[str | None, ...]] = {}
+    """Values of the label columns for the held-out prompts that have any."""
 
 
 def label(split: str, name: str) -> str:

@@ -78,7 +78,8 @@ class LearnedDrift(ForgettingRule):
         return Posterior.of(a + s / (1 + drift_s * exposure), b + f / (1 + drift_f * exposure))
 
     def cost_prior(self, prompts: Ints) -> tuple[Floats, float] | None:
-        return (self.population.costs(prompts), PRIOR_COST_ROLLOUTS) if self._fitted else None
+        known = self._fitted or self.population.knows_costs
+        return (self.population.costs(prompts), PRIOR_COST_ROLLOUTS) if known else None
 
     def decayed_sum(self, total: float, value: float, memory: int) -> float:
         return total + (value - total / memory)

@@ -14,6 +14,7 @@ then wander.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import exp, log, log1p
 from typing import Any, NamedTuple
 
@@ -54,6 +55,17 @@ class Observed(NamedTuple):
     """Derivatives of the discounted successes and failures with respect to their drift."""
     cost: Floats
     """Mean tokens of a rollout; 0 if none was completed."""
+
+
+class Evaluated(NamedTuple):
+    """Outcomes of held-out prompts that are like some training prompts."""
+
+    prompts: Ints
+    """Positions of these training prompts."""
+    rollouts: int
+    acceptance: float
+    tokens: float
+    """Mean length of a response."""
 
 
 class Population:
@@ -111,11 +123,27 @@ class Population:
         if PASS_RATE in self.design.names:
             return
         a, b = successes + 0.5, failures + 0.5
-        some = self.design.matrix(prompts[:: 1 + len(prompts) // CHUNK])
-        mean = some.mean(axis=0, keepdims=True) if len(some) else np.eye(1, len(self.design.names))
+        mean = self._mean_row(prompts)
         self._mean.observe(mean, np.array([log(a / b) - self._start_logit]), np.zeros(1), np.array([a * b / (a + b)]))
         self._mean.fit(self.design.names, 1.0)
         self._refresh()
+
+    def expect_differences(self, parts: Sequence[Evaluated]) -> None:
+        """Count the parts of an evaluation as evidence of response lengths, and of how acceptance rates differ from
+        their mean, which `expect` takes. Pass rates that were given win."""
+        rows = np.vstack([self._mean_row(part.prompts) for part in parts])
+        n, rates, tokens = np.array([part[1:] for part in parts]).T
+        zeros, p = np.zeros(len(parts)), float(np.average(rates, weights=n))
+        if PASS_RATE not in self.design.names:
+            self._mean.observe(rows - np.average(rows, axis=0, weights=n), zeros, n * (rates - p), n * p * (1 - p))
+            self._mean.fit(self.design.names, 1.0)
+        self._cost.observe(rows, np.log(np.maximum(tokens, 1)), zeros, n / LOG_COST_VARIANCE)
+        self._cost.fit(self.design.names, 1.0)
+        self._refresh()
+
+    @property
+    def knows_costs(self) -> bool:
+        return bool(self._cost.weights.any())
 
     def fit(self, prompts: Ints, visits: Observed, version: float) -> None:
         matrix, (prior_a, prior_b) = self.design.matrix(prompts), self.prior(prompts, version)
@@ -168,6 +196,11 @@ class Population:
         for regression, saved in zip((self._mean, self._trust, self._cost), state["regressions"], strict=True):
             regression.load_state_dict(saved)
         self._refresh()
+
+    def _mean_row(self, prompts: Ints) -> Floats:
+        """Return the mean features of the prompts, [1, D]."""
+        some = self.design.matrix(prompts[:: 1 + len(prompts) // CHUNK])
+        return some.mean(axis=0, keepdims=True) if len(some) else np.eye(1, len(self.design.names))
 
     def _since_fit(self, version: float) -> float:
         if self._first is None:
