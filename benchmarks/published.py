@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def published(command: Sequence[str], run: Path, limit: float, interval: float, first: float = 0) -> dict[float, Path]:
-    """Run `command`, whose run directory is `run`, for `limit` seconds. Return trained weights from `first` seconds on,
-    at least `interval` seconds apart, and the last ones, by the seconds at which they were written."""
+def published(command: Sequence[str], run: Path, limit: float, interval: float) -> dict[float, Path]:
+    """Run `command`, whose run directory is `run`, for `limit` seconds. Return trained weights at least `interval`
+    seconds apart, and the last ones, by the seconds at which they were written."""
     kept: dict[float, Path] = {}
     started = time.time()
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
@@ -21,9 +21,7 @@ def published(command: Sequence[str], run: Path, limit: float, interval: float, 
             with suppress(ValueError, OSError):  # there are none yet, or not any more
                 newest = max((run / "weights").glob("v*.safetensors"))
                 seconds = newest.stat().st_mtime - started
-                if int(newest.stem[1:]) and seconds > max(kept, default=max(first - interval, 0)) + (
-                    0 if over else interval
-                ):
+                if int(newest.stem[1:]) and seconds > max(kept, default=0) + (0 if over else interval):
                     os.link(newest, link := run.parent / newest.name)
                     kept[seconds] = link
             if over:

@@ -6,7 +6,7 @@ learning: held-out accuracy before and after `--steps` batches of `gvm_stream.tr
 cost: its CPU seconds for `--steps` batches, over those of a plain loop. Neither evaluates; start-up counts.
 time: wall seconds to an accuracy, beside TRL's GRPOTrainer.
 recipes: wall seconds and tokens to an accuracy, `recommended` beside `--arms`; also for the task `pool`.
-With `--keep DIR`, finished runs are not made again.
+With `--keep DIR`, finished runs are not made again; with `--judge-later`, their weights wait there.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def main() -> None:
     arguments.add_argument("--seconds", type=float, default=0, help="for recipes: of a run (default: by task)")
     arguments.add_argument("--tune", action="store_true", help="for time: try every setting first, with another seed")
     arguments.add_argument("--keep", type=Path, help="a folder for the curves of finished runs")
+    arguments.add_argument("--judge-later", action="store_true", help="for recipes: only train; needs --keep")
     options, tasks = arguments.parse_args(), {}
+    if options.judge_later and not (options.keep and options.measure == "recipes"):
+        arguments.error("--judge-later needs --keep and --measure recipes")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     for name in options.tasks:
         WORK[name].rows(options.folder)  # says at once if a file is missing
@@ -79,7 +82,8 @@ def main() -> None:
         elif options.measure == "recipes":
             with tempfile.TemporaryDirectory() as own:
                 comparison = Comparison(options.folder, name, options.keep or Path(own), options.model, options.seconds)
-                tasks[name] = comparison.result(options.seeds, options.arms)
+                measure = comparison.train if options.judge_later else comparison.result
+                tasks[name] = measure(options.seeds, options.arms)
         else:
             with tempfile.TemporaryDirectory() as own:
                 tasks[name] = Race(options.folder, name, options.keep or Path(own)).result(

@@ -10,8 +10,8 @@ import hashlib
 import json
 import statistics
 import tempfile
-from collections.abc import Sequence
-from functools import cached_property
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +24,11 @@ from benchmarks.real_tasks.tasks import MODEL, TASKS, WORK
 from benchmarks.report import say
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
+from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.system import keep_freed_memory
 
-HELD_OUT, PASS_AT = 300, 8
-SECONDS = {"slots": 100, "word_problems": 150, "calls": 210, "pool": 210}
+ROWS, HELD_OUT, PASS_AT = 2400, 300, 8
+SECONDS = {"slots": 110, "word_problems": 150, "calls": 300, "pool": 200}
 ARMS: dict[str, dict[str, Any]] = {
     "recommended": {},
     "uniform": {"allocation.policy": "uniform", "allocation.rollouts_per_prompt": 8},
@@ -41,12 +42,16 @@ class Comparison:
         self._folder, self._name, self._keep, self._model = folder, name, keep, model
         self._seconds = seconds or SECONDS[name]
 
+    def train(self, seeds: Sequence[int], arms: Sequence[str]) -> dict[str, Any]:
+        """Make the runs, and return the number of batches of each."""
+        return {f"{arm}-{seed}": self._trained(arm, seed)["batches"] for seed in seeds for arm in arms}
+
     def result(self, seeds: Sequence[int], arms: Sequence[str]) -> dict[str, Any]:
         runs: dict[str, list[dict[str, Any]]] = {arm: [] for arm in arms}
         for seed in seeds:
             for arm in arms:
-                runs[arm].append(self._kept(f"{arm}-{seed}", ARMS[arm], lambda a=arm, s=seed: self._run(a, s)))
-        start = self._kept("start", {}, lambda: self._judged(None))
+                runs[arm].append(self._run(arm, seed))
+        start = _kept(self._place("start", {}) / "judged.json", lambda: self._judged(None))
         result = {
             "start": start,
             "arms": {arm: _summary(of) | {"keys": ARMS[arm], "runs": of} for arm, of in runs.items()},
@@ -61,53 +66,62 @@ class Comparison:
         keep_freed_memory(2000 << 20)
         return Judge(WORK[self._name], self._folder, HELD_OUT, 1, self._model)
 
-    def _kept(self, label: str, keys: dict[str, Any], make: Any) -> dict[str, Any]:  # noqa: ANN401
+    def _place(self, label: str, keys: dict[str, Any]) -> Path:
         digest = hashlib.sha256(json.dumps([keys, self._model, self._seconds]).encode()).hexdigest()[:8]
-        if not (file := self._keep / f"{self._name}-{label}-{digest}.json").exists():
-            self._keep.mkdir(parents=True, exist_ok=True)
-            file.write_text(json.dumps(make()))
-        found: dict[str, Any] = json.loads(file.read_text())
-        say(f"{self._name}, {label}: {found.get('points', found)}")
-        return found
+        (place := self._keep.absolute() / f"{self._name}-{label}-{digest}").mkdir(parents=True, exist_ok=True)
+        return place
 
-    def _judged(self, weights: Path | None, repeated: range = range(0), samples: int = 1) -> dict[str, Any]:
-        """Every held-out prompt gets one sample, and the `repeated` ones get `samples`."""
+    def _run(self, arm: str, seed: int) -> dict[str, Any]:
+        """Return a run with the accuracies of its weights, which are deleted then."""
+        run, place = self._trained(arm, seed), self._place(f"{arm}-{seed}", ARMS[arm])
+        for point in run["points"]:
+            file, with_pass = place / point.pop("weights"), point is run["points"][-1] and arm != "uniform"
+            rows = range(seed % 3, HELD_OUT, 3) if with_pass and self._name != "pool" else range(0)
+            point |= _kept(file.with_suffix(".json"), partial(self._judged, file, rows))
+            file.unlink(missing_ok=True)
+        say(f"{self._name}, {arm}, seed {seed}: {run['points']}")
+        return run
+
+    def _judged(self, weights: Path | None, repeated: range = range(0)) -> dict[str, Any]:
+        """Return the mean reward of one sample for every held-out prompt, and pass@k of the `repeated` ones."""
         engine, heldout = self._judge.engine(weights), self._judge.heldout
-        often = heldout.rewards(engine, repeated, samples)
-        others = [row for row in range(HELD_OUT) if row not in repeated]
-        rewards = np.empty(HELD_OUT)
-        rewards[repeated], rewards[others] = often.mean(axis=1), heldout.rewards(engine, others, 1)[:, 0]
-        found: dict[str, Any] = {"accuracy": round(rewards.mean(), 4), "samples": 1 if others else samples}
-        if samples == PASS_AT:
-            found["pass"] = round((often >= 0.5).any(axis=1).mean(), 4)
+        rewards = heldout.rewards(engine, range(HELD_OUT), 1)[:, 0]
+        found: dict[str, Any] = {"accuracy": round(rewards.mean(), 4), "samples": 1}
+        if repeated:
+            unsolved = np.array(repeated)[rewards[repeated] < SUCCESS_REWARD]
+            for samples in (2, PASS_AT - 3):  # a solved prompt needs no more
+                unsolved = unsolved[heldout.rewards(engine, unsolved, samples).max(axis=1) < SUCCESS_REWARD]
+            found["pass"] = round(1 - len(unsolved) / len(repeated), 4)
         if self._name == "pool":
             of_rows = np.array([row["task"] for row in heldout.rows])
             found["tasks"] = {name: round(rewards[of_rows == name].mean(), 4) for name in TASKS}
         return found
 
-    def _judged_at_end(self, weights: Path, arm: str, seed: int) -> dict[str, Any]:
-        """Long responses are slow to sample, so there each of three seeds measures pass@k on another third."""
-        if arm == "uniform" or self._name == "pool":
-            return self._judged(weights, range(HELD_OUT), 2)
-        third = range(seed % 3 * HELD_OUT // 3, (seed % 3 + 1) * HELD_OUT // 3)
-        return self._judged(weights, range(HELD_OUT) if self._name == "slots" else third, PASS_AT)
+    def _trained(self, arm: str, seed: int) -> dict[str, Any]:
+        place = self._place(f"{arm}-{seed}", ARMS[arm])
+        return _kept(place / "run.json", partial(self._train, ARMS[arm] | {"run.seed": seed}, place))
 
-    def _run(self, arm: str, seed: int) -> dict[str, Any]:
-        keys = ARMS[arm] | {"model.path": self._model, "run.seed": seed, "run.steps": 10_000, "eval.prompts": 32}
-        with tempfile.TemporaryDirectory() as own:
+    def _train(self, keys: dict[str, Any], place: Path) -> dict[str, Any]:
+        """Make a run, and leave its last weights and those of the middle of its training in `place`."""
+        keys = keys | {"model.path": self._model, "rows": ROWS, "run.steps": 10_000, "eval.prompts": 32}
+        with tempfile.TemporaryDirectory(dir=place) as own:
             command = train_command(self._folder, self._name, run := Path(own, "run"), keys)
-            interval = self._seconds / (4 if self._name == "slots" else 2)
-            weights = published(command, run, self._seconds, interval, (self._seconds + interval) / 2.5)
+            weights = list(published(command, run, self._seconds, 0).items())
+            if len(weights) < 2:
+                raise SystemExit(
+                    f"{self._seconds:g} s gave {len(weights)} updates, expected 2 or more; raise --seconds"
+                )
             report = json.loads((run / "report.json").read_bytes())
             batches, points = report["history"]["steps"], []
-            for seconds, file in weights.items():
-                judged = self._judged(file) if seconds < max(weights) else self._judged_at_end(file, arm, seed)
+            for seconds, file in (weights[(len(weights) - 1) // 2], weights[-1]):
                 batch = next((row for row in batches if row["version"] >= int(file.stem[1:])), batches[-1])
                 tokens = batch["generated"] - report["tokens"]["evaluation"]
-                points.append({"seconds": round(seconds, 1), "tokens": tokens, **judged})
+                points.append({"seconds": round(seconds, 1), "tokens": tokens, "weights": file.name})
+                file.rename(place / file.name)
+            (run / "report.json").rename(place / "report.json")
         allocation = report["allocation"]
         return {
-            "seed": seed,
+            "seed": keys["run.seed"],
             "points": points,
             "start_up": round(seconds - batch["seconds"] + batches[0]["seconds"] - batches[0]["stats"]["seconds"], 1),
             "batches": len(batches),
@@ -116,6 +130,12 @@ class Comparison:
             "costs": report["costs"],
             **{key: allocation[key] for key in ("calibration", "gain_over_uniform", "time_gain_over_uniform")},
         }
+
+
+def _kept(file: Path, make: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    if not file.exists():
+        file.write_text(json.dumps(make()))
+    return dict(json.loads(file.read_text()))
 
 
 def _summary(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """One call of `gvm_stream.train`: `python -m benchmarks.real_tasks.with_train FOLDER TASK OUTPUT_DIR KEYS`.
 
-KEYS is a JSON object with keys of the configuration. All others are those that `train` decides on.
+KEYS is a JSON object with keys of the configuration, and perhaps the number of training `rows`. All other keys are
+those that `train` decides on.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ def main(folder: str, name: str, output_dir: str, keys: str) -> None:
     rows, heldout = task.rows(Path(folder))
     config = {"sampling.max_tokens": task.max_tokens, "eval.every_steps": 0, "metrics.port": 0} | json.loads(keys)
     model = config.pop("model.path", MODEL)
+    rows = rows[: config.pop("rows", None)]
     with suppress(KeyboardInterrupt):  # by which a run without an end is stopped
         gvm_stream.train(model, rows, task.reward, eval_data=heldout[:128], output_dir=output_dir, config=config)
 
