@@ -24,7 +24,7 @@ from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import Selection
 from gvm_stream.allocator.selection.draw import WeightedDraw
-from gvm_stream.allocator.settings import Settings
+from gvm_stream.allocator.settings import Settings, warn_without_outcomes
 from gvm_stream.allocator.types import PromptId
 
 STATE_FORMAT = 1
@@ -64,6 +64,7 @@ class BatchAllocator:
             raise ValueError(f"policy {settings.policy!r} decides more than the sizes of groups: use OnlineAllocator")
         if settings.retire_alpha:
             raise ValueError(f"retire_alpha = {settings.retire_alpha}: only OnlineAllocator can leave out prompts")
+        warn_without_outcomes(settings, stacklevel=3)
         self.settings, self._seed, self._lock = settings, seed, Lock()
         self.version = 0
         """Newest policy version seen so far."""

@@ -28,7 +28,7 @@ from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
-from gvm_stream.allocator.settings import Settings
+from gvm_stream.allocator.settings import Settings, warn_without_outcomes
 from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
 
 
@@ -132,7 +132,7 @@ class FixedGroups:
         won = allocator.settings.succeeded(rewards, successes).ravel().tolist()
         if entropies is None and allocator.settings.capabilities.needs_entropies:
             policy = allocator.settings.policy
-            warnings.warn(f"policy {policy!r} picks prompts at random, because it gets no entropies", stacklevel=2)
+            warnings.warn(f"policy {policy!r} ranks prompts by entropy, but gets no entropies", stacklevel=2)
         version, items = self._sampling.popleft()
         for item, reward, length, entropy, success in zip(
             items, rewards.astype(np.float64).ravel().tolist(), tokens.ravel().tolist(), known, won, strict=True
@@ -183,6 +183,7 @@ def _check_policy(settings: Settings) -> None:
         )
     if does.two_stage:
         warnings.warn(f"{policy} has a second stage, which fixed groups never sample", stacklevel=3)
+    warn_without_outcomes(settings, stacklevel=4)
 
 
 class Multiples(Policy, frozen=True, kw_only=True):

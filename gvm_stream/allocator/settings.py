@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Literal
@@ -205,3 +206,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             max_tokens=self.max_tokens,
             learned=self.learns,
         )
+
+
+def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
+    """Warn of what has no effect where results come as arrays instead of as `Scored`."""
+    if settings.truncated_last:
+        message = "truncated_last = True has no effect on arrays of rewards: lower those of truncated rollouts"
+        warnings.warn(message, stacklevel=stacklevel)

@@ -178,7 +178,7 @@ class Capabilities:
     own_rounds: bool = False
     """The policy's options set its rounds, in every design and whatever the budget is."""
     needs_entropies: bool = False
-    """Prompts are ranked by the entropies of their responses alone."""
+    """Prompts are ranked by the entropies of their responses."""
     uses_costs: bool = False
     """`PromptStats.time` takes the place of tokens where it is given."""
     learned_estimates: bool = False

@@ -120,6 +120,9 @@ class Mmr1(Uniform, frozen=True, kw_only=True):
                 f"alpha = {self.alpha} must be finite and above 0, beta = {self.beta} finite and at least 0"
             )
 
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), needs_entropies=self.beta * self.weighted > 0)
+
     def scores(self, view: PromptStats) -> Floats:
         """Return the scores [B] that the weighted share is drawn by."""
         diversity: Floats = -np.expm1(-_entropies(view))

@@ -56,8 +56,17 @@ def test_fixed_groups_warn_of_what_they_leave_out_and_the_batch_allocator_refuse
         BatchAllocator(Settings(policy=policy), seed=0)
 
 
-def test_fixed_groups_warn_if_a_policy_lacks_its_entropies():
-    groups = FixedGroups(Settings(policy="vi_curl", steps=2), 2, IDS, seed=0)
+def test_front_ends_for_arrays_warn_that_they_know_of_no_truncation():
+    settings = Settings(truncated_last=True)
+    for make in (lambda: FixedGroups(settings, 2, IDS, seed=0), lambda: BatchAllocator(settings, seed=0)):
+        with pytest.warns(UserWarning, match="truncated_last = True has no effect") as caught:
+            make()
+        assert caught[0].filename == __file__
+
+
+@pytest.mark.parametrize("policy", ["vi_curl", "mmr1"])
+def test_fixed_groups_warn_if_a_policy_lacks_its_entropies(policy):
+    groups = FixedGroups(Settings(policy=policy, steps=2), 2, IDS, seed=0)
     shape = len(groups.step()), 2
-    with pytest.warns(UserWarning, match="at random, because it gets no entropies"):
+    with pytest.warns(UserWarning, match="by entropy, but gets no entropies"):
         groups.finish(np.ones(shape), np.ones(shape, int))
