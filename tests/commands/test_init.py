@@ -308,6 +308,7 @@ def test_a_cpu_gets_the_faster_engine_and_fewer_steps_unless_they_are_given(
     ).config()
     assert (config.producer.engine, config.learner.mini_batches, config.learner.lr) == expected
     assert config.allocation.max_lag == (2 if config.run.recipe == "recommended" else 1)
+    assert config.producer.kv_policy == {"transformers": "keep", "vllm": "recompute"}[expected[0]]
 
 
 @pytest.mark.parametrize(("size", "rate"), [(540e6, 1e-5), (7e9, 5e-6)])
