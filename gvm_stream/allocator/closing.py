@@ -99,15 +99,24 @@ def learn(group: OpenGroup, planner: Planner, prompts: Prompts, version: int) ->
         return
     estimates = planner.estimates
     judged = [] if group.assisted else known
+    successes, entropies, grad_sq_norms, tokens, newest = [], [], [], 0, known[0].oldest_version
+    for outcome in known:  # in one pass, because the allocator's speed depends on it
+        successes.append(success := outcome.accepted)
+        tokens += outcome.tokens + round(outcome.extra_cost) if outcome.extra_cost else outcome.tokens
+        newest = outcome.oldest_version if outcome.oldest_version > newest else newest
+        if outcome.entropy is not None:
+            entropies.append(outcome.entropy)
+        if outcome.grad_sq_norm is not None:
+            grad_sq_norms.append((success, outcome.tokens, outcome.grad_sq_norm))
     estimates.observe_group(
         group.prompt,
-        successes=[outcome.accepted for outcome in judged],
+        successes=successes if judged else [],
         rewards=_rewards(judged, planner) if planner.settings.coefficient == "rloo" else None,
-        tokens=sum([outcome.tokens + round(outcome.extra_cost) for outcome in known]),
+        tokens=tokens,
         completed=len(known),
-        version=max([outcome.oldest_version for outcome in known]),
-        entropies=[outcome.entropy for outcome in known if outcome.entropy is not None],
-        grad_sq_norms=[(o.accepted, o.tokens, o.grad_sq_norm) for o in known if o.grad_sq_norm is not None],
+        version=newest,
+        entropies=entropies,
+        grad_sq_norms=grad_sq_norms,
     )
     may_retire = judged and prompts.retirement.alpha and group.prompt not in prompts.retired
     if may_retire and prompts.retirement.is_due(*estimates.evidence(group.prompt)):

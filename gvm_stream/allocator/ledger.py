@@ -38,6 +38,9 @@ class Reception(StrEnum):
     """This rollout id was never issued."""
 
 
+_ACCEPTED = Reception.ACCEPTED  # members of an enum are slow to look up
+
+
 class Receipt(Struct, frozen=True, gc=False):
     reception: Reception
     item: WorkItem | None
@@ -107,7 +110,7 @@ class Ledger:
                 if len(self._expired) > MAX_EXPIRED:
                     del self._expired[next(iter(self._expired))]
             self.tokens += outcome.tokens
-            return Receipt(Reception.ACCEPTED, item, outcome.tokens)
+            return Receipt(_ACCEPTED, item, outcome.tokens)
         if not 0 < rollout_id * self._stride < self._next * self._stride:
             self.unknown += 1
             return Receipt(Reception.UNKNOWN, None, 0)

@@ -61,6 +61,9 @@ class TellResult(msgspec.Struct, frozen=True):
         return tuple(entry for group in self.closed for entry in group.cancel)
 
 
+_KEPT = TellResult(Reception.ACCEPTED, kept=True)
+
+
 class OnlineAllocator:
     """Plans batches of groups, issues their rollouts, and learns from the outcomes."""
 
@@ -237,7 +240,7 @@ class OnlineAllocator:
             heappush(self._retry, (item.step, item.rollout_id, item))
             return TellResult(reception)
         kept, closed = self._scheduler.record(item, outcome)
-        return TellResult(reception, kept, closed)
+        return _KEPT if kept and not closed else TellResult(reception, kept, closed)
 
     _take = take  # without the wrapper that accepts the released keyword
 

@@ -197,6 +197,8 @@ class OpenGroup:
 
     def running(self) -> list[int]:
         """Return the ids of the rollouts that have been launched and have not ended."""
+        if not self.left:
+            return []
         return [rollout_id for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True) if entry is None]
 
     def state_dict(self) -> dict[str, Any]:

@@ -22,12 +22,16 @@ class Struct(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoredFields(msgspec.StructMeta):
-    """Metaclass of structs whose fields keep the names under which they are stored and sent. Their constructors also
-    take today's names, which `_stored_as` maps to the fields. `msgspec.structs.replace` takes the fields only."""
+    """Metaclass of structs whose fields keep the names under which they are stored and sent. Today's names, which
+    `_stored_as` maps to the fields, are keywords and attributes too. `msgspec.structs.replace` takes only fields."""
 
     _stored_as: ClassVar[dict[str, str]]
 
     if not TYPE_CHECKING:
+
+        def __init__(cls, *arguments: object, **options: object) -> None:
+            for name in cls._stored_as.keys() - vars(cls).keys():
+                setattr(cls, name, getattr(cls, cls._stored_as[name]))  # as fast as the field, unlike a property
 
         def __call__(cls, *values: object, **fields: object) -> object:
             for name, stored in cls._stored_as.items():
@@ -100,8 +104,6 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
     if TYPE_CHECKING:
         grad_sq_norm: float | None = None
         """Squared gradient norm ||grad log pi(response)||^2, or a proxy, in any unit; None while it is not known."""
-    else:
-        grad_sq_norm = property(attrgetter("energy"))
 
     @property
     def accepted(self) -> bool:

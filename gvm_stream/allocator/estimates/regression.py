@@ -75,9 +75,10 @@ class Regression:
 
     def fit(self, names: Sequence[str], decay: float) -> None:
         """Update weights and prior variances, given the feature of each column. Then discount all that was observed."""
-        features = np.array(self._names(names))
-        variances = self._prior(features.tolist())
-        covariance = _inverse(self._information + np.diag(1 / variances))
+        features = np.array(every := self._names(names))
+        variances, precision = self._prior(every), self._information.copy()
+        precision.flat[:: len(precision) + 1] += 1 / variances
+        covariance = _inverse(precision)
         found = covariance @ self._target
         self.weights, self.slopes[self._trended] = found[: len(names)], found[len(names) :]
         determined = (1 - covariance.diagonal() / variances).clip(0, 1)

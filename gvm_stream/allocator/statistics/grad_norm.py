@@ -69,6 +69,10 @@ class GradNormModel:
 
     def line(self, success: bool) -> Line:
         """Return the line of a class; O(1)."""
+        return Line(*self._fit(success), self._mean_ratio(success))
+
+    def _fit(self, success: bool) -> tuple[float, float]:
+        """Return the intercept and the slope of a class."""
         n, x, y, xx, xy, _ = self._sums[success]
         other_n, other_x, other_y, other_xx, other_xy, _ = self._sums[not success]
         share = BORROWED / (BORROWED + other_n)
@@ -76,7 +80,7 @@ class GradNormModel:
         x, y = (x + share * other_x) / n, (y + share * other_y) / n
         slope = (xy + share * other_xy - n * x * y + RIDGE) / (xx + share * other_xx - n * x * x + RIDGE)
         slope = min(max(slope, 0.0), 2.0)  # at 2, all terms of the sum over tokens point the same way
-        return Line(y - slope * x, slope, self._mean_ratio(success))
+        return y - slope * x, slope
 
     @property
     def shrinkage(self) -> float:
@@ -90,31 +94,29 @@ class GradNormModel:
         """Count the rollouts of a group. Return their squared norms, limited to between 1 / MAX_RATIO and MAX_RATIO
         times what their lengths predict."""
         keep = (1 - 1 / MEMORY) ** len(group)
-        lowest = {}
-        for success, sums in self._sums.items():
+        # Without min and max, and with local sums, because the allocator's speed depends on these loops.
+        logs = [
+            (success, log(tokens) if tokens > 1 else 0.0, log(norm) if norm > MIN_NORM else LOG_MIN, norm)
+            for success, tokens, norm in group
+        ]
+        for success, (n, sum_x, sum_y, xx, xy, ratios) in self._sums.items():
             # Logarithms are not robust against very small values, and a memorised response has next to no squared norm.
             # So it counts as at least one part in MAX_RATIO of the typical squared norm per token.
-            lowest[success] = (sums[2] - sums[1]) / sums[0] - LOG_MAX_RATIO
-            sums[:] = [keep * total for total in sums]
-        logs = []
-        # Without min and max, because the allocator's speed depends on this loop.
-        for success, tokens, grad_sq_norm in group:
-            x = log(tokens) if tokens > 1 else 0.0
-            y = log(grad_sq_norm) if grad_sq_norm > MIN_NORM else LOG_MIN
-            logs.append((x, y))
-            if y < x + lowest[success]:
-                y = x + lowest[success]
-            sums = self._sums[success]
-            sums[0] += 1
-            sums[1] += x
-            sums[2] += y
-            sums[3] += x * x
-            sums[4] += x * y
-        lines = {True: self.line(True), False: self.line(False)}
-        clipped, ratios = [], []
-        for (x, y), (success, _, grad_sq_norm) in zip(logs, group, strict=True):
-            line = lines[success]
-            typical = line.intercept + line.slope * x
+            lowest = (sum_y - sum_x) / n - LOG_MAX_RATIO
+            n, sum_x, sum_y, xx, xy = keep * n, keep * sum_x, keep * sum_y, keep * xx, keep * xy
+            for won, x, y, _ in logs:
+                if won == success:
+                    n += 1.0
+                    sum_x += x
+                    sum_y += (y := x + lowest if y < x + lowest else y)
+                    xx += x * x
+                    xy += x * y
+            self._sums[success] = [n, sum_x, sum_y, xx, xy, keep * ratios]
+        classes = {success: (*self._fit(success), sums) for success, sums in self._sums.items()}
+        clipped, relative = [], []
+        for success, x, y, grad_sq_norm in logs:
+            intercept, slope, sums = classes[success]
+            typical = intercept + slope * x
             ratio = y - typical
             if -LOG_MAX_RATIO <= ratio <= LOG_MAX_RATIO:
                 ratio = exp(ratio)
@@ -122,15 +124,15 @@ class GradNormModel:
             else:
                 ratio = MAX_RATIO if ratio > 0 else 1 / MAX_RATIO
                 clipped.append(ratio * exp(typical))
-            self._sums[success][5] += ratio
-            ratios.append(ratio)
-        mean = {True: self._mean_ratio(True), False: self._mean_ratio(False)}
-        self._observe_spread([ratio / mean[success] for ratio, (success, _, _) in zip(ratios, group, strict=True)])
+            sums[5] += ratio
+            relative.append((success, ratio))
+        of_success, of_failure = self._mean_ratio(True), self._mean_ratio(False)
+        self._observe_spread([ratio / (of_success if success else of_failure) for success, ratio in relative])
         return clipped
 
     def _mean_ratio(self, success: bool) -> float:
-        n, *_, total = self._sums[success]
-        other_n, *_, other_total = self._sums[not success]
+        n, _, _, _, _, total = self._sums[success]
+        other_n, _, _, _, _, other_total = self._sums[not success]
         share = BORROWED / (BORROWED + other_n)
         return (total + share * other_total) / (n + share * other_n)
 
