@@ -19,12 +19,12 @@ from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED, down_sample
 from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
-from gvm_stream.allocator.outcome_check import check_arrays
+from gvm_stream.allocator.outcome_check import check_arrays, check_some_prompts
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import Selection
 from gvm_stream.allocator.selection.draw import WeightedDraw
-from gvm_stream.allocator.settings import Settings, warn_without_outcomes
+from gvm_stream.allocator.settings import Settings, policy_in_words, warn_without_outcomes
 from gvm_stream.allocator.types import PromptId
 
 STATE_FORMAT = 1
@@ -52,7 +52,8 @@ class BatchAllocator:
         advantages, _ = allocator.commit(ids, rewards, tokens)    # [N] each, one id for each rollout
 
     A prompt is known by any text that stays the same, and need not be added first. All methods may be called from
-    several threads. Of the settings, those that plan steps and repeat failed attempts are not used.
+    several threads. Of the settings, those that plan steps (`steps`, `prompts_per_step`, `shadow_uniform`) or
+    repeat failed attempts are not used.
 
     Raise ValueError for a policy that picks from all prompts or changes its plan during a group, and for
     `retire_alpha`.
@@ -61,7 +62,7 @@ class BatchAllocator:
     def __init__(self, settings: Settings, *, seed: int, costs: Costs | None = None) -> None:
         does = settings.capabilities
         if does.changes_plan or does.picks_prompts or does.sets_prompt_count:
-            raise ValueError(f"policy {settings.policy!r} decides more than the sizes of groups: use OnlineAllocator")
+            raise ValueError(f"{policy_in_words(settings)} decides more than the sizes of groups: use OnlineAllocator")
         if settings.retire_alpha:
             raise ValueError(f"retire_alpha = {settings.retire_alpha}: only OnlineAllocator can leave out prompts")
         warn_without_outcomes(settings, stacklevel=3)
@@ -87,6 +88,7 @@ class BatchAllocator:
 
     def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
         """Do the same as `OnlineAllocator.expect`, for these prompts or all that are known so far."""
+        check_some_prompts(prompts)
         with self._lock:
             positions = range(len(self._prompts.ids)) if prompts is None else self._positions(prompts)
             self._planner.expect(np.array(positions, np.int64), successes, failures)

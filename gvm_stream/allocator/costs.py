@@ -22,9 +22,11 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     generated_token: float
+    """Decoding of a response token."""
     prompt_token: float = 0.0
     """Prefill of a token that no other prompt of the batch shares, once for its group."""
     verdict: float = 0.0
+    """Judging of a response."""
     trained_token: float = 0.0
     """Forward and backward pass of a prompt or response token in a group with a non-zero advantage."""
     batch: float = 0.0

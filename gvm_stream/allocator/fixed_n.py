@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -28,7 +28,7 @@ from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
-from gvm_stream.allocator.settings import Settings, warn_without_outcomes
+from gvm_stream.allocator.settings import Settings, policy_in_words, warn_without_outcomes
 from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
 
 
@@ -53,7 +53,8 @@ class FixedGroups:
         finished = groups.finish(rewards, tokens)      # [B, n] each, for the oldest step that is not finished
 
     B is `prompts_per_step` x `budget.rollouts` / n. With `max_lag` = 0 the two calls take turns; a trainer that samples
-    ahead may call `step` up to `max_lag` more times. Its policy version is the number of finished steps.
+    ahead may call `step` up to `max_lag` more times. Its policy version is the number of finished steps. The attribute
+    `allocator` has the other methods, such as `expect`, `set_costs` and `time_gain`.
 
     Raise ValueError for settings that do not make equal groups, for fewer prompts than a step has, and for duplicate
     prompts. Warn if a part of the policy has no effect: its number of prompts, or its second stage.
@@ -90,6 +91,10 @@ class FixedGroups:
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
         self.allocator.describe(prompts, features)
+
+    def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
+        """Do the same as `OnlineAllocator.set_prompt_tokens`. Without it, prompts cost nothing."""
+        self.allocator.set_prompt_tokens(prompts, tokens)
 
     def step(self) -> list[PromptId]:
         """Return the prompts of the next step's groups, with the groups of a prompt next to each other. The list is
@@ -172,7 +177,7 @@ class FixedGroups:
 
 
 def _check_policy(settings: Settings) -> None:
-    does, policy = settings.capabilities, f"policy {settings.policy!r}"
+    does, policy = settings.capabilities, policy_in_words(settings)
     if does.design != "planned" or does.refills:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")
     if does.sets_prompt_count:

@@ -35,7 +35,7 @@ from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.monitoring.explain import Explanation
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.monitoring.monitor import Monitor
-from gvm_stream.allocator.outcome_check import grad_sq_norm_problem, outcome_problem
+from gvm_stream.allocator.outcome_check import check_some_prompts, grad_sq_norm_problem, outcome_problem
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
@@ -132,7 +132,9 @@ class OnlineAllocator:
 
     def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
         """Take the outcomes of an evaluation before training as the first prior of these prompts, or of all. Call it
-        after `describe`. Raise ValueError for bad counts or an unknown prompt, or unless the estimates are learned."""
+        after `describe`. Calls add up, and other prompts follow until they get outcomes of their own. Raise ValueError
+        for bad counts, no prompt or an unknown one, or unless the estimates are learned."""
+        check_some_prompts(prompts)
         positions = np.arange(len(self.prompts.ids)) if prompts is None else self._positions(prompts, "outcomes")
         self.planner.expect(positions, successes, failures)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sized
 
 import numpy as np
 
@@ -43,6 +44,11 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
     if outcome.newest_version is not None and outcome.newest_version < outcome.oldest_version:
         return f"newest version {outcome.newest_version} is older than the oldest, {outcome.oldest_version}"
     return ""
+
+
+def check_some_prompts(prompts: Sized | None) -> None:
+    if prompts is not None and (isinstance(prompts, str) or not len(prompts)):
+        raise ValueError(f"prompts = {prompts!r:.40}, expected a list of one or more ids, or None for all")
 
 
 def check_arrays(

@@ -16,7 +16,7 @@ from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.costs import Costs, TimeModel, is_amount
 from gvm_stream.allocator.estimates.features import Encoded
-from gvm_stream.allocator.estimates.population import Evaluated
+from gvm_stream.allocator.estimates.population import HeldOutOutcomes
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
@@ -100,7 +100,7 @@ class Planner:
         if successes + failures:
             population.expect(prompts, share * successes, share * failures)
 
-    def expect_differences(self, parts: Sequence[Evaluated]) -> None:
+    def expect_differences(self, parts: Sequence[HeldOutOutcomes]) -> None:
         """Take the outcomes of an evaluation by label. Raise ValueError unless the estimates are learned."""
         capped = [part._replace(rollouts=min(part.rollouts, MAX_EXPECTED)) for part in parts]
         self.estimates.population.expect_differences(capped)

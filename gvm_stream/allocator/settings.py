@@ -208,8 +208,24 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         )
 
 
+def policy_in_words(settings: Settings) -> str:
+    """Return the policy for a message, with the options and the design that change what it does."""
+    given = {**settings.options, **({"design": settings.design} if settings.design else {})}
+    listed = ", ".join(f"{name} = {value!r}" for name, value in given.items())
+    return f"policy {settings.policy!r}" + (f" with {listed}" if listed else "")
+
+
+def has_one_round(settings: Settings) -> bool:
+    """Return whether the first round of the sequential design takes the whole budget of a group."""
+    does, budget, size = settings.capabilities, settings.budget, getattr(settings.make_policy(), "round_size", 0)
+    by_budget = does.design == "sequential" and not (does.own_rounds or does.sets_prompt_count)
+    return by_budget and settings.coefficient == "rloo" and isinstance(budget, Rollouts) and size >= budget.rollouts
+
+
 def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
-    """Warn of what has no effect where results come as arrays instead of as `Scored`."""
-    if settings.truncated_last:
-        message = "truncated_last = True has no effect on arrays of rewards: lower those of truncated rollouts"
-        warnings.warn(message, stacklevel=stacklevel)
+    """Warn of what has no effect where results come as arrays instead of one by one."""
+    defaults = dict(zip(Settings.__struct_fields__, Settings.__struct_defaults__, strict=True))
+    for name in ("truncated_last", "rounds_ahead", "on_close", "max_attempts"):
+        if (value := getattr(settings, name)) != defaults[name]:
+            message = f"{name} = {value!r} has no effect where rewards come as arrays; it is for OnlineAllocator"
+            warnings.warn(message, stacklevel=stacklevel)

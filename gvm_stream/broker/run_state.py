@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -31,8 +32,7 @@ from gvm_stream.allocator.types import (
 from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.broker.entropy import ADVICE, MEANING
-from gvm_stream.broker.evaluation import Evaluation
-from gvm_stream.broker.first_prior import take_first_prior
+from gvm_stream.broker.evaluation import EvalRound, Evaluation
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
@@ -54,6 +54,7 @@ from gvm_stream.broker.record import EvalRow, Record
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.data import visit_frequencies
+from gvm_stream.data.features import outcomes_by_labels
 from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.errors import StreamError
 from gvm_stream.methods import PromptMethod, load_methods
@@ -393,6 +394,18 @@ class RunState:
         alike = (sampling.temperature, sampling.top_p) == (self._config.sampling.temperature, 1)
         return self.trends and alike and self._learns
 
+    def _take_prior(self, evaluation: EvalRound) -> None:
+        """Start each training set from the held-out set of its name, and any other from the whole evaluation. Labels
+        start from the held-out prompts that have them."""
+        ids, parts = self.allocator.prompts.ids, evaluation.by_set()
+        for name, prompts in groupby(ids, set_of) if parts.keys() & map(set_of, ids) else [("", iter(ids))]:
+            accepted = parts.get(name, evaluation).accepted
+            self.allocator.expect(sum(accepted), len(accepted) - sum(accepted), list(prompts))
+        if self._prompts and self._prompts.heldout_labels and len(evaluation.tokens) == len(evaluation.rewards):
+            rollouts = zip(evaluation.prompts, evaluation.accepted, evaluation.tokens, strict=True)
+            if len(found := outcomes_by_labels(self._prompts, rollouts)) > 1:
+                self.allocator.planner.expect_differences(found)
+
     def _set_trends(self, trends: bool) -> None:
         self.trends = trends
         if self._learns:
@@ -417,7 +430,7 @@ class RunState:
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
             if finished is not None:
                 if finished.step == 0 and self._takes_prior:
-                    take_first_prior(self.allocator, finished, self._prompts)
+                    self._take_prior(finished)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
                     finished,

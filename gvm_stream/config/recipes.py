@@ -189,9 +189,12 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fitting(options: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of `elimination` without those that the given keys rule out."""
+    """Return the options of `elimination` without those that the given keys rule out, and with rounds that leave
+    room for a second one."""
     own = found if isinstance(found := given.get("allocation.options"), dict) else {}
     needs = {"budget": ["rollouts"], "design": ["auto", "planned"], "coefficient": ["rloo"]}
     free = all(given.get(f"allocation.{key}", values[0]) in values for key, values in needs.items())
     fits = {"choose_size": free and "allocation.rollouts_per_prompt" not in given, "focus": not own.get("unbiased")}
-    return {name: value for name, value in options.items() if fits[name] or name in own}
+    sized = given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
+    rounds = {"round_size": 2} if given.get("allocation.design") == "sequential" and not sized else {}
+    return {name: value for name, value in options.items() if fits[name] or name in own} | rounds

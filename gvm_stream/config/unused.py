@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
 from gvm_stream.allocator.policies import Capabilities
+from gvm_stream.allocator.settings import has_one_round
 from gvm_stream.config import Config
-from gvm_stream.config.allocator_settings import capabilities_of
+from gvm_stream.config.allocator_settings import allocator_settings, capabilities_of
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import defaults, implied_keys, toml_value, values_of
 from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
@@ -111,6 +112,9 @@ def _allocation(config: Config) -> Iterator[Row]:
             not (does.sets_prompt_count or a.cost == "seconds"),
             'with {allocation.policy}; it is for "cochran"',
         )
+        one_round = has_one_round(allocator_settings(a, max_tokens=None, steps=config.run.steps))
+        lower = "with {allocation.rollouts_per_prompt}, which one round takes; lower allocation.options.round_size"
+        yield "allocation.design", one_round, lower
         has_rounds = does.design == "sequential" or does.own_rounds
         yield "allocation.rounds_ahead", not has_rounds, "with {allocation.policy} in a design without rounds"
 

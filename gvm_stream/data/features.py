@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -11,6 +12,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.estimates.features import MAX_MAGNITUDE, MAX_VECTOR_SIZE, Features
+from gvm_stream.allocator.estimates.population import HeldOutOutcomes
 from gvm_stream.config import DataSection
 from gvm_stream.data.columns import cell
 from gvm_stream.data.files import Row, read_json_rows
@@ -94,6 +96,22 @@ def features_of(prompts: PromptSet, data: DataSection) -> Iterator[tuple[list[st
     if some := [prompt for prompt in train if prompt.vector]:
         vectors = np.frombuffer(b"".join(prompt.vector for prompt in some), "<f4").reshape(len(some), -1)
         yield [prompt.id for prompt in some], Features(vectors={data.vector_column: vectors})
+
+
+def outcomes_by_labels(prompts: PromptSet, rollouts: Iterable[tuple[str, bool, int]]) -> list[HeldOutOutcomes]:
+    """Return the outcomes of held-out rollouts (prompt, success, tokens) for each combination of labels that training
+    prompts have, too."""
+    outcomes: dict[object, list[tuple[bool, int]]] = defaultdict(list)
+    for prompt, success, tokens in rollouts:
+        outcomes[prompts.heldout_labels.get(prompt)].append((success, tokens))
+    positions: dict[object, list[int]] = defaultdict(list)
+    for position, one in enumerate(prompts.train):
+        if one.labels in outcomes:
+            positions[one.labels].append(position)
+    return [
+        HeldOutOutcomes(np.array(alike), len(outcomes[labels]), *np.mean(outcomes[labels], axis=0))
+        for labels, alike in positions.items()
+    ]
 
 
 def _filled(value: object) -> object:

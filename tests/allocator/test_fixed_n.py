@@ -73,7 +73,7 @@ def test_every_step_has_as_many_groups_and_every_prompt_a_multiple_of_n(
         assert max(times.values()) <= 6
         assert [prompt for prompt, _ in itertools.groupby(prompts)] == list(times)  # side by side
         rewards, tokens = outcomes(groups, prompts, rng)
-        groups.finish(rewards, tokens)
+        groups.finish(rewards, tokens, entropies=rng.random(rewards.shape))
     assert groups.allocator.account.generated > 0
     assert groups.allocator.ledger.conserved()
 

@@ -92,6 +92,19 @@ def test_a_biased_estimate_is_not_called_more_precise_than_uniform() -> None:
     assert str(GAIN["gain"]) not in verdict.text
 
 
+def test_a_gain_in_time_that_is_not_known_has_its_reason() -> None:
+    unknown = {**GAIN, "gain": None, "uniform_visits": 7}
+    seen = {**report(allocation={**ALLOCATION, "time_gain_over_uniform": unknown}), "costs": {"pace": {}}}
+    assert "measured costs have only 7 control groups" in allocation_helps(seen).text
+
+
+@pytest.mark.parametrize(("share", "answer"), [(0.82, "Generation"), (0.6, "Nothing alone"), (0.1, "The trainer")])
+def test_the_measured_pace_names_the_bottleneck_where_waiting_does_not(share: float, answer: str) -> None:
+    costs = {"pace": {"generation": share, "training": 1 - share}}
+    seen = {**report(), "learner_wait_share": 0.25, "producer_shares": {"verifier": 0}, "costs": costs}
+    assert bottleneck(seen).answer == answer
+
+
 def test_uniform_is_not_compared_with_itself() -> None:
     assert allocation_helps(report(allocation={**ALLOCATION, "policy": "uniform"})).answer == "Not in use"
 

@@ -77,7 +77,7 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("grpo", "allocation.rollouts_per_prompt=16", "allocation.rollouts_per_prompt", 16),
         ("grpo", "allocation.rollouts_per_prompt=64", "allocation.max_rollouts", 64),
         ("recommended", "allocation.rollouts_per_prompt=4", "allocation.options", {"focus": 1.0}),
-        ("recommended", "allocation.design=sequential", "allocation.options", {"focus": 1.0}),
+        ("recommended", "allocation.design=sequential", "allocation.options", {"focus": 1.0, "round_size": 2}),
         ("recommended", "allocation.budget=variance", "allocation.options", {"focus": 1.0}),
         (
             "recommended",

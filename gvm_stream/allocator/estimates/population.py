@@ -57,7 +57,7 @@ class Observed(NamedTuple):
     """Mean tokens of a rollout; 0 if none was completed."""
 
 
-class Evaluated(NamedTuple):
+class HeldOutOutcomes(NamedTuple):
     """Outcomes of held-out prompts that are like some training prompts."""
 
     prompts: Ints
@@ -128,7 +128,7 @@ class Population:
         self._mean.fit(self.design.names, 1.0)
         self._refresh()
 
-    def expect_differences(self, parts: Sequence[Evaluated]) -> None:
+    def expect_differences(self, parts: Sequence[HeldOutOutcomes]) -> None:
         """Count the parts of an evaluation as evidence of response lengths, and of how acceptance rates differ from
         their mean, which `expect` takes. Pass rates that were given win."""
         rows = np.vstack([self._mean_row(part.prompts) for part in parts])

@@ -193,7 +193,8 @@ def note_unused_columns(
             "data.label_columns names others."
         )
     if unused := [column for column in _filled_columns(rows) if not _is_within(column, used)]:
-        draft.notes.append(f"Columns that are not used: {listed(unused)}. data.prompt_template can show them.")
+        advice = "data.prompt_template can show those that do not give the answer away"
+        draft.notes.append(f"Columns that are not used: {listed(unused)}. {advice}.")
 
 
 def _is_within(column: str, columns: Iterable[str]) -> bool:

@@ -17,6 +17,8 @@ Z95 = 1.96
 TRAINER_BOUND, GENERATION_BOUND = 0.15, 0.4
 """Bounds on the share of the time that the learner waited for rollouts. Below the first, the trainer is the bottleneck;
 above the second, generation is."""
+PACE_BOUND = 0.75
+"""Share of the measured pace above which a side is the bottleneck, where the waiting does not tell."""
 VERIFIER_BOUND = 0.2
 """Share of the producers' time in which all their rollouts waited for verdicts, above which the verifier is the
 bottleneck."""
@@ -105,6 +107,9 @@ def allocation_helps(report: RunReport) -> Conclusion:
         text += f" By the measured costs, it needs {timed['gain']:.2f} times the time ({interval})."
         if report["config"]["allocation"].get("cost") == "seconds":
             low, high = timed["low"], timed["high"]
+    elif timed and report.get("costs"):
+        known = f"{timed['uniform_visits']} control groups"
+        text += f" The gain in time is not known yet: the batches with measured costs have only {known}."
     if low > 1:
         return Conclusion(question, "Yes", "good", text)
     if high < 1:
@@ -139,12 +144,14 @@ def bottleneck(report: RunReport) -> Conclusion:
             f"{text} The producers only waited for the verifier in {verifying:.0%} of their time.",
             "Raise verifier.workers, or lower verifier.timeout_s if a few responses take long.",
         )  # fmt: skip
-    if waited > GENERATION_BOUND:
+    costs = report.get("costs")
+    pace = costs["pace"] if costs and TRAINER_BOUND <= waited <= GENERATION_BOUND else {}
+    if waited > GENERATION_BOUND or pace.get("generation", 0) > PACE_BOUND:
         return Conclusion(
             question, "Generation", "unclear", text,
             "More or faster producers (run.producers, producer.slots) shorten the run; so does what saves rollouts.",
         )  # fmt: skip
-    if waited < TRAINER_BOUND:
+    if waited < TRAINER_BOUND or pace.get("training", 0) > PACE_BOUND:
         return Conclusion(
             question, "The trainer", "unclear",
             f"{text} Saving rollouts would therefore not shorten the run.",

@@ -74,3 +74,10 @@ def test_a_loop_may_give_its_evaluation_before_any_prompt():
 def test_bad_counts_of_an_evaluation_are_refused(successes):
     with pytest.raises(ValueError, match=r"successes = .* must be a finite number of at least 0"):
         allocator_with_kinds().expect(successes, 1)
+
+
+@pytest.mark.parametrize("prompts", [[], "12"])
+def test_an_evaluation_needs_a_list_with_prompts(prompts):
+    for allocator in (allocator_with_kinds(), BatchAllocator(Settings(policy="elimination"), seed=0)):
+        with pytest.raises(ValueError, match="expected a list of one or more ids"):
+            allocator.expect(1, 9, prompts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import BatchAllocator, Capabilities, FixedGroups, Settings
+from gvm_stream.allocator import BatchAllocator, Capabilities, Costs, FixedGroups, Settings
 from gvm_stream.allocator.fixed_n import Multiples
 from gvm_stream.allocator.policies.cochran import Cochran
 from gvm_stream.allocator.policies.elimination import Elimination
@@ -56,10 +56,13 @@ def test_fixed_groups_warn_of_what_they_leave_out_and_the_batch_allocator_refuse
         BatchAllocator(Settings(policy=policy), seed=0)
 
 
-def test_front_ends_for_arrays_warn_that_they_know_of_no_truncation():
-    settings = Settings(truncated_last=True)
+@pytest.mark.parametrize(
+    ("name", "value"), [("truncated_last", True), ("rounds_ahead", 2), ("on_close", "drain"), ("max_attempts", 1)]
+)
+def test_front_ends_for_arrays_warn_of_settings_for_single_outcomes(name, value):
+    settings = Settings(**{name: value})
     for make in (lambda: FixedGroups(settings, 2, IDS, seed=0), lambda: BatchAllocator(settings, seed=0)):
-        with pytest.warns(UserWarning, match="truncated_last = True has no effect") as caught:
+        with pytest.warns(UserWarning, match=f"{name} = {value!r} has no effect") as caught:
             make()
         assert caught[0].filename == __file__
 
@@ -70,3 +73,21 @@ def test_fixed_groups_warn_if_a_policy_lacks_its_entropies(policy):
     shape = len(groups.step()), 2
     with pytest.warns(UserWarning, match="by entropy, but gets no entropies"):
         groups.finish(np.ones(shape), np.ones(shape, int))
+
+
+def test_a_refusal_names_the_option_that_causes_it():
+    with pytest.raises(ValueError, match="'elimination' with choose_size = True decides more"):
+        BatchAllocator(Settings(policy="elimination", options={"choose_size": True}), seed=0)
+
+
+def test_fixed_groups_avoid_prompts_that_are_expensive():
+    costs = Costs(generated_token=1, prompt_token=1)
+    groups = FixedGroups(
+        Settings(policy="elimination", prompts_per_step=2, shadow_uniform=0), 2, IDS, seed=0, costs=costs
+    )
+    groups.set_prompt_tokens(IDS, [0, 1000] * 16)
+    chosen = []
+    for _ in range(10):
+        chosen += groups.step()
+        groups.finish(np.tile([0.0, 1.0], (groups.groups_per_step, 1)), np.ones((groups.groups_per_step, 2), int))
+    assert np.mean([int(prompt) % 2 for prompt in chosen]) < 0.15
