@@ -29,7 +29,7 @@ from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.system import keep_freed_memory
 
 ROWS, HELD_OUT, PASS_AT = 2400, 300, 8
-SECONDS = {"slots": 110, "word_problems": 150, "calls": 300, "pool": 200}
+SECONDS = {"slots": 130, "word_problems": 150, "calls": 480, "pool": 300}
 ARMS: dict[str, dict[str, Any]] = {
     "recommended": {},
     "uniform": {"allocation.policy": "uniform", "allocation.rollouts_per_prompt": 8},
