@@ -2,7 +2,6 @@
 
 Every run goes through `gvm_stream.train` for the same time, start-up included. Its weights are judged afterwards. The
 accuracy to reach is the baseline's mean at its end; a run that misses it counts with all that it took.
-`training_seconds` begin when the evaluation before training has ended.
 """
 
 from __future__ import annotations
@@ -80,10 +79,6 @@ class Comparison:
             rows = range(seed % 3, HELD_OUT, 3) if with_pass and self._name != "pool" else range(0)
             point |= _kept(file.with_suffix(".json"), partial(self._judged, file, rows))
             file.unlink(missing_ok=True)
-        history = json.loads((place / "report.json").read_bytes())["history"]
-        first = history["steps"][0]
-        sampling = first["seconds"] - first["stats"]["seconds"] - history["evaluations"][0]["seconds"]
-        run["evaluated_at"] = round(run["start_up"] - sampling, 1)
         say(f"{self._name}, {arm}, seed {seed}: {run['points']}")
         return run
 
@@ -166,7 +161,7 @@ def _against(ours: Sequence[dict[str, Any]], theirs: Sequence[dict[str, Any]], s
     ends = [[run["points"][-1]["accuracy"] for run in runs] for runs in (ours, theirs)]
     target = statistics.fmean(ends[1])
     found = {"accuracy": target, "lead": mean_interval([a - b for a, b in zip(*ends, strict=True)])}
-    for unit in ("seconds", "training_seconds", "tokens") if target > start["accuracy"] else ():
+    for unit in ("seconds", "tokens") if target > start["accuracy"] else ():
         curves = [[_curve(run, unit, start) for run in runs] for runs in (theirs, ours)]
         reached = [[curve.cost_to(target) for curve in of] for of in curves]
         costs = [
@@ -179,5 +174,4 @@ def _against(ours: Sequence[dict[str, Any]], theirs: Sequence[dict[str, Any]], s
 
 def _curve(run: dict[str, Any], unit: str, start: dict[str, Any]) -> LearningCurve:
     points = [start | {"seconds": run["start_up"], "tokens": 0}, *run["points"]]
-    points = [point | {"training_seconds": point["seconds"] - run["evaluated_at"]} for point in points]
     return LearningCurve(*([point[key] for point in points] for key in (unit, "accuracy", "samples")))
