@@ -17,7 +17,7 @@ from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import load_config, toml_value, values_of
-from gvm_stream.data.prepare import SourceRows
+from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import INPUTS

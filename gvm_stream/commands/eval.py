@@ -12,6 +12,7 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -101,23 +102,7 @@ def _evaluate(
     make = partial(with_weights, make, config, required=checkpoint is not None or is_adapter(run.model.source))
     comparing = () if config.environment.id else comparing_parts(config.verifier, heldout)
     asked = [prompt for prompt in heldout for _ in range(max(config.eval_samples(), MIN_GROUP * bool(comparing)))]
-    if config.environment.id:
-        completions = run_process(partial(play, run, make, asked))
-        verdicts = [completion.verdict or NOT_ENDED for completion in completions]
-    elif config.environment.tools:
-        completions = run_process(partial(play, run, make, asked))
-        broken = {one.id for one, done in zip(asked, completions, strict=True) if comparing and not done.messages}
-        ended = [n for n, completion in enumerate(completions) if completion.messages and asked[n].id not in broken]
-        judged = judge(config, [asked[n] for n in ended], [completions[n] for n in ended], decode, comparing)
-        by_number = dict(zip(ended, judged, strict=True))
-        verdicts = [by_number.get(n, one.verdict or NOT_ENDED) for n, one in enumerate(completions)]
-    else:
-        engine = make()
-        completions = generate(engine, config, asked)
-        engine.close()
-        if failed := [one for one in completions if one.finish == "error"]:
-            raise ModelError(f"the engine has failed at {len(failed)} of {len(asked)} responses: {failed[0].error}")
-        verdicts = judge(config, asked, completions, decode, comparing)
+    completions, verdicts = _scored(config, run, make, decode, asked, comparing)
     found = EvalRound(0, 0, planned=len(asked), left=0, queue=[])
     for prompt, verdict in zip(asked, verdicts, strict=True):
         if isinstance(verdict, VerdictScored):
@@ -125,12 +110,11 @@ def _evaluate(
             found.parts.add(verdict.parts)
     if warns_of_guess(config.verifier) and any(isinstance(one, VerdictScored) and one.guessed for one in verdicts):
         sys.stderr.write(f"warning: {GUESSED}\n")
-    accuracy, error = found.accuracy, found.standard_error
     truncated = sum(completion.finish == "length" for completion in completions)
     result = {
         "model": name,
-        "accuracy": accuracy,
-        "standard_error": error,
+        "accuracy": found.accuracy,
+        "standard_error": found.standard_error,
         "reward": found.reward,
         "parts": found.parts.means(),
         "prompts": len(heldout),
@@ -150,8 +134,39 @@ def _evaluate(
             f"{config.eval_sampling.max_tokens}; these are too few, or the model does not write its end token "
             f"({ends}){lost_rewards(config.verifier.overlong.mode)}\n"
         )
-    if as_json:
-        return msgspec.json.encode(result).decode()
+    return msgspec.json.encode(result).decode() if as_json else _in_words(found, result)
+
+
+def _scored(
+    config: Config,
+    run: Config,
+    make: Callable[[], Engine],
+    decode: Callable[[Sequence[int]], str],
+    asked: Sequence[Prompt],
+    comparing: Sequence[str],
+) -> tuple[list[Completion], list[Verdict]]:
+    """Return a rollout and its verdict for each of the prompts `asked`."""
+    if config.environment.id:
+        completions = run_process(partial(play, run, make, asked))
+        verdicts = [completion.verdict or NOT_ENDED for completion in completions]
+    elif config.environment.tools:
+        completions = run_process(partial(play, run, make, asked))
+        broken = {one.id for one, done in zip(asked, completions, strict=True) if comparing and not done.messages}
+        ended = [n for n, completion in enumerate(completions) if completion.messages and asked[n].id not in broken]
+        judged = judge(config, [asked[n] for n in ended], [completions[n] for n in ended], decode, comparing)
+        by_number = dict(zip(ended, judged, strict=True))
+        verdicts = [by_number.get(n, one.verdict or NOT_ENDED) for n, one in enumerate(completions)]
+    else:
+        engine = make()
+        completions = generate(engine, config, asked)
+        engine.close()
+        if failed := [one for one in completions if one.finish == "error"]:
+            raise ModelError(f"the engine has failed at {len(failed)} of {len(asked)} responses: {failed[0].error}")
+        verdicts = judge(config, asked, completions, decode, comparing)
+    return completions, verdicts
+
+
+def _in_words(found: EvalRound, result: dict[str, Any]) -> str:
     sets = "".join(
         f"\n  {name}: {part.accuracy:.3f} (standard error {part.standard_error:.3f})"
         for name, part in found.by_set().items()
@@ -159,12 +174,11 @@ def _evaluate(
     if found.rewards != found.accepted or found.parts.sums:
         parts = "".join(f", {plain(name)} {mean:.3f}" for name, mean in found.parts.means().items())
         sets += f"\nmean reward {found.reward:.3f}{parts}"
-    sets += "".join(f"\n{plain(entry['text'])}" for entry in unused)
+    sets += "".join(f"\n{plain(entry['text'])}" for entry in result["left_out"])
     return (
-        f"held-out accuracy {accuracy:.3f} (standard error {error:.3f}) of {name}: "
-        f"{len(heldout)} prompts, {len(found.rewards)} scored samples, {result['unscorable']} unscorable, "
-        f"{truncated} truncated, "
-        f"{result['mean_tokens']:.1f} tokens on average{sets}"
+        f"held-out accuracy {found.accuracy:.3f} (standard error {found.standard_error:.3f}) of {result['model']}: "
+        f"{result['prompts']} prompts, {len(found.rewards)} scored samples, {result['unscorable']} unscorable, "
+        f"{result['truncated']} truncated, {result['mean_tokens']:.1f} tokens on average{sets}"
     )
 
 

@@ -8,8 +8,9 @@ from gvm_stream.broker.resuming import fixed_changes, read_config
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.data.encode import PromptEncoder
-from gvm_stream.data.prepare import SourceRows, prepare_prompts
+from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.data.prompts import PromptSet
+from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import describe_bad_rows, load_prompt_set
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import DataError

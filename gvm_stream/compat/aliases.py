@@ -211,6 +211,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "config": {"Config.most_cost": "compat.removed.most_cost", "Config.extra_answers": "compat.removed.extra_answers"},
     "config.file": {"agreed_values": "shared_config_of", "AGREED": "SHARED_KEYS"},
     "config.rules": {"check_tokens": "methods.distillation.check_tokens"},
+    "data.prepare": {"read_prompt": "data.rows.prompt.read_prompt"},
     "environments.messages": {
         "Ended": "EpisodeEnded",
         "Message": "EnvironmentMessage",

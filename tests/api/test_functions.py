@@ -19,7 +19,7 @@ from transformers import AutoTokenizer
 
 from gvm_stream.api.inputs import data_source, reward_keys
 from gvm_stream.config import DataSection, VerifierSection
-from gvm_stream.data.prepare import read_prompt
+from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import read_rows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError

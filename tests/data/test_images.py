@@ -28,7 +28,8 @@ from gvm_stream.config.rules import check_models
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.images.marks import mark
 from gvm_stream.data.images.tokens import ImageTokens
-from gvm_stream.data.prepare import ANY_TEXT, SourceRows, load_tokenizer, prepare_prompts
+from gvm_stream.data.prepare import ANY_TEXT, load_tokenizer, prepare_prompts
+from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import describe
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.images.ids import image_ids

@@ -13,7 +13,8 @@ from datasets import Dataset
 from gvm_stream.config import DataSection
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.limits import MAX_DEPTH, MAX_VALUES
-from gvm_stream.data.prepare import ANY_TEXT, read_prompt
+from gvm_stream.data.prepare import ANY_TEXT
+from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import RawRow, read_rows
 from gvm_stream.errors import DataError
 from tests.support.characters import character_tokenizer

@@ -14,8 +14,9 @@ from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.checkpoint import context_window, end_token_ids, require_embeddings, require_room
 from gvm_stream.data.encode import PromptEncoder
-from gvm_stream.data.prepare import load_tokenizer, read_prompt
+from gvm_stream.data.prepare import load_tokenizer
 from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe, describe_answered, describe_unused_images
 from gvm_stream.data.tasks import prepare_tasks

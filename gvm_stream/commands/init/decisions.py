@@ -40,8 +40,9 @@ from gvm_stream.data.check import Problem
 from gvm_stream.data.checkpoint import context_window
 from gvm_stream.data.code_rows import LIVE_COLUMNS
 from gvm_stream.data.encode import PromptEncoder
-from gvm_stream.data.prepare import load_tokenizer, read_prompt
+from gvm_stream.data.prepare import load_tokenizer
 from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sampling import RowSample
 from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.errors import ConfigError, DataError

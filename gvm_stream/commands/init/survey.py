@@ -17,8 +17,9 @@ from gvm_stream.data.categories import Categories
 from gvm_stream.data.check import Problem, row_kinds
 from gvm_stream.data.duplicates import SEVERAL_ANSWERS
 from gvm_stream.data.encode import PromptEncoder
-from gvm_stream.data.prepare import checksum, read_prompt
+from gvm_stream.data.prepare import checksum
 from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import source_rows
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.verify.code.gold import read_tests

@@ -9,8 +9,8 @@ from gvm_stream.config.data import Split, prompt_sources
 from gvm_stream.data.check import Problem
 from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import require_features, with_estimates
-from gvm_stream.data.prepare import SourceRows
 from gvm_stream.data.prompts import BadRow, Prompt, label
+from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.verify.code import shared_sandbox
 
 KnownPrompts = dict[tuple[str, str], str]

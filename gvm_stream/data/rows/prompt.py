@@ -1,0 +1,112 @@
+"""Makes a prompt of one row."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from gvm_stream.config import DataSection, VerifierSection
+from gvm_stream.config.verifier import MODEL_KINDS
+from gvm_stream.data.check import (
+    Message,
+    Problem,
+    before_answer,
+    length_problem,
+    read_gold,
+    read_question,
+    row_kinds,
+    shown_text,
+)
+from gvm_stream.data.code_rows import LIVE_COLUMNS, read_code_row
+from gvm_stream.data.columns import cell
+from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.features import with_features
+from gvm_stream.data.images.marks import readable
+from gvm_stream.data.images.rows import by_reference, for_functions, read_with_images
+from gvm_stream.data.limits import MAX_TEXT_CHARACTERS
+from gvm_stream.data.prompts import Prompt, label
+from gvm_stream.data.sources import RawRow, Split
+from gvm_stream.images.store import ImageStore
+from gvm_stream.verify.reward_function import row_context, with_prompt
+
+
+def read_prompt(
+    data: DataSection,
+    verifier: VerifierSection,
+    encoder: PromptEncoder | None,
+    split: Split,
+    row: RawRow,
+    name: str = "",
+    store: ImageStore | None = None,
+) -> Prompt | Problem:
+    """Return the prompt of a row, or the problem that makes the row unusable. Without an encoder, it has no tokens.
+    `name` is that of the set of prompts if there are several. Raise DataError for a bad feature."""
+    given = row.prompt
+    read = read_with_images(row, data, split, store) if data.images else read_question(row, data)
+    if isinstance(read, Problem):
+        return read
+    found, row = read
+    messages = before_answer(found)
+    if not messages:
+        return Problem("empty_prompt", "the conversation begins with the assistant's answer")
+    if problem := length_problem(messages, data.max_prompt_tokens):
+        return problem
+    kinds, tests_left_out = row_kinds(row, verifier), 0
+    if "code" in kinds and (row.answer or data.answer_column in LIVE_COLUMNS):
+        try:
+            question, tests, tests_left_out = read_code_row(messages[-1]["content"], row, data, verifier.code.tests_kib)
+        except (ValueError, RecursionError) as error:
+            return Problem("unreadable_gold", f"code: {error}")
+        messages, row = (*messages[:-1], {**messages[-1], "content": question}), row._replace(answer=tests)
+    gold = read_gold(row, verifier)
+    if isinstance(gold, Problem):
+        if row.answer_in_chat and row.answer is None:
+            detail = "there is no answer column, and the conversation does not end with an answer of the assistant"
+            return Problem("missing_answer", detail)
+        return gold
+    ids = _encode(messages, data, encoder) if encoder else []
+    if isinstance(ids, Problem):
+        return ids
+    solution = cell(row.columns, data.solution_column) if split == "train" else None
+    if isinstance(solution, str) and len(solution) > MAX_TEXT_CHARACTERS:
+        return Problem("too_long", f"the solution has {len(solution):,} characters, more than {MAX_TEXT_CHARACTERS:,}")
+    marked = messages
+    if data.images:
+        messages = tuple({**message, "content": readable(message["content"])} for message in messages)
+    asked = messages[0]["content"] if isinstance(row.prompt, str) else list(messages)
+    if data.images and "python" in kinds:
+        plain = asked if isinstance(asked, str) else for_functions(marked, given)
+        columns = row_context(verifier, row.columns, plain, row.answer, by_reference(data, split, store))
+    else:
+        columns = row_context(verifier, row.columns, asked, row.answer) if "python" in kinds else ""
+    prompt = Prompt(
+        id=f"{label(split, name)}-{row.number}",
+        text=shown_text(messages),
+        tokens=_int32(ids),
+        answer=gold.answer,
+        verifier=gold.verifier,
+        answered=len(messages) < len(found),
+        columns=columns if MODEL_KINDS.isdisjoint(kinds) else with_prompt(columns, asked),
+        tests_left_out=tests_left_out,
+        solution=_int32(encoder.encode_response(solution)) if encoder and isinstance(solution, str) else b"",
+    )
+    return with_features(prompt, row.columns, data) if split == "train" and data.feature_keys else prompt
+
+
+def _encode(messages: Sequence[Message], data: DataSection, encoder: PromptEncoder) -> list[int] | Problem:
+    if problem := length_problem(messages, data.max_prompt_tokens):  # a programming task has got its starter code
+        return problem
+    written = encoder.special_tokens_in(data.prompt_template) if data.format == "raw" and data.prompt_template else 0
+    if written and encoder.special_tokens_in(messages[0]["content"]) > written:
+        return Problem("special_token_text", "a column holds a control token, as data.prompt_template does")
+    ids = encoder.encode(messages)
+    if not isinstance(ids, Problem) and len(ids) > data.max_prompt_tokens:
+        of_images = sum(token < 0 for token in ids)
+        fewer = f" ({of_images} for images, which data.processor_kwargs can lower)" if of_images else ""
+        return Problem("too_long", f"{len(ids)} tokens{fewer}, data.max_prompt_tokens = {data.max_prompt_tokens}")
+    return ids
+
+
+def _int32(ids: Sequence[int]) -> bytes:
+    return np.array(ids, dtype="<i4").tobytes()
