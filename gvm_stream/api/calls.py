@@ -31,6 +31,8 @@ OWN = ("run.recipe", *FIXED)
 SOURCE = re.compile(r"model\.path|data\.(train|heldout|\w+_sets\..+\.path)")
 WRITTEN = re.compile(rf"/{INPUTS}/(train|heldout|model)-[0-9a-f]{{16}}")
 """Rows or a model that `train` has written. They have their checksum in their name."""
+OF_FILE = "checksum "
+"""How a file or folder begins in a `CallRecord`."""
 OF_MODEL = (".safetensors", ".bin", ".json", ".jinja", ".model")
 BLOCK, BLOCKS = 1 << 16, 256
 """Size in bytes and number of the evenly spread blocks that are read of a model file. Training changes nearly all."""
@@ -66,7 +68,7 @@ def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:
         if WRITTEN.search(f"/{value}"):
             found[key] = f"{INPUTS}/{Path(value).name}"
         elif os.path.exists(value):
-            found[key] = f"checksum {_checksum(Path(value), model=key == 'model.path')}"
+            found[key] = OF_FILE + _checksum(Path(value), model=key == "model.path")
     return CallRecord(wanted.name, found, code)
 
 
@@ -94,6 +96,7 @@ def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> Matc
     own = [run for run in runs if not run.foreign]
     if not own:
         nearest = min(reversed(runs), key=lambda run: len(run.foreign))
+        _require_files(call, nearest)
         error = DataError if all("rows" in words for words in nearest.foreign) else ConfigError
         raise error(
             f"resume=True, but the call has {' and '.join(nearest.foreign)} than the run in {nearest.folder} began "
@@ -105,6 +108,18 @@ def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> Matc
         listed = " and ".join(f"{run.folder} (which differs in {', '.join(run.changed)})" for run in nearest_runs)
         raise ConfigError(f"resume=True fits {listed} equally well; expected the arguments of one of these runs")
     return nearest_runs[-1]
+
+
+def _require_files(call: CallRecord, run: Match) -> None:
+    """Raise DataError if the run has read a data file, and the call names none that exists."""
+    for key, old in run.before.keys.items() if run.before else ():
+        new = call.keys.get(key, old)
+        was_file = key.startswith("data.") and SOURCE.fullmatch(key) and old.startswith(OF_FILE)
+        if was_file and not new.startswith((OF_FILE, f"{INPUTS}/")):
+            raise DataError(
+                f"resume=True, but there is no file {new!r} for {key}; expected the one that the run in "
+                f"{run.folder} began with, or the command `gvm-stream run` with --resume, which needs none"
+            )
 
 
 def _folders(wanted: Path) -> list[Path]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from gvm_stream.commands.init.columns import any_rows
 from gvm_stream.config import DataSection
-from gvm_stream.data.images.content import file_content
+from gvm_stream.data.images.content import file_content, is_base64
 from gvm_stream.data.images.features import has_image_features
 from gvm_stream.data.images.layout import folder_of, holds_images, image_parts, map_images
 from gvm_stream.data.images.marks import stored_path
@@ -28,7 +28,7 @@ def with_stored_images(row: Mapping[str, object], store: ImageStore, where: str)
     """Put the images that a row holds into a store, and return the row with their paths."""
 
     def stored(image: object) -> object:
-        if not isinstance(image, str) or image.startswith("data:"):
+        if not isinstance(image, str) or image.startswith("data:") or is_base64(image):
             try:
                 image = stored_path(store.add(file_content(image, Path(), urls=False)))
             except ValueError as error:

@@ -70,6 +70,7 @@ def test_calls_with_resume_get_their_own_run_or_change_nothing(root):
             ({"model": EXAMPLE / "teacher"}, "another model"),
             ({"data": other}, "other rows in data"),
             ({"data": [json.loads(line) for line in LINES[:100]]}, "other rows in data"),
+            *[({"data": root / "gone.jsonl"}, "there is no file .*gone.jsonl' for data.train")] * recorded,
             ({"recipe": "dapo"}, r"another run.recipe \(\"dapo\", not \"rloo\"\)"),
             ({"seed": 5, "epochs": 1}, "another run.seed"),
             ({"lr": 1e-4}, "already done.* changes learner.lr"),

@@ -43,6 +43,7 @@ from tests.support.vision import Seeing, picture, png
 
 A, B = picture(0), picture(1, (32, 64))
 URI = "data:image/png;base64," + base64.b64encode(png(A)).decode()
+BARE = base64.encodebytes(png(A)).decode()
 TEXT, EMPTY = {"type": "text", "text": "1+1"}, {"type": "image"}
 
 
@@ -99,6 +100,7 @@ def test_every_layout_gives_the_tokens_of_the_processor(family, name, write):
         ({"images": [], "prompt": user(TEXT)}, ["1+1"]),
         ({"image": "a.png"}, [A, "1+1"]),
         ({"image": URI}, [A, "1+1"]),
+        ({"image": BARE}, [A, "1+1"]),
         ({"image": "a.png", "prompt": rendered}, [A, "1+1"]),
         ({"images": ["b.png", {"path": "a.png"}, "a.png"]}, [B, A, A, "1+1"]),
         ({"images": ["a.png", "b.png"], "prompt": [{"from": "human", "value": "1<image>+<image>"}]}, ["1", A, "+", B]),
@@ -119,7 +121,7 @@ def test_every_kind_of_source_gives_the_same_prompts(seeing, write, tmp_path):
     dataset = datasets.Dataset.from_pandas(frame).cast_column("images", datasets.Sequence(datasets.Image()))
     dataset.to_parquet(tmp_path / "typed.parquet")
     dataset.save_to_disk(tmp_path / "saved")
-    held = (dataset, pd.read_parquet(tmp_path / "plain.parquet"), rows(URI, tmp_path / "b.png"))
+    held = (dataset, pd.read_parquet(tmp_path / "plain.parquet"), *(rows(a, tmp_path / "b.png") for a in (URI, BARE)))
     staged = [data_source(one, "data", tmp_path / "inputs" / "train", resume=False, images=True) for one in held]
     assert all(Path(path).stat().st_size < 500 for path in staged)
     for name in ("plain.parquet", "table.csv", "typed.parquet", "saved", *staged):
@@ -185,7 +187,7 @@ def test_unusable_images_are_named(family, write, tmp_path):
         "2 times <image>": {"image": "a.png", "prompt": "<image><image>"},
         "<image> and no image": {"images": [], "prompt": "<image>?"},
         "in the column 'picture'": {"picture": "a.png"},
-        "base64 must begin": {"image": "A" * 5000},
+        "no image file in base64": {"image": "A" * 5000},
         "empty image parts": {"prompt": user(EMPTY)},
         "data.processor_kwargs can lower": {"images": ["a.png"] * 9},
     }
@@ -283,6 +285,31 @@ def test_init_finds_images_and_counts_their_tokens(seeing, write, tmp_path, monk
     assert "row 42: image 'gone.png'" in draft.text()
     assert "up to 48 tokens" in draft.text()
     assert "not used" not in draft.text()
+
+
+def test_init_finds_bare_base64_in_any_column(seeing, write):
+    path = write({"b64": base64.b64encode(png(picture(n))).decode(), "sha": f"{n:064x}"} for n in range(40))
+    assert decide(seeing.path, path).config().data.image_column == "b64"
+
+
+def test_init_names_the_key_that_keeps_it_from_the_images(seeing, write, tmp_path):
+    path = write(digits(tmp_path))
+    with pytest.raises(ConfigError, match=r"data.image_column = 'imge'.* in the column 'image'"):
+        decide(seeing.path, path, ['data.image_column="imge"'])
+    with pytest.raises(DataError, match=r"since data\.images = false"):
+        decide(seeing.path, path, ["data.images=false"])
+
+
+def test_a_cause_that_not_all_rows_share_has_its_row(seeing, write, tmp_path):
+    path = write([{"image": "gone.png"}, {"image": "."}, *digits(tmp_path)])
+    assert "rows 1, 2 (row 1: image 'gone.png'" in describe(prepared(seeing, path, images=True, heldout_share=0.5))
+
+
+@pytest.mark.filterwarnings("error::FutureWarning")
+def test_max_pixels_is_the_size_of_a_qwen_image(family):
+    limits = {"min_pixels": 256, "max_pixels": 512}, {"size": {"shortest_edge": 256, "longest_edge": 512}}, {}
+    old, new, usual = (len(PromptImages(family("Qwen2.5-VL").path, one).tokens(-1)) for one in limits)
+    assert old == new < usual
 
 
 def test_init_takes_no_image_for_a_prompt(seeing, tmp_path):

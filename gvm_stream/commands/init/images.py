@@ -44,12 +44,15 @@ def decide_images(draft: Draft, rows: Sequence[Row], texts: Collection[str]) -> 
                 f"The images in {listed(found)} are not used: the model is of the type "
                 f"{model_type(config.model.source)}, and images need one of {', '.join(MODEL_TYPES)}."
             )
+    elif found and not draft.given("data.images"):
+        draft.notes.append(f"The images in {listed(found)} are not used, since data.images = false.")
     if not draft.given("data.images"):
         return columns
     if columns and not (usual or data.image_column):
         if len(columns) > 1:
             raise ConfigError(
-                f"--data {data.train}: say which images to use with --data.image_column={' or '.join(columns)}"
+                f"--data {data.train}: say which images to use with --data.image_column={' or '.join(columns)}; "
+                "to use them all, join them into a list in the column `images`"
             )
         draft.decide("data.image_column", columns[0], "it holds images")
     if data.format == "raw" and "data.format" not in draft.fixed:
@@ -63,7 +66,8 @@ def note_images(draft: Draft, survey: Survey) -> None:
     config = draft.config()
     if not survey.image_tokens:
         reason = survey.image_problem or survey.problem or "name their column with --data.image_column=NAME"
-        raise ConfigError(f"--data {config.data.train}: data.images = true, and no usable row has an image: {reason}")
+        key = f"data.image_column = {config.data.image_column!r}" if config.data.image_column else "data.images = true"
+        raise ConfigError(f"--data {config.data.train}: {key}, and no usable row has an image: {reason}")
     if survey.bad_images:
         draft.notes.append(f"Rows left out for their images: {survey.bad_images:,}, such as {survey.image_problem}.")
     if survey.image_tokens > MANY_TOKENS:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import errno
 import os
+import re
 import time
 from collections.abc import Mapping
 from io import BytesIO
@@ -18,6 +19,8 @@ from gvm_stream.images.limits import MAX_BYTES, MAX_PIXELS, TOO_MANY_BYTES, TOO_
 MEMBERS = ("bytes", "image", "image_url", "url", "path")
 """Members in which an object has its image: those of `datasets`, transformers, Qwen and OpenAI."""
 DOWNLOAD_S = 30
+SIGNATURE = re.compile(rb"\xff\xd8\xff|\x89PNG|RIFF....WEBP|GIF8|BM....\0\0|II\*\0|MM\0\*", re.DOTALL)
+BASE64_START = re.compile(r"[A-Za-z0-9+/]{48}")
 
 
 def unwrapped(value: object) -> object:
@@ -38,6 +41,13 @@ def is_url(value: object) -> bool:
     return isinstance(value, str) and value[:8].lower().startswith(("http://", "https://"))
 
 
+def is_base64(text: str) -> bool:
+    """Return whether a text is an image file in base64, bare or as a `data:` URI."""
+    if start := BASE64_START.match(text):
+        return bool(SIGNATURE.match(base64.b64decode(start[0])))
+    return text.startswith("data:image/")
+
+
 def file_content(image: object, folder: Path, *, urls: bool) -> bytes:
     """Return the file of an `unwrapped` image. Raise ValueError with the end of a sentence about it."""
     if isinstance(image, bytes):
@@ -46,9 +56,9 @@ def file_content(image: object, folder: Path, *, urls: bool) -> bytes:
         return _saved(image)
     if not isinstance(image, str):
         raise ValueError(f"is of type {type(image).__name__}; expected a path, the bytes of a file or a PIL image")
-    if image.startswith("data:"):
+    if image.startswith("data:") or is_base64(image):
         try:
-            return base64.b64decode(image.partition(",")[2])
+            return base64.b64decode(image.split(",", 1)[-1])
         except ValueError:
             raise ValueError("is damaged: it is not in base64") from None
     if is_url(image):
@@ -74,9 +84,7 @@ def _read(name: str, folder: Path) -> bytes:
         raise ValueError("does not exist" + f" in {looked}" * (not os.path.isabs(name))) from None
     except OSError as error:
         if error.errno == errno.ENAMETOOLONG:
-            raise ValueError(
-                "is too long for a path; base64 must begin with data:image/png;base64, or the like"
-            ) from error
+            raise ValueError("is too long for a path, and is no image file in base64") from error
         raise ValueError(f"cannot be read: {error.strerror}") from error
 
 

@@ -14,13 +14,12 @@ import numpy as np
 
 from gvm_stream.config import DataSection
 from gvm_stream.data.files import Row
-from gvm_stream.data.images.content import is_picture, is_url, unwrapped
+from gvm_stream.data.images.content import SIGNATURE, is_base64, is_picture, is_url, unwrapped
 
 COLUMNS = ("images", "image")
 IMAGE_PARTS = ("image", "image_url", "input_image")
 MAX_LIST_CHARACTERS = 1 << 16
 ENDING = re.compile(r"\.(jpe?g|png|webp|gif|bmp|tiff?|heic|avif)$", re.IGNORECASE)
-SIGNATURE = re.compile(rb"\xff\xd8\xff|\x89PNG|RIFF....WEBP|GIF8|BM....\0\0|II\*\0|MM\0\*", re.DOTALL)
 
 
 def image_columns(row: Row, data: DataSection) -> list[str]:
@@ -61,7 +60,7 @@ def is_image_object(value: object) -> bool:
         return value["bytes"] is None or is_image_object(value["bytes"])
     if isinstance(value, bytes):
         return bool(SIGNATURE.match(value))
-    return value.startswith("data:image/") if isinstance(value, str) else is_picture(value)
+    return is_base64(value) if isinstance(value, str) else is_picture(value)
 
 
 def map_images(convert: Callable[[object], object], value: object) -> Any:  # noqa: ANN401

@@ -11,7 +11,7 @@ from gvm_stream.config import DataSection
 from gvm_stream.config.data import Split
 from gvm_stream.data.check import Message, Problem, read_question
 from gvm_stream.data.columns import cell
-from gvm_stream.data.images.content import file_content, unwrapped
+from gvm_stream.data.images.content import file_content, is_base64, unwrapped
 from gvm_stream.data.images.layout import (
     folder_of,
     holds_images,
@@ -51,7 +51,7 @@ def read_with_images(
         try:
             marks.append(_mark(_content(image, data, split), store))
         except ValueError as error:
-            name = repr(image[:200]) if isinstance(image, str) and not image.startswith("data:") else number
+            name = repr(image[:200]) if isinstance(image, str) and not is_base64(image) else number
             return Problem("unreadable_image", f"image {name} {error}")
     left = iter(marks)
     if isinstance(row.prompt, list) and not data.prompt_template:

@@ -127,6 +127,8 @@ def load_processor(source: str, kwargs: Mapping[str, Any]) -> Any:  # noqa: ANN4
             f"data.processor_kwargs has {unknown[0]!r}, which {whole.__name__} does not take; expected some of "
             f"{', '.join(own)}"
         )
+    for limit in kwargs.keys() & {"min_pixels", "max_pixels"}:  # the tokenizer would pass them to every call
+        processor.tokenizer.init_kwargs.pop(limit, None)
     if config.model_type == "idefics3" and kwargs.keys() & {"max_image_size", "image_seq_len"}:
         _check_tiles(processor, config.vision_config.patch_size * config.scale_factor, kwargs)
     return processor
