@@ -41,6 +41,12 @@ def pauses(arguments: Sequence[str]) -> Iterator[float]:
     raise SystemExit(f"{' '.join(command)} has ended by itself")
 
 
+def unless_truncated(rewards: list[float], completions: list[list[int]], ends: int | list[int]) -> list[float]:
+    """Return the rewards, with 0 for truncated responses, as in gvm-stream."""
+    ends = [ends] if isinstance(ends, int) else ends
+    return [reward * (tokens[-1] in ends) for reward, tokens in zip(rewards, completions, strict=True)]
+
+
 def train(
     model: str,
     rows: list[dict[str, Any]],
@@ -81,6 +87,9 @@ def train(
                 input()
                 self.since = time.perf_counter()
 
+    def scored(**columns: Any) -> list[float]:  # noqa: ANN401
+        return unless_truncated(reward(**columns), columns["completion_ids"], trainer.generation_config.eos_token_id)
+
     with tempfile.TemporaryDirectory(dir=file.parent) as folder:
         arguments = trl.GRPOConfig(
             output_dir=folder,
@@ -103,7 +112,7 @@ def train(
             save_strategy="no",
             report_to=[],
         )
-        trainer = trl.GRPOTrainer(model, reward, arguments, Dataset.from_list(rows), callbacks=[Pause()], **options())
+        trainer = trl.GRPOTrainer(model, scored, arguments, Dataset.from_list(rows), callbacks=[Pause()], **options())
         trainer.remove_callback(PrinterCallback)
         with fast_products(torch.device("cpu"), "bfloat16" if setting.bfloat16 else "float32", trainer.model):
             trainer.train()

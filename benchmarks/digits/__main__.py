@@ -37,8 +37,10 @@ KEYS = {
     "learner.mini_batches": 2,
     "learner.lr": 5e-4,
 }
-TRL = [TrlSetting(4, 8, 1, 5e-4), TrlSetting(4, 8, 1, 1e-3)]
-COURSE = Course(0.6, (task.HELD_OUT, 4), Entrant(100, 10, [KEYS, KEYS | {"learner.lr": 1e-3}]), Entrant(330, 8, TRL))
+IN_TURNS = KEYS | {"allocation.max_lag": 0, "producer.threads": 2, "learner.threads": 2}
+OURS = [KEYS | {"allocation.rollouts_per_prompt": 8}, IN_TURNS | {"learner.lr": 1e-3}, IN_TURNS]
+TRL = [TrlSetting(4, 4, 1, 5e-4), TrlSetting(4, 8, 1, 1e-3), TrlSetting(4, 8, 1, 5e-4)]
+COURSE = Course(0.75, (task.HELD_OUT, 4), Entrant(180, 12, OURS, 110), Entrant(420, 14, TRL), lower_targets=[0.6])
 
 
 @cache

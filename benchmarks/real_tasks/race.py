@@ -23,6 +23,7 @@ from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import mean_interval
 
 TUNING_SEED = 100
+WAYS = ("ours", "trl")
 
 
 class Entrant(NamedTuple):
@@ -32,6 +33,8 @@ class Entrant(NamedTuple):
     """Number of weights that are judged in that time, at most."""
     settings: Sequence[Any]
     """The best is the first."""
+    tuning: float = 0
+    """Seconds of a run for tuning; by default a third of `limit`."""
 
 
 class Course(NamedTuple):
@@ -40,6 +43,7 @@ class Course(NamedTuple):
     """Held-out prompts, and samples of each."""
     ours: Entrant
     trl: Entrant
+    lower_targets: Sequence[float] = ()
 
 
 GROUPS_OF_FOUR = {
@@ -66,6 +70,23 @@ def train_command(folder: Path, name: str, run: Path, keys: dict[str, Any]) -> l
     return [sys.executable, "-m", "benchmarks.real_tasks.with_train", str(folder), name, str(run), json.dumps(keys)]
 
 
+def times_to(target: float, points: dict[str, dict[int, list[list[float]]]]) -> dict[str, Any]:
+    """Return the seconds of both ways to an accuracy, and their ratio, from [seconds, accuracy] by way and seed."""
+    curves = {way: {seed: _until(target, run) for seed, run in points[way].items()} for way in WAYS}
+    found: dict[str, Any] = {"times_faster": cost_ratio(curves["trl"], curves["ours"], target)}
+    for way in WAYS:
+        costs = [(curve.cost_to(target), curve.cost[-1]) for curve in curves[way].values()]
+        seconds = mean_interval([cost or last for cost, last in costs])
+        found[way] = {"seconds": seconds, "reached": sum(cost is not None for cost, _ in costs)}
+    return found
+
+
+def _until(target: float, points: list[list[float]]) -> LearningCurve:
+    """Return a curve up to its first point at the target, so that a later collapse does not count."""
+    points = points[: next((count for count, (_, y) in enumerate(points, 1) if y >= target), None)]
+    return LearningCurve([x for x, _ in points], [y for _, y in points], [1] * len(points))
+
+
 class Race:
     def __init__(self, folder: Path, name: str, keep: Path, course: Course | None = None) -> None:
         self._folder, self._name, self._keep, self._course = folder, name, keep, course or COURSES[name]
@@ -73,31 +94,28 @@ class Race:
     def result(self, seeds: Sequence[int], *, tune: bool) -> dict[str, Any]:
         target = self._course.target
         result: dict[str, Any] = {"target": target}
-        for way in ("ours", "trl"):
+        for way in WAYS:
             settings = getattr(self._course, way).settings
             tried = [self._curve(way, one, TUNING_SEED)[-1][1] for one in settings if tune and len(settings) > 1]
             best = settings[tried.index(max(tried)) if tried else 0]
             result[way] = {"setting": best, "tuning": list(zip(settings, tried, strict=False)), "curves": {}}
-        curves: dict[str, dict[int, LearningCurve]] = {"ours": {}, "trl": {}}
         for seed in seeds:
-            for way, of_way in curves.items():
-                result[way]["curves"][seed] = points = self._curve(way, result[way]["setting"], seed)
-                of_way[seed] = LearningCurve([x for x, _ in points], [y for _, y in points], [1] * len(points))
-        for way, of_way in curves.items():
-            costs = [(curve.cost_to(target), curve.cost[-1]) for curve in of_way.values()]
-            result[way]["seconds"] = mean_interval([cost or last for cost, last in costs])
-            result[way]["reached"] = sum(cost is not None for cost, _ in costs)
-        return result | {"times_faster": cost_ratio(curves["trl"], curves["ours"], target)}
+            for way in WAYS:
+                result[way]["curves"][seed] = self._curve(way, result[way]["setting"], seed)
+        points = {way: result[way]["curves"] for way in WAYS}
+        times, lower = times_to(target, points), self._course.lower_targets
+        result |= times | {way: result[way] | times[way] for way in WAYS}
+        return result | {f"to {one}": times_to(one, points) for one in lower}
 
     @cached_property
     def _judge(self) -> Judge:
         return Judge(TASKS[self._name], self._folder, *self._course.judged)
 
     def _curve(self, way: str, setting: Any, seed: int) -> list[list[float]]:  # noqa: ANN401
-        """Return [seconds, accuracy] until the target is reached. Tuning takes a third of the time."""
-        limit, count, _ = getattr(self._course, way)
+        """Return [seconds, accuracy] until the target is reached."""
+        limit, count, _, tuning = getattr(self._course, way)
         if seed == TUNING_SEED:
-            limit, count = limit / 3, 1
+            limit, count = tuning or limit / 3, 1
         key = hashlib.sha256(json.dumps([setting, limit, count, self._course[:2]]).encode()).hexdigest()[:8]
         if not (kept := self._keep / f"{self._name}-{way}-{seed}-{key}.json").exists():
             points = [[0.0, self._judge.at_start]]

@@ -12,6 +12,8 @@ import torch
 
 from benchmarks import frontier, gpu_learner, learner, learning, methods, pretrained
 from benchmarks.completions import Completed
+from benchmarks.real_tasks.race import times_to
+from benchmarks.trl_run import unless_truncated
 from tests.support import ROOT
 
 
@@ -28,6 +30,16 @@ def test_the_gpu_benchmark_runs_on_a_cpu(monkeypatch: pytest.MonkeyPatch, capsys
     for variant in ("plain", "checkpointed"):
         assert min(result[variant][key] for key in ("tokens_per_second", "tflops", "energy_overhead")) > 0
         assert result[variant]["mfu"] is None
+
+
+def test_trl_gets_no_reward_for_a_truncated_response():
+    assert unless_truncated([1, 1, 0.5], [[7, 2], [7, 7], [3]], [2, 3]) == [1, 0, 0.5]
+
+
+def test_a_collapse_after_the_target_does_not_count_in_a_race():
+    runs = {"ours": [[0, 0], [80, 1]], "trl": [[0, 0], [20, 0.5], [40, 0], [60, 0]]}
+    found = times_to(0.5, {way: {0: run, 1: run} for way, run in runs.items()})
+    assert (found["trl"]["reached"], found["times_faster"].times) == (2, pytest.approx(0.5))
 
 
 def test_floating_point_operations_by_hand() -> None:
