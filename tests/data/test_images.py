@@ -294,7 +294,7 @@ def test_init_finds_bare_base64_in_any_column(seeing, write):
 
 def test_init_names_the_key_that_keeps_it_from_the_images(seeing, write, tmp_path):
     path = write(digits(tmp_path))
-    with pytest.raises(ConfigError, match=r"data.image_column = 'imge'.* in the column 'image'"):
+    with pytest.raises(DataError, match=r"in the column 'image', expected in 'imge' \(data.image_column\)"):
         decide(seeing.path, path, ['data.image_column="imge"'])
     with pytest.raises(DataError, match=r"since data\.images = false"):
         decide(seeing.path, path, ["data.images=false"])

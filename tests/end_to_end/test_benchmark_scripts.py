@@ -39,7 +39,7 @@ def test_trl_gets_no_reward_for_a_truncated_response():
 def test_a_collapse_after_the_target_does_not_count_in_a_race():
     runs = {"ours": [[0, 0], [80, 1]], "trl": [[0, 0], [20, 0.5], [40, 0], [60, 0]]}
     found = times_to(0.5, {way: {0: run, 1: run} for way, run in runs.items()})
-    assert (found["trl"]["reached"], found["times_faster"].times) == (2, pytest.approx(0.5))
+    assert (found["trl"]["reached"], found["times_faster"]["times"]) == (2, pytest.approx(0.5))
 
 
 def test_floating_point_operations_by_hand() -> None:

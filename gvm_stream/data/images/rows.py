@@ -90,7 +90,8 @@ def _lost_image(row: RawRow, messages: Sequence[Message], data: DataSection, spl
     folder, texts = folder_of(getattr(data, split)), (data.prompt_column, data.answer_column)
     for name, value in row.columns.items():
         if name not in texts and holds_images(name, value, folder):
-            return f"the images are in the column {name!r}, expected in {data.image_column or 'image'!r}"
+            expected = data.image_column or "image"
+            return f"the images are in the column {name!r}, expected in {expected!r} (data.image_column)"
     return f"the row has {PLACEHOLDER} and no image" * any(PLACEHOLDER in one["content"] for one in messages)
 
 
