@@ -62,6 +62,7 @@ test-newest: $(UV)
 
 test-oldest: $(UV)
 	$(PYTHON) ops/check_wheel.py $(UV) oldest
+	$(PYTHON) ops/check_wheel.py $(UV) oldest-images
 
 test-newest-python: $(UV)
 	$(PYTHON) ops/check_wheel.py $(UV) newest-python

@@ -1,12 +1,13 @@
 """Installs the wheel outside the checkout, with the `EXTRAS` and without vLLM, and tests it there.
 
-    python ops/check_wheel.py UV newest|oldest|newest-python|conda [ARGUMENTS OF PYTEST]          # make test-newest ...
+    python ops/check_wheel.py UV KIND [ARGUMENTS OF PYTEST]          # make test-newest ...
 
 | kind | Python | releases | tests |
 |---|---|---|---|
 | newest | this one | the newest that pyproject.toml allows | runs with each kind of layer, and all families |
-| oldest | this one | exactly its lower bounds | the same |
+| oldest | this one | exactly its lower bounds without `images` | the same, without images |
 | newest-python | conda-forge's newest that has a torch | the newest | the same |
+| oldest-images | this one | the lower bounds of `images` | those of images |
 | conda | conda-forge's 3.12 | the newest | those runs, and restricted systems |
 
 The tests are copied without the package, so they can import the wheel only.
@@ -26,24 +27,33 @@ from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).parents[1]
 EXTRAS = ("run", "lora", "images")
-TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist")
+OLDEST = {"oldest": ("run", "lora"), "oldest-images": ("images",)}
+"""Extras whose lower bounds are installed together. Images need a later transformers than text."""
+TOOLS = ("hypothesis", "pillow", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist")
 LIVES = ("tests/end_to_end/test_installed_families.py", "tests/test_private_names.py")
 FAMILIES = (
     *(*LIVES, "tests/end_to_end/test_matrix.py"),
     *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
     *("tests/compat/test_stored_runs.py", "tests/wire/test_wire.py"),
-    *("-k", "(short_life and not environment) or not test_matrix.py"),
 )
+SHORT = "(short_life and not environment) or not test_matrix.py"
+IMAGES = ("tests/data/test_images.py", "tests/data/test_image_files.py")
 SYSTEMS = (*LIVES, "tests/end_to_end/test_installed_systems.py")
+TESTS = {
+    "conda": SYSTEMS,
+    "oldest": (*FAMILIES, "-k", f"({SHORT}) and not image"),
+    "oldest-images": (*FAMILIES, *IMAGES, "-k", f"({SHORT}) and image"),
+}
 WARNINGS = "filterwarnings=ignore\nerror::DeprecationWarning:gvm_stream\nerror::FutureWarning:gvm_stream"
 """Packages also warn of each other. In other processes than pytest's, tests/support/deprecations finds ours."""
 SHOWN = ("torch", "transformers", "peft", "datasets", "numpy")
 
 
-def lower_bounds() -> list[str]:
+def lower_bounds(extras: tuple[str, ...]) -> list[str]:
     """Return a pin for the highest lower bound of each package that pyproject.toml names for the extras."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    named = [*project["dependencies"], *(one for extra in EXTRAS for one in project["optional-dependencies"][extra])]
+    named = [one for extra in extras for one in project["optional-dependencies"][extra]]
+    named += project["dependencies"] if "run" in extras else []
     bounds = [re.findall(r"^([\w-]+)>=([\d.]+)", one)[0] for one in named if not one.startswith("gvm-stream")]
     bounds.sort(key=lambda bound: [int(number) for number in bound[1].split(".")])
     return [f"{name}=={release}" for name, release in dict(bounds).items()]
@@ -88,7 +98,8 @@ def main(uv: str, kind: str, *arguments: str) -> int:
         shutil.rmtree(source)
         subprocess.run([uv, "venv", "--quiet", "--python", python, folder / "venv"], cwd=folder, check=True)
         (wheel,), python = folder.glob("*.whl"), folder / "venv" / "bin" / "python"
-        wanted = [f"{wheel}[{','.join(EXTRAS)}]", *TOOLS, *(lower_bounds() if kind == "oldest" else ())]
+        extras = OLDEST[kind] if kind == "oldest" else EXTRAS
+        wanted = [f"{wheel}[{','.join(extras)}]", *TOOLS, *(lower_bounds(OLDEST[kind]) if kind in OLDEST else ())]
         subprocess.run([uv, "pip", "install", "--quiet", "--python", python, *wanted], cwd=folder, check=True)
         variables = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
         show = (
@@ -96,7 +107,7 @@ def main(uv: str, kind: str, *arguments: str) -> int:
         )
         subprocess.run([python, "-c", show], cwd=work, env=variables, check=True)
         pytest = [python, "-m", "pytest", "--quiet", "-n2", "--dist=worksteal", "-m", "not vllm and not matrix"]
-        tests = arguments or (SYSTEMS if kind == "conda" else FAMILIES)
+        tests = arguments or TESTS.get(kind, (*FAMILIES, "-k", SHORT))
         return subprocess.run([*pytest, "-o", WARNINGS, *tests], cwd=work, env=variables, check=False).returncode
 
 

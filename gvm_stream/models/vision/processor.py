@@ -119,6 +119,8 @@ def load_processor(source: str, kwargs: Mapping[str, Any]) -> Any:  # noqa: ANN4
         reason = " ".join(str(error).split())[:300]
         if kwargs and load_processor(source, {}):
             raise _refused(kwargs, error) from error
+        if "Unrecognized image processor" in reason:
+            reason = f"expected its preprocessor_config.json, and transformers 5.18 or newer. {reason}"
         raise ModelError(f"model.path = {source!r}: no processor can be loaded from there: {reason}") from error
     known = {*processor.image_processor.valid_kwargs.__annotations__, *inspect.signature(whole).parameters}
     if unknown := sorted(kwargs.keys() - known):
