@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import torch
 from cachetools import LRUCache
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from gvm_stream.models.loading import text_model
+from gvm_stream.models.precision import fast_products
 from gvm_stream.models.vision.processor import FEATURE_BYTES, PromptImages
 
 
@@ -44,6 +47,7 @@ class VisionEncoder:
 
     def _encode(self, image: int, device: torch.device) -> Tensor:
         inputs = {name: torch.from_numpy(one).to(device) for name, one in self._images.processed(image).inputs.items()}
-        output = self._model.base_model.get_image_features(**inputs, return_dict=True)  # type: ignore[operator]
+        with fast_products(device, "bfloat16") if self._model.dtype == torch.bfloat16 else nullcontext():
+            output = self._model.base_model.get_image_features(**inputs, return_dict=True)  # type: ignore[operator]
         levels = [output.pooler_output, *(output.get("deepstack_features") or ())]
         return torch.stack([(one if isinstance(one, Tensor) else torch.cat(one)).flatten(0, -2) for one in levels], 1)
