@@ -22,6 +22,7 @@ from gvm_stream.api.calls import (
     CODE,
     INCIDENTAL,
     LENGTH,
+    OF_FILE,
     CallRecord,
     Match,
     as_overrides,
@@ -202,15 +203,17 @@ def _continued(keys: Mapping[str, object], match: Match, inputs: InputFiles) -> 
     stored = values_of(load_config(folder))
     if not (folder / SPOOL).exists():
         return _decided(keys, inputs)
+    # A data file may have moved. Its content is the same, and the run has its prompts.
+    files = {key: stored[key] for key in ("data.train", "data.heldout") if before.get(key, "").startswith(OF_FILE)}
     if match.before and {*match.changed} - {CODE}:
         named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
         decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
         _decided({**kept, **keys}, inputs)
-        return load_config(inputs.folder / "run.toml", as_overrides(decided))
+        return load_config(inputs.folder / "run.toml", as_overrides(decided | files))
     usual = {**defaults(), **implied_keys(keys)}
     reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
-    return load_config(folder, as_overrides({**reset, **keys}))
+    return load_config(folder, as_overrides({**reset, **keys, **files}))
 
 
 def _require_result(match: Match, done: str) -> None:

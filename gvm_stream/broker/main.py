@@ -179,9 +179,15 @@ def prepare(config: Config, folder: Path) -> PromptSet:
     begun = read_config(settings) if resumed else None
     if begun is None or fixed_changes(begun, config):
         sampled = not resumed or samples_heldout(out)
+        old = {path: path.read_bytes() for path in (settings, out)} if begun else {}
         out.unlink(missing_ok=True)  # before `settings` is written, which says what the prompts were prepared from
         write_atomically(settings, written(config, for_all_hosts=True))
-        _run_preparation(settings, out)
+        try:
+            _run_preparation(settings, out)
+        except GvmStreamError:  # the data may be gone, and these prompts all that is left of them
+            for path, content in old.items():
+                write_atomically(path, content)
+            raise
         if not sampled:
             save_prompt_set(msgspec.structs.replace(load_prompt_set(out), sampled=False), out)
     prompts = load_prompt_set(out)

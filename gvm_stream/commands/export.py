@@ -47,7 +47,8 @@ def checkpoint_of(run: Path, *, best: bool = False) -> Path:
     if best and (folder / "best" / "state.json").is_file():
         return kept.get(json.loads((folder / "best" / "state.json").read_bytes())["step"], folder / "best")
     if best or not kept:
-        raise ConfigError(f"the run in {run} has no {'evaluated model' if best else 'checkpoint'} yet")
+        apart = "" if folder.exists() else "; if the learner has a run.dir of its own, copy its checkpoints/ there"
+        raise ConfigError(f"the run in {run} has no {'evaluated model' if best else 'checkpoint'} yet{apart}")
     return kept[max(kept)]
 
 

@@ -44,7 +44,7 @@ def root(tmp_path_factory):
     (root / "rows.jsonl").write_text("".join(LINES[:200]))
     first = call(root).run_dir
     shutil.copytree(first, first.with_name("a-2"))
-    for name in ("config.json", CALL):
+    for name in ("config.json", "allocator/config.json", CALL):
         own = first.with_name("a-2") / name
         own.write_text(own.read_text().replace("/runs/a", "/runs/a-2"))
         (first / name).write_text(
@@ -87,7 +87,9 @@ def test_calls_with_resume_get_their_own_run_or_change_nothing(root):
         (root / "runs" / "a-2" / CALL).write_bytes(record)
 
     first = files(root / "runs" / "a")
-    report = call(root, epochs=None, lr=None, steps=4).report
+    moved = (root / "rows.jsonl").rename(root / "moved.jsonl")
+    assert call(root, data=moved).run_dir.name == "a-2"
+    report = call(root, data=moved, epochs=None, lr=None, steps=4).report
     assert (report["steps"], report["config"]["run"]["epochs"]) == (4, 0)
     assert report["config"]["learner"]["lr"] == 2.8e-4  # as a call without it gets
     assert files(root / "runs" / "a") == first

@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 from transformers import AutoProcessor
 
+from gvm_stream.broker.main import prepare
 from gvm_stream.broker.resuming import check_resume
 from gvm_stream.cli import main
 from gvm_stream.commands.doctor.trial import trial
@@ -120,6 +121,13 @@ def test_an_export_has_the_processor_of_the_run(run, tmp_path, form):
 def test_the_settings_of_images_cannot_change_on_resuming(run, change):
     with pytest.raises(ConfigError, match=f"cannot be resumed with {change.partition('=')[0]}"):
         check_resume(load_config(run, [change]), run)
+
+
+def test_a_preparation_that_fails_leaves_the_prompts_of_the_run(run, tmp_path):
+    copy = shutil.copytree(run, tmp_path / "run")
+    with pytest.raises(DataError, match="does not exist"):
+        prepare(load_config(copy, ["data.max_prompt_tokens=60"]), copy)
+    assert len(prepare(load_config(copy), copy).train) == 48
 
 
 def test_eval_names_a_damaged_image(run, tmp_path, capsys):
