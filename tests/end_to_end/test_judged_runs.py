@@ -44,7 +44,7 @@ def test_no_group_is_judged_in_part_when_a_producer_and_the_allocator_are_killed
     given = [f"--stream.address={address}"]
     with started(["run", str(file)], tmp_path / "out") as process:
         wait_for_status(given, lambda status: status.step and sum(peer.version >= 0 for peer in status.peers) >= 2)
-        kill_with_work(given, find(process.pid, "producer"))
+        kill_with_work(given, process.pid)
         wait_for_status(given, lambda status: status.expired)
         kill(find(process.pid, "allocator"))
         assert process.wait(200) == 0, (tmp_path / "out").read_text()

@@ -39,7 +39,7 @@ def test_accuracy_rises_and_nothing_is_lost_when_any_process_is_killed(tmp_path:
     output = tmp_path / "out.txt"
     with started(["run", str(CONFIG), "--plain", *given], output) as supervisor:
         wait_for_status(given, lambda status: status.step >= 6)
-        kill_with_work(given, find(supervisor.pid, "producer"))
+        kill_with_work(given, supervisor.pid)
         for victim, step in (("learner", 14), ("allocator", 22)):
             wait_for_status(given, lambda status, step=step: status.step >= step)  # type: ignore[misc]
             os.kill(find(supervisor.pid, victim), signal.SIGKILL)

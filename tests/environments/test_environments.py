@@ -22,7 +22,6 @@ from tests.support.stream_processes import (
     ROOT,
     TIMEOUT_S,
     assert_account_sums,
-    find,
     kill_with_work,
     overrides,
     report,
@@ -70,7 +69,7 @@ def test_a_producer_that_is_killed_between_two_turns_costs_only_its_unfinished_r
     with started(["run", str(ROOT / "examples" / "second_chance.toml"), "--plain", *given], output) as supervisor:
         # It samples for seconds before the first batch is trained on, and again for the last batches.
         wait_for_status(given, lambda status: status.scored > 0 and status.running >= 10)
-        kill_with_work(given, find(supervisor.pid, "producer"))
+        kill_with_work(given, supervisor.pid)
         assert supervisor.wait(2 * TIMEOUT_S) == 0, output.read_text()
     content = report(tmp_path)
     assert content["outcome"] == "finished"

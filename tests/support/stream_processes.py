@@ -66,6 +66,9 @@ def started(arguments: list[str], output: Path, wrapper: tuple[str, ...] = ()) -
     ):
         try:
             yield process
+        except Exception as error:
+            error.add_note(f"exit code {process.poll()}, output:\n{output.read_text(errors='replace')[-3000:]}")
+            raise
         finally:
             for pid in [*descendants(process.pid), process.pid]:
                 kill(pid)
@@ -136,15 +139,16 @@ def wait_for_status(given: list[str], enough: Callable[[Status], bool]) -> Statu
     return trio.run(watch)
 
 
-def kill_with_work(given: list[str], producer: int) -> None:
-    """Kill the only producer while it holds work. It is idle much of the time, so it is stopped first, until the
+def kill_with_work(given: list[str], supervisor: int) -> None:
+    """Kill the first producer while it holds work. It is idle much of the time, so it is stopped first, until the
     allocator has read what it had sent and still counts on it."""
-    os.kill(producer, signal.SIGSTOP)
-    running: list[int] = []
+    name = "producer-0"
+    os.kill(producer := find(supervisor, name), signal.SIGSTOP)
+    held: list[int] = []
 
     def stuck(status: Status) -> bool:
-        running.append(status.running)
-        return status.expired > 0 or (status.running > 0 and running[-5:] == [status.running] * 5)
+        held.append(sum(peer.in_flight for peer in status.peers if peer.name == name))
+        return status.expired > 0 or (held[-1] > 0 and held[-5:] == [held[-1]] * 5)
 
     try:
         wait_for_status(given, stuck)
