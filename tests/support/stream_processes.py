@@ -140,14 +140,14 @@ def wait_for_status(given: list[str], enough: Callable[[Status], bool]) -> Statu
 
 
 def kill_with_work(given: list[str], supervisor: int) -> None:
-    """Kill the first producer while it holds work. It is idle much of the time, so it is stopped first, until the
-    allocator has read what it had sent and still counts on it."""
-    name = "producer-0"
-    os.kill(producer := find(supervisor, name), signal.SIGSTOP)
+    """Kill the first producer while it holds work. It is stopped first, until the allocator has read what it had
+    sent and still counts on it. If it was idle by then, it goes on: with stale weights it would never get work."""
+    producer = find(supervisor, name := "producer-0")
     held: list[int] = []
 
     def stuck(status: Status) -> bool:
         held.append(sum(peer.in_flight for peer in status.peers if peer.name == name))
+        os.kill(producer, signal.SIGSTOP if held[-1] else signal.SIGCONT)
         return status.expired > 0 or (held[-1] > 0 and held[-5:] == [held[-1]] * 5)
 
     try:
