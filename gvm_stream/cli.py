@@ -20,7 +20,7 @@ from gvm_stream.commands.compare.commands import add_command as add_compare_comm
 from gvm_stream.commands.config import add_command as add_config_command
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
 from gvm_stream.commands.export import add_command as add_export_command
-from gvm_stream.commands.export import checkpoint_of
+from gvm_stream.commands.export import checkpoint_of, learner_folder
 from gvm_stream.commands.init.commands import add_command as add_init_command
 from gvm_stream.commands.keys import add_commands as add_keys_commands
 from gvm_stream.commands.prompts import add_command as add_prompts_command
@@ -279,7 +279,7 @@ def _eval(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.eval import evaluate
 
     path = config_path(options)
-    checkpoint = options.checkpoint or (checkpoint_of(path) if path.is_dir() else None)
+    checkpoint = options.checkpoint or (checkpoint_of(learner_folder(path, config)) if path.is_dir() else None)
     if checkpoint:
         require_access(checkpoint)
     sys.stdout.write(evaluate(config, checkpoint, as_json=options.json, source=path) + "\n")

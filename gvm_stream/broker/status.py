@@ -79,7 +79,7 @@ def waits(broker: Broker) -> list[Waiting]:
             run("owed", f"{peer.label} to return {len(peer.owed)} rollouts that are not its own any more", peer.label)
     current = state.evaluation.current
     if current is not None and published:
-        run("evaluation", f"evaluation after batch {current.step}: {current.left} of {current.planned} rollouts")
+        run("evaluation", f"evaluation after batch {current.step}: {current.left} of {current.planned} rollouts left")
     if broker.wanted is not None and published:
         run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))
     elif learners and published and committed < state.steps:

@@ -47,9 +47,19 @@ def checkpoint_of(run: Path, *, best: bool = False) -> Path:
     if best and (folder / "best" / "state.json").is_file():
         return kept.get(json.loads((folder / "best" / "state.json").read_bytes())["step"], folder / "best")
     if best or not kept:
-        apart = "" if folder.exists() else "; if the learner has a run.dir of its own, copy its checkpoints/ there"
+        apart = "" if folder.exists() else "; if the learner has a run.dir of its own, give it as --run.dir"
         raise ConfigError(f"the run in {run} has no {'evaluated model' if best else 'checkpoint'} yet{apart}")
     return kept[max(kept)]
+
+
+def learner_folder(run: Path, config: Config) -> Path:
+    """Return the folder with the checkpoints of the run in `run`: that one if it has any, else `run.dir`."""
+    given = Path(config.run.dir)
+    if not (run / "checkpoints").exists():
+        return given
+    if given.resolve() != run.resolve():
+        sys.stderr.write(f"warning: run.dir = {config.run.dir!r} is not used, since {run} has checkpoints itself\n")
+    return run
 
 
 def write_model(config: Config, source: str, folder: Path, dtype: str) -> None:
@@ -71,10 +81,18 @@ def write_model(config: Config, source: str, folder: Path, dtype: str) -> None:
 
 
 def _export(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.config.file import load_config
+    from gvm_stream.config.file import load_config, toml_value
 
-    config, run = load_config(options.run, overrides), options.run.parent if options.run.is_file() else options.run
-    export(config, run, options.out, best=options.best, adapter=options.adapter, dtype=options.dtype)
+    run = options.run.parent if options.run.is_file() else options.run
+    config = load_config(options.run, [f"run.dir={toml_value(str(run))}", *overrides])
+    export(
+        config,
+        learner_folder(run, config),
+        options.out,
+        best=options.best,
+        adapter=options.adapter,
+        dtype=options.dtype,
+    )
     return 0
 
 

@@ -104,7 +104,7 @@ def test_an_observer_need_not_agree_and_sees_the_run() -> None:
     status = observer.last(m.Status)
     assert (status.phase, status.step, status.version, status.running) == ("evaluating", 0, 0, 4)
     assert [(peer.role, peer.in_flight) for peer in status.peers] == [("learner", 0), ("producer", 4)]
-    assert "evaluation after batch 0: 4 of 4 rollouts" in [wait.what for wait in status.waits]
+    assert "evaluation after batch 0: 4 of 4 rollouts left" in [wait.what for wait in status.waits]
 
 
 def test_a_producer_started_again_replaces_itself_and_its_work_is_issued_again() -> None:

@@ -117,6 +117,18 @@ def test_an_export_has_the_processor_of_the_run(run, tmp_path, form):
     assert AutoProcessor.from_pretrained(tmp_path).image_processor.do_image_splitting is False
 
 
+def test_eval_and_export_find_the_checkpoints_of_a_learner_with_its_own_directory(run, tmp_path, capsys):
+    copy, own = shutil.copytree(run, tmp_path / "run"), tmp_path / "learner"
+    shutil.move(copy / "checkpoints", own / "checkpoints")
+    assert main(["export", str(copy / "config.json"), str(tmp_path / "out")])
+    assert "give it as --run.dir" in capsys.readouterr().err
+    assert printed(capsys, "eval", copy, f"--run.dir={own}")[0]["samples"] == 4
+    for given, used in ((copy, own), (run, run)):
+        assert main(["export", str(given), str(tmp_path / f"of-{used.name}"), f"--run.dir={own}"]) == 0
+        out, err = capsys.readouterr()
+        assert (out.startswith(f"{used}/checkpoints/"), "is not used" in err) == (True, used != own)
+
+
 @pytest.mark.parametrize("change", ["data.processor_kwargs={image_seq_len=4}", "learner.train_vision_encoder=true"])
 def test_the_settings_of_images_cannot_change_on_resuming(run, change):
     with pytest.raises(ConfigError, match=f"cannot be resumed with {change.partition('=')[0]}"):
