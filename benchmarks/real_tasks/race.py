@@ -61,7 +61,7 @@ _TWO_STEPS = [GROUPS_OF_FOUR | {"learner.mini_batches": 2, "learner.lr": 2e-5}]
 _TRL = [TrlSetting(4, 8, 1, 2e-5), TrlSetting(4, 8, 1, 1e-5)]
 COURSES = {
     "slots": Course(0.3, (128, 2), Entrant(240, 8, _OURS), Entrant(450, 6, _TRL)),
-    "calls": Course(0.1, (64, 1), Entrant(190, 4, _TWO_STEPS), Entrant(420, 2, _TRL[:1])),
+    "calls": Course(0.1, (64, 1), Entrant(420, 6, _TWO_STEPS), Entrant(420, 2, _TRL[:1])),
     "word_problems": Course(0.1, (128, 2), Entrant(150, 5, _OURS), Entrant(300, 2, _TRL[1:])),
 }
 
