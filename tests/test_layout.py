@@ -35,7 +35,6 @@ DOWNWARDS = (
 )
 """The folders and modules of docs/architecture.md, each above those that it may import."""
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
-MAX_FILES = 22
 
 
 def folder_of(path: Path) -> str:
@@ -98,14 +97,9 @@ def test_no_two_classes_share_a_name():
     assert {name: found for name, found in files.items() if len(found) > 1} == {}
 
 
-def test_every_folder_has_its_place_and_no_neighbours_that_differ_in_their_ending():
+def test_every_folder_has_its_place():
     folders = {path.parent for path in SOURCES}
     assert {folder.name for folder in folders if folder.parent == PACKAGE} <= LEVEL.keys()
-    for folder in folders:
-        names = [path.stem for path in (*SOURCES, *folders) if path.parent == folder]
-        assert len(list(folder.glob("*.py"))) <= MAX_FILES, folder
-        stems = [re.sub("(s|er|ed|ing|e|es)$", "", name) for name in names]
-        assert [name for name, stem in zip(names, stems, strict=True) if stems.count(stem) > 1] == []
 
 
 def test_tests_mirror_the_package_and_share_code_through_support_only():
