@@ -259,14 +259,25 @@ class Broker:
 
     def _heartbeat(self, peer: Peer, message: m.Heartbeat, now: float) -> None:
         peer.waiting_for = message.waiting_for
+        if peer.role == "producer":
+            self._watch_outage(peer, message.outage, now)
         self.dispatcher.costs.hear(peer.key, message)
         found = message.comparing and not self.dispatcher.state.comparing and peer.role == "producer"
         if found and (problem := self.dispatcher.judge_groups(message.comparing)):
             self.fail(problem, now)
         working = peer.role == "learner" and not message.waiting_for
         starting = peer.role != "observer" and message.busy
-        if peer.hear(message.running, now) or working or starting:
+        if peer.hear(message.running, now, set(message.advancing)) or working or starting or peer.outage:
             self.progress_at = now
+
+    def _watch_outage(self, peer: Peer, outage: m.RewardOutage | None, now: float) -> None:
+        if outage and outage.fatal:
+            self.fail(outage.reason, now)
+        elif outage and not peer.outage:
+            log.warning("%s waits for its reward: %s", peer.label, outage.reason)
+        elif peer.outage and not outage and not self.stopping:
+            log.info("the reward of %s works again", peer.label)
+        peer.outage = outage
 
     def _from_producer(self, peer: Peer, message: FromProducer, now: float) -> None:
         match message:

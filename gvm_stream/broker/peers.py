@@ -2,11 +2,12 @@
 `now`.
 
 A lease covers a work item that a producer has in flight. Progress renews it, that is, a heartbeat that shows new
-tokens. Age alone does not end a lease, because a long response is not a sign of a dead producer.
+tokens or names it as advancing. Age alone does not end a lease: a long response is no sign of a dead producer.
 """
 
 from __future__ import annotations
 
+from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -15,7 +16,7 @@ import msgspec
 from gvm_stream.allocator.types import WorkItem
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError
-from gvm_stream.wire.messages import PeerStatus, Role, Rollout
+from gvm_stream.wire.messages import PeerStatus, RewardOutage, Role, Rollout
 
 UNREACHABLE_HEARTBEATS = 3
 """Number of heartbeats within which a peer that has lost its connection can come back before it is taken for dead."""
@@ -50,6 +51,7 @@ class Peer:
     """Greatest number of work items that it takes at once."""
     version: int = -1
     waiting_for: str = ""
+    outage: RewardOutage | None = None
     unreachable_at: float | None = None
     """Since when messages to it cannot be sent; None if they can."""
     last_seq: int = 0
@@ -80,9 +82,9 @@ class Peer:
         del self.leases[lease.rollout_id]
         self.owed.add((lease.rollout_id, lease.attempt))
 
-    def hear(self, running: dict[int, int], now: float) -> bool:
-        """Renew the leases of rollouts with new tokens, and return whether there are any. `running` maps the id of all
-        work in flight to its number of tokens."""
+    def hear(self, running: dict[int, int], now: float, advancing: Set[int] = frozenset()) -> bool:
+        """Renew the leases of rollouts that have new tokens or are `advancing`, and return whether there are any.
+        `running` maps the id of all work in flight to its number of tokens."""
         self.owed = {(rollout_id, attempt) for rollout_id, attempt in self.owed if rollout_id in running}
         progress = False
         for rollout_id, tokens in running.items():
@@ -90,8 +92,8 @@ class Peer:
             if lease is None:
                 continue
             lease.listed_at = now
-            if tokens > lease.tokens:
-                lease.tokens, lease.progress_at = tokens, now
+            if tokens > lease.tokens or rollout_id in advancing:
+                lease.tokens, lease.progress_at = max(tokens, lease.tokens), now
                 progress = True
         return progress
 
@@ -124,7 +126,7 @@ class Peer:
     @property
     def takes_work(self) -> bool:
         """True if it can be given work."""
-        return self.joined_at is not None and self.version >= 0 and not self.owed and self.credits > 0
+        return self.joined_at is not None and self.version >= 0 and not (self.owed or self.outage) and self.credits > 0
 
     @cached_property
     def key(self) -> str:

@@ -17,7 +17,7 @@ from gvm_stream.broker.record import build_report, environment
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, by_acceptance
-from gvm_stream.wire.messages import Status, Wait
+from gvm_stream.wire.messages import RewardOutage, Status, Wait
 from gvm_stream.wire.report import AllocationReport, RunReport
 
 if TYPE_CHECKING:
@@ -62,6 +62,8 @@ def waits(broker: Broker) -> list[Waiting]:
         for peer in (*producers, *learners):
             run("goodbye", f"{peer.label} to say goodbye", peer.label)
         return found
+    if outage := outage_of(broker):
+        run("reward", f"the reward to work again: {outage.reason}")
     committed, published = state.allocator.committed_steps, broker.weights is not None
     if not learners:
         run("learner", "a learner to join")
@@ -92,10 +94,16 @@ def waits(broker: Broker) -> list[Waiting]:
     return found
 
 
+def outage_of(broker: Broker) -> RewardOutage | None:
+    return next((peer.outage for peer in broker.peers.of("producer") if peer.outage), None)
+
+
 def phase(broker: Broker) -> str:
     """Return the phase of the run in words."""
     if broker.stopping:
         return "stopping"
+    if outage_of(broker):
+        return "waiting for the reward"
     if broker.weights is None or not broker.peers.of("learner"):
         return "waiting for the learner"
     return "training" if broker.dispatcher.state.evaluation.current is None else "evaluating"

@@ -11,6 +11,7 @@ Reason = Literal[
     "owed",
     "evaluation",
     "rollouts",
+    "reward",
     "training",
     "checkpoint",
     "goodbye",

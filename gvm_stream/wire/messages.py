@@ -80,6 +80,15 @@ class VerifierTime(Message, frozen=True, kw_only=True):
     workers: int = 0
 
 
+class RewardOutage(Message, frozen=True, kw_only=True):
+    """A producer's reward does not work. The producer holds its responses until it does, and gets no new work."""
+
+    reason: str
+    """The last error, with the server's words if there are any."""
+    fatal: bool = False
+    """True if the producer waits no longer. The run then saves and fails with `reason`."""
+
+
 class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     waiting_for: str = ""
     """What the process is waiting for; empty if it is working."""
@@ -92,6 +101,14 @@ class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     verifier: VerifierTime | None = None
     comparing: tuple[str, ...] = ()
     """Producers: the functions that real responses have shown to need whole groups."""
+    advancing: tuple[int, ...] = ()
+    """Producers: the rollouts whose lease is renewed without a new token. They wait for a verdict, or their engine has
+    worked on them, or on those ahead of them, since the last heartbeat."""
+    outage: RewardOutage | None = None
+    version: int | None = None
+    """Producers: the policy version of the last `Ask` or `Loaded`, in case that message was lost."""
+    slots: int | None = None
+    """Producers: the slots of the last `Ask`, likewise."""
 
 
 class StatusRequest(Message, tag="status?", frozen=True, kw_only=True):
