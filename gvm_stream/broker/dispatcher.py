@@ -32,6 +32,7 @@ from gvm_stream.allocator.types import (
 from gvm_stream.broker.costs.meter import CostMeter
 from gvm_stream.broker.costs.prefixes import unshared_tokens
 from gvm_stream.broker.journal import (
+    REVISION,
     Asked,
     AttemptResult,
     CheckpointsAdvanced,
@@ -45,6 +46,7 @@ from gvm_stream.broker.journal import (
     RunEnded,
     Trained,
     TrendsBegan,
+    Upgraded,
     WeightsPublished,
     encode_entry,
 )
@@ -264,9 +266,7 @@ class Dispatcher:
 
     def published(self, version: int, step: int) -> None:
         """Note that the learner has published `version`, which was trained on `step` batches."""
-        entry = WeightsPublished(version, step)
-        self.state.apply_published(entry)
-        self._note(entry)
+        self._apply(WeightsPublished(version, step))
 
     def batch(self, step: int) -> m.Batch | None:
         """Return batch `step` without its payloads, which `wire.payload.fill` adds; None if the batch is not complete
@@ -366,6 +366,10 @@ class Dispatcher:
         return sum(group.tokens for group in trained) + int(allocator.estimates.prompt_tokens(positions).sum())
 
     def _apply(self, entry: Entry) -> None:
+        # The first entry of a new or resumed run passes through here.
+        if self.state.revision < REVISION:
+            self.state.apply(upgraded := Upgraded(REVISION))
+            self._note(upgraded)
         self.state.apply(entry)
         self._note(entry)
 

@@ -8,6 +8,10 @@ from gvm_stream.allocator.types import Outcome
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.wire.messages import StepDone
 
+REVISION = 1
+"""Revision of the rules by which entries change the state. A journal is replayed by the rules that it was written with,
+so a rule that changes plans needs a new revision."""
+
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pass
@@ -122,6 +126,12 @@ class GroupsBegan(_Entry, tag="groups", frozen=True, array_like=True, gc=False):
     comparing: tuple[str, ...]
 
 
+class Upgraded(_Entry, tag="upgrade", frozen=True, array_like=True, gc=False):
+    """From here on, the rules of this revision apply. Before the first such entry, those of revision 0 do."""
+
+    revision: int
+
+
 class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
     """The allocator was started again at this point."""
 
@@ -140,6 +150,7 @@ Entry = (
     | CostsMeasured
     | TrendsBegan
     | GroupsBegan
+    | Upgraded
 )
 
 _encoder = msgspec.msgpack.Encoder()

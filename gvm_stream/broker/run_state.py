@@ -48,6 +48,7 @@ from gvm_stream.broker.journal import (
     RunEnded,
     Trained,
     TrendsBegan,
+    Upgraded,
     WeightsPublished,
     decode_entry,
 )
@@ -139,6 +140,7 @@ class RunState:
         self.length: LengthEstimated | None = None
         self.costs: MeasuredCosts | None = None
         self._set_trends(False)
+        self._set_revision(0)
         self.comparing: tuple[str, ...] = ()
         """The parts of the reward that need whole groups."""
         self.lost_batches = 0
@@ -179,6 +181,8 @@ class RunState:
                 self._set_costs(entry.costs)
             case TrendsBegan():
                 self._set_trends(True)
+            case Upgraded():
+                self._set_revision(entry.revision)
             case GroupsBegan():
                 self.comparing = entry.comparing
                 self.record.rewards.compared_late = self.record.judged > 0
@@ -358,6 +362,7 @@ class RunState:
             "length": msgspec.to_builtins(self.length),
             "costs": msgspec.to_builtins(self.costs),
             "trends": self.trends,
+            "revision": self.revision,
             "comparing": list(self.comparing),
             "rejected": msgspec.to_builtins(self.rejected),
             **self.methods.state_dict(PromptMethod),
@@ -384,6 +389,7 @@ class RunState:
         self._expect(msgspec.convert(state.get("length"), LengthEstimated | None))
         self._set_costs(msgspec.convert(state.get("costs"), MeasuredCosts | None))
         self._set_trends(state.get("trends", False))
+        self._set_revision(state.get("revision", 0))
         self.comparing = tuple(state.get("comparing", ()))
         self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
@@ -430,6 +436,9 @@ class RunState:
         self.trends = trends
         if self._learns:
             self.allocator.estimates.population.trends = trends
+
+    def _set_revision(self, revision: int) -> None:
+        self.revision = revision
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
