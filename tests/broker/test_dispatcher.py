@@ -337,7 +337,7 @@ def test_a_snapshot_comes_when_the_journal_has_grown(monkeypatch: pytest.MonkeyP
         d.tell(peer, m.Rollout(work=order.work, attempt=order.attempt, outcome=Failed(reason="?")))  # another one
         if d.commit().snapshot is not None:
             snapshots.append(turn)
-    assert snapshots == [19, 40]  # the first entry was the weights
+    assert snapshots == [18, 39]  # three entries came before
 
 
 @pytest.mark.parametrize(("method", "sent"), [("none", b""), ("dypo", b"\x07\x00\x00\x00")])
