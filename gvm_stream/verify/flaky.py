@@ -2,8 +2,8 @@
 are unscorable. There is no input or output here.
 
 Memory is bounded: the digests of the last `RESPONSES` texts are kept for each of `PROMPTS` prompts. Beyond that, the
-prompt whose last verdict is oldest is forgotten first, and flaky prompts last. This takes about 42 MB if every place is
-taken by a digest of 8 bytes.
+prompt whose last verdict is oldest is forgotten: a healthy one, unless flaky ones take more than half of the places.
+This takes about 42 MB if every place is taken by a digest of 8 bytes.
 """
 
 from __future__ import annotations
@@ -45,15 +45,14 @@ class FlakyPrompts:
         self._share = share
         self._max_prompts = prompts
         self._max_responses = responses
-        self._records: OrderedDict[PromptId, _VerdictCounts] = OrderedDict()
+        self.reserves_places = True
+        """Whether half of the places are kept for healthy prompts, so that new ones stay long enough to be judged."""
+        self._healthy: OrderedDict[PromptId, _VerdictCounts] = OrderedDict()
+        self._flaky: OrderedDict[PromptId, _VerdictCounts] = OrderedDict()
 
     def observe(self, prompt_id: PromptId, response_digest: int, reward: float | None) -> None:
         """Count one verdict. `reward` is None for an unscorable rollout."""
-        record = self._records.get(prompt_id)
-        if record is None:
-            record = self._records[prompt_id] = _VerdictCounts()
-        else:
-            self._records.move_to_end(prompt_id)
+        record = self._healthy.pop(prompt_id, None) or self._flaky.pop(prompt_id, None) or _VerdictCounts()
         if reward is None:
             record.unscorable += 1
         else:
@@ -62,33 +61,43 @@ class FlakyPrompts:
             record.rewards[response_digest] = reward  # moves it to the end
             if len(record.rewards) > self._max_responses:
                 del record.rewards[next(iter(record.rewards))]
-        if len(self._records) > self._max_prompts:
-            self._forget_one()
+        self._store(prompt_id, record)
+        if len(self._healthy) + len(self._flaky) > self._max_prompts:
+            max_flaky = self._max_prompts // 2 if self.reserves_places else self._max_prompts
+            (self._flaky if len(self._flaky) > max_flaky else self._healthy).popitem(last=False)
+
+    def forget(self, prompt_id: PromptId) -> None:
+        """Drop the verdicts of a prompt, if it has any, so that it is judged by later ones only."""
+        self._healthy.pop(prompt_id, None)
+        self._flaky.pop(prompt_id, None)
 
     def is_flaky(self, prompt_id: PromptId) -> bool:
-        record = self._records.get(prompt_id)
-        return record is not None and bool(self._reason(record))
+        return prompt_id in self._flaky
 
     def report(self) -> tuple[FlakyPrompt, ...]:
         """Return the flaky prompts, sorted by disagreements and then by unscorable rollouts, most first."""
         found = [
             FlakyPrompt(
                 prompt=prompt,
-                reason=reason,
+                reason=self._reason(record),
                 scored=record.scored,
                 unscorable=record.unscorable,
                 disagreements=record.disagreements,
             )
-            for prompt, record in self._records.items()
-            if (reason := self._reason(record))
+            for prompt, record in self._flaky.items()
         ]
         return tuple(sorted(found, key=lambda flaky: (-flaky.disagreements, -flaky.unscorable, flaky.prompt)))
 
     def state_dict(self) -> list[Any]:
-        return [[prompt, msgspec.to_builtins(record)] for prompt, record in self._records.items()]
+        return [[prompt, msgspec.to_builtins(record)] for prompt, record in (self._healthy | self._flaky).items()]
 
     def load_state_dict(self, state: list[Any]) -> None:
-        self._records = OrderedDict((prompt, msgspec.convert(record, _VerdictCounts)) for prompt, record in state)
+        self._healthy, self._flaky = OrderedDict(), OrderedDict()
+        for prompt, record in state:
+            self._store(prompt, msgspec.convert(record, _VerdictCounts))
+
+    def _store(self, prompt_id: PromptId, record: _VerdictCounts) -> None:
+        (self._flaky if self._reason(record) else self._healthy)[prompt_id] = record
 
     def _reason(self, record: _VerdictCounts) -> str:
         reasons = []
@@ -99,10 +108,6 @@ class FlakyPrompts:
         if rollouts >= MIN_ROLLOUTS and record.unscorable / rollouts >= self._share:
             reasons.append(f"{record.unscorable} of {rollouts} rollouts are unscorable")
         return "; ".join(reasons)
-
-    def _forget_one(self) -> None:
-        healthy = (prompt for prompt, record in self._records.items() if not self._reason(record))
-        del self._records[next(healthy, next(iter(self._records)))]
 
 
 class _VerdictCounts(msgspec.Struct, array_like=True):

@@ -103,6 +103,25 @@ def test_the_healthy_prompt_not_heard_of_for_longest_is_forgotten_first() -> Non
     assert [found.prompt for found in flaky.report()] == ["bad"]
 
 
+def test_new_flaky_prompts_are_found_when_flaky_ones_take_every_place() -> None:
+    flaky = FlakyPrompts(0.5, prompts=8)
+    for number, reward in itertools.product(range(20), (0.0, 1.0)):
+        flaky.observe(f"noisy-{number}", 1, reward)
+    for prompt in "abcd" * 4:
+        flaky.observe(prompt, 0, None)
+    assert all(map(flaky.is_flaky, "abcd"))
+    assert len(flaky.state_dict()) == 8
+
+
+def test_a_forgotten_prompt_is_judged_by_later_verdicts_only() -> None:
+    flaky = FlakyPrompts(0.5)
+    for verdicts in (4, 3, 3, 0):
+        for _ in range(verdicts):
+            flaky.observe("p", 0, None)
+        assert flaky.is_flaky("p") == (verdicts == 4)
+        flaky.forget("p")
+
+
 Observation = tuple[str, int, float | None]
 
 
