@@ -439,6 +439,7 @@ class RunState:
 
     def _set_revision(self, revision: int) -> None:
         self.revision = revision
+        self.allocator.estimates.max_tokens = self.methods.max_cost if revision >= 1 else self.methods.max_sampling_cost
         self.flaky.reserves_places = revision >= 1
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:

@@ -75,7 +75,13 @@ class Methods:
 
     @property
     def max_cost(self) -> int | None:
-        """Largest cost of a rollout, in tokens; None if environments may add any amount."""
+        """Largest cost of a rollout, in tokens; None if a judge or environments may add any amount."""
+        judge = self.config.verifier.judge
+        return None if judge.url and judge.token_cost else self.max_sampling_cost
+
+    @property
+    def max_sampling_cost(self) -> int | None:
+        """Largest cost of a rollout before its verdict, in tokens; None if environments may add any amount."""
         if self.config.environment.second_cost or self.config.environment.turn_cost:
             return None
         return self.config.sampling.max_tokens + sum(self._max_extra_tokens)

@@ -73,7 +73,7 @@ class Estimates:
         """The prior of all prompts; with learned priors, their median."""
         self._rule = LearnedDrift(self.prior) if learned else TwoSpeeds(memory, self.prior, learn_prior, change_point)
         self._slow_memory = memory[1]
-        self._max_tokens = max_tokens
+        self.max_tokens = max_tokens
         self._table: Floats = np.zeros((0, len(UNSEEN)))
         self._size = 0
         self._group_costs: Floats = np.zeros(0)
@@ -242,11 +242,11 @@ class Estimates:
         if self._completed > 0:
             mean = max(self._tokens / self._completed, 1.0)
         else:
-            mean = self._max_tokens / 2 if self._max_tokens else 1.0
+            mean = self.max_tokens / 2 if self.max_tokens else 1.0
         predicted, weight = self._rule.cost_prior(prompts) or (mean, SHRINK_COST)
         tokens, completed = self._table[prompts, COST].T
         cost: Floats = (weight * predicted + tokens) / (weight + completed)
-        return np.minimum(cost, self._max_tokens or np.inf)
+        return np.minimum(cost, self.max_tokens or np.inf)
 
     def group_costs(self, prompts: Ints) -> Floats:
         """Return the fixed cost of a group in tokens, which it takes before its first rollout [len(prompts)]."""

@@ -1,0 +1,27 @@
+"""The allocator plans with what a rollout costs beyond its own tokens."""
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.run_state import recover
+from gvm_stream.config.judges import JudgeSection
+from tests.support.desk import Desk, producer
+from tests.support.scripted_peers import config, prompt_set, rollout_of
+
+
+@pytest.mark.parametrize(("revision", "cost", "expected"), [(1, 80, 80), (1, 530, 530), (0, 530, 64)])
+def test_a_judge_counts_beyond_max_tokens_except_in_journals_of_revision_0(monkeypatch, revision, cost, expected):
+    monkeypatch.setattr("gvm_stream.broker.dispatcher.REVISION", revision)
+    plain, judge = config(), JudgeSection(url="http://127.0.0.1/v1", model="judge", rubric="Is it right?")
+    verifier = replace(plain.verifier, kind="judge", judge=judge)
+    settings = replace(plain, verifier=verifier, sampling=replace(plain.sampling, max_tokens=64))
+    desk, peer = Desk(settings), producer()
+    for order in desk.training(peer):
+        rollout = rollout_of(order, tokens=30)
+        desk.tell(peer, replace(rollout, outcome=replace(rollout.outcome, extra_cost=cost - 30)))
+    changes = desk.dispatcher.take_changes(snapshot=True)
+    for saved in ((None, changes.journal), (changes.snapshot, [])):
+        recover(state := initial_state(settings, prompt_set()), *saved)
+        assert state.allocator.estimates.costs(np.arange(40)) == pytest.approx(expected)
