@@ -28,11 +28,16 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     verdict: float = 0.0
     """Judging of a response."""
     trained_token: float = 0.0
-    """Forward and backward pass of a prompt or response token in a group with a non-zero advantage."""
+    """Forward and backward pass of a prompt or response token that is trained on."""
     batch: float = 0.0
     """What a batch costs whatever its size: optimiser steps, weight updates, the prefix that all prompts share."""
+    trained_failures: float = 1.0
+    """Not seconds: the share of a trained group's rollouts without a positive advantage that are trained on, too. It is
+    1 for GRPO, and 0 if only accepted rollouts or those above the baseline are trained on."""
 
     def __post_init__(self) -> None:
+        if not (is_amount(self.trained_failures) and self.trained_failures <= 1):
+            raise ValueError(f"costs.trained_failures = {self.trained_failures!r:.40} must be a share from 0 to 1")
         for name in self.__struct_fields__:
             value = getattr(self, name)
             if not (is_amount(value)):
@@ -70,10 +75,18 @@ class TimeModel(NamedTuple):
     """Usual number of rollouts in a group."""
     batch_rollouts: float
 
-    def seconds(self, prompt_tokens: T, rollouts: float, tokens: T, trained: T) -> T:
-        """Return the seconds of groups with `rollouts` of `tokens` each, which are trained on with the probability
-        `trained`. Every rollout bears the same share of the batch's cost."""
+    def seconds(self, prompt_tokens: T, rollouts: float, tokens: T, trained: T, failures: T | float = 0.0) -> T:
+        """Return the expected seconds of groups. Every rollout bears the same share of the batch's cost.
+
+        Args:
+            prompt_tokens: Tokens of the prompt that other prompts do not share.
+            rollouts: Size of the group.
+            tokens: Mean length of a response, taken to be the same for successes and failures.
+            trained: Probability that the group is trained on.
+            failures: Probability that a rollout is in a trained group and has no positive advantage.
+        """
         costs = self.costs
         each = costs.generated_token * tokens + costs.verdict + costs.batch / self.batch_rollouts
         training = costs.trained_token * trained * (prompt_tokens + rollouts * tokens)
-        return costs.prompt_token * prompt_tokens + rollouts * each + training
+        skipped = costs.trained_token * (1 - costs.trained_failures) * failures * rollouts * tokens
+        return costs.prompt_token * prompt_tokens + rollouts * each + training - skipped

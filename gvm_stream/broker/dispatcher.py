@@ -29,7 +29,7 @@ from gvm_stream.allocator.types import (
     Scored,
     WorkItem,
 )
-from gvm_stream.broker.costs.meter import CostMeter
+from gvm_stream.broker.costs.meter import CostMeter, trained_work
 from gvm_stream.broker.costs.prefixes import unshared_tokens
 from gvm_stream.broker.journal import (
     REVISION,
@@ -336,7 +336,8 @@ class Dispatcher:
         assert batch is not None
         assert groups is not None, "a batch that is committed was complete"
         self._changes.committed.append((done.step, _encode(batch)))
-        if costs := self.costs.committed(done.stats, self._trained_tokens(groups, done), seconds):
+        tokens, failures = trained_work(groups, done, self.state.allocator)
+        if costs := self.costs.committed(done.stats, tokens, seconds, failures):
             self._apply(CostsMeasured(costs))
         self._count_stale(groups, set(done.fates.get(Disposition.STALE, ())))
 
@@ -357,13 +358,6 @@ class Dispatcher:
 
     def _limit(self, rollout_id: int) -> int:
         return self._eval_max_tokens if is_evaluation(rollout_id) else self._max_tokens
-
-    def _trained_tokens(self, groups: Sequence[ClosedGroup], done: m.StepDone) -> int:
-        """Return the tokens of the groups that the learner has trained on, without those that prompts share."""
-        allocator, ids = self.state.allocator, set(done.fates.get(Disposition.TRAINED, ()))
-        trained = [group for group in groups if any(member.rollout_id in ids for member in group.members)]
-        positions = np.array([allocator.prompts.position[group.prompt] for group in trained], np.int64)
-        return sum(group.tokens for group in trained) + int(allocator.estimates.prompt_tokens(positions).sum())
 
     def _apply(self, entry: Entry) -> None:
         # The first entry of a new or resumed run passes through here.

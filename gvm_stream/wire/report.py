@@ -222,11 +222,11 @@ class CostsReport(TypedDict):
     verdict: float
     """Judging a response."""
     trained_token: float
-    """Forward and backward pass, for each token of the trained groups that other prompts do not share."""
+    """Forward and backward pass, for each token of the trained rollouts that other prompts do not share."""
     pace: dict[str, float]
     """Shares of `generation`, `verification` and `training` in setting the pace."""
     delays: dict[str, float]
-    """Seconds by which each of the four, and a `batch` by itself, delays the run."""
+    """Seconds by which each of the four, and a `batch` by itself, delays the run; and the share `trained_failures`."""
     batch_seconds: NotRequired[dict[str, float]]
     """Working time of `generation`, `verification` and `training` for a batch."""
 

@@ -106,8 +106,9 @@ class Monitor:
         """Return the seconds of a group, and those of one of its rollouts in a group of the usual size."""
         prompt, rollouts = float(self._planner.estimates.prompt_tokens(np.array([group.prompt]))[0]), len(group.entries)
         tokens, trained = group.tokens / max(rollouts, 1), float(any(member.coefficient for member in closed.members))
-        usual = time.seconds(prompt, time.group_size, tokens, trained) / time.group_size
-        return time.seconds(prompt, rollouts, tokens, trained), usual
+        failures = trained - sum(member.coefficient > 0 for member in closed.members) / max(rollouts, 1)
+        usual = time.seconds(prompt, time.group_size, tokens, trained, failures) / time.group_size
+        return time.seconds(prompt, rollouts, tokens, trained, failures), usual
 
     def _group_cost(self, group: OpenGroup) -> float:
         """Return the cost of a group before its first rollout. It is 0 unless the policy chooses the number of prompts,

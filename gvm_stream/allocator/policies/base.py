@@ -91,10 +91,13 @@ class PromptStats:
         """Return the expected seconds of a group of this size; without `time`, its expected tokens."""
         if self.time is None:
             return self.group_cost + rollouts * self.cost
-        trained = 1 - self.posterior.moment(0, rollouts) - self.offset * self.posterior.moment(rollouts, 0)
-        if self.grades is not None:  # graded rewards differ within a class, too
-            trained = np.where(self.grades.within > MIN_WITHIN, 1.0, trained)
-        return self.time.seconds(self.prompt_tokens, rollouts, self.cost, trained)
+        all_fail = self.posterior.moment(0, rollouts)
+        trained = 1 - all_fail - self.offset * self.posterior.moment(rollouts, 0)
+        failures = self.posterior.moment(0, 1) - all_fail
+        if self.grades is not None:  # graded rewards differ within a class, too, and about half are below the baseline
+            graded = self.grades.within > MIN_WITHIN
+            trained, failures = np.where(graded, 1.0, trained), np.where(graded, 0.5, failures)
+        return self.time.seconds(self.prompt_tokens, rollouts, self.cost, trained, failures)
 
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""

@@ -2,24 +2,32 @@
 
 Producers report their working time in heartbeats, and the learner with every batch. The sums decay, so they follow
 responses that grow and producers that come or go. Only the result is journaled.
+
+A batch during which a producer's reward was out of order is not measured.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
+import numpy as np
 
 from gvm_stream.allocator.costs import Costs
-from gvm_stream.wire.messages import Heartbeat, StepStats
+from gvm_stream.allocator.online import OnlineAllocator
+from gvm_stream.allocator.types import ClosedGroup, Disposition
+from gvm_stream.wire.messages import Heartbeat, StepDone, StepStats
 
 MEMORY_BATCHES, MEMORY_S = 8, 10.0
 """The sums decay to 1/e within this many batches, or seconds if that is longer."""
 SHARPNESS = 4
 """A side's share of the pace is in proportion to its working time to this power. Batches vary, so the side that is less
 busy on average delays some of them, too."""
+BATCHES_AFTER_OUTAGE = 2
+"""Number of batches that are not measured after an outage: the one that waited, and the next, during which producers
+may still report the time of the verdicts that waited."""
 
 
 class MeasuredCosts(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,8 +58,18 @@ class CostMeter:
         self._workers: dict[str, int] = {}
         """Number of verifier workers of each producer that has reported lately."""
         self._committed_at: float | None = None
+        self._new_sums: dict[str, float] = defaultdict(float)
+        self._new_busy: dict[str, float] = defaultdict(float)
+        """What producers have reported since the last batch, like `_new_sums`."""
+        self._in_outage: set[str] = set()
+        self._batches_to_skip = 0
 
     def hear(self, producer: str, heartbeat: Heartbeat) -> None:
+        if heartbeat.outage:
+            self._in_outage.add(producer)
+            self._batches_to_skip = BATCHES_AFTER_OUTAGE
+        else:
+            self._in_outage.discard(producer)
         if not (heartbeat.engine and heartbeat.verifier):
             return
         totals = msgspec.structs.asdict(heartbeat.engine)
@@ -61,27 +79,39 @@ class CostMeter:
         if not all(0 <= value < 1e12 for value in (*totals.values(), *new.values())) or heartbeat.verifier.workers < 1:
             return
         self._totals[producer], self._workers[producer] = totals, heartbeat.verifier.workers
-        _add(self._sums, new)
+        _add(self._new_sums, new)
         if self._committed_at is not None:
             engine = new["prefill_seconds"] + new["decode_seconds"] + new["update_seconds"]
             generation, verification = engine / len(self._workers), new["verify_seconds"] / sum(self._workers.values())
-            _add(self._busy, {"generation": generation, "verification": verification})
-            _add(self._busy, {"updates": new["update_seconds"] / len(self._workers)})
+            _add(self._new_busy, {"generation": generation, "verification": verification})
+            _add(self._new_busy, {"updates": new["update_seconds"] / len(self._workers)})
 
     def forget(self, producer: str) -> None:
         self._totals.pop(producer, None)
         self._workers.pop(producer, None)
+        self._in_outage.discard(producer)
 
-    def committed(self, stats: StepStats, unshared_tokens: int, seconds: float) -> MeasuredCosts | None:
-        """Count a batch, of whose trained groups `unshared_tokens` are prompt tokens that no other prompt shares, or
-        response tokens. `seconds` is the time of the run. Return None while costs are not known."""
+    def committed(
+        self, stats: StepStats, unshared_tokens: int, seconds: float, failures: Sequence[bool] = ()
+    ) -> MeasuredCosts | None:
+        """Count a batch. `unshared_tokens` and `failures` are from `trained_work`, and `seconds` is the time of the
+        run. Return None while costs are not known, and for a batch that is not measured."""
         before, self._committed_at = self._committed_at, seconds
+        new_sums, self._new_sums = self._new_sums, defaultdict(float)
+        new_busy, self._new_busy = self._new_busy, defaultdict(float)
+        if self._batches_to_skip:
+            if not self._in_outage:
+                self._batches_to_skip -= 1
+            return None
+        _add(self._sums, new_sums | {"failures": len(failures), "trained_failures": sum(failures)})
+        _add(self._busy, new_busy)
         if before is not None and 0 <= stats.pass_seconds < math.inf and 0 <= stats.wait_seconds < math.inf:
             keep = math.exp(-min(1 / MEMORY_BATCHES, (seconds - before) / MEMORY_S))
             for sums in (self._sums, self._busy):
                 for name in sums:
                     sums[name] *= keep
-            # Responses that repeat each other make a token cheaper. What prompts share is a cost of the batch.
+            # Computed tokens beyond the unshared ones are taken for the prompts' common prefix, a cost of the batch.
+            # Responses with equal beginnings are computed once, which lowers that cost first, then that of a token.
             own = min(unshared_tokens / max(stats.computed_tokens, 1), 1.0) * stats.pass_seconds
             working = max(seconds - before - stats.wait_seconds, own)
             _add(self._sums, {"trained_seconds": own, "trained_tokens": unshared_tokens})
@@ -104,6 +134,7 @@ class CostMeter:
             verdict=weights["verification"] * verdict / sum(self._workers.values()),
             trained_token=weights["training"] * trained,
             batch=(weights["generation"] * busy["updates"] + weights["training"] * busy["steps"]) / busy["batches"],
+            trained_failures=sums["trained_failures"] / sums["failures"] if sums["failures"] else 1.0,
         )
         return MeasuredCosts(
             prompt_token=prompt,
@@ -121,6 +152,18 @@ class CostMeter:
             side: (time / max(times.values())) ** (SHARPNESS if self._overlap else 1) for side, time in times.items()
         }
         return {side: power / sum(powers.values()) for side, power in powers.items()}
+
+
+def trained_work(groups: Sequence[ClosedGroup], done: StepDone, allocator: OnlineAllocator) -> tuple[int, list[bool]]:
+    """Return the number of tokens that the learner has trained on, without those that prompts share; and for each
+    rollout without a positive advantage in a trained group, whether it was trained on."""
+    ids = set(done.fates.get(Disposition.TRAINED, ()))
+    trained = [group for group in groups if any(member.rollout_id in ids for member in group.members)]
+    members = [member for group in trained for member in group.members]
+    positions = np.array([allocator.prompts.position[group.prompt] for group in trained], np.int64)
+    prompt_tokens = int(allocator.estimates.prompt_tokens(positions).sum())
+    response_tokens = sum(member.tokens for member in members if member.rollout_id in ids)
+    return prompt_tokens + response_tokens, [member.rollout_id in ids for member in members if member.coefficient <= 0]
 
 
 def _add(sums: dict[str, float], more: Mapping[str, float]) -> None:

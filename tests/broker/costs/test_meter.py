@@ -74,6 +74,47 @@ def test_reports_that_cannot_be_true_are_ignored(seconds):
     assert costs.generated_token == pytest.approx(0.005)
 
 
+@pytest.mark.parametrize("returns", [True, False])
+def test_an_outage_of_the_reward_changes_no_cost(returns):
+    meter, replace = CostMeter(overlap=True, prompt_token_cost=0.1), msgspec.structs.replace
+    stats = replace(STATS, wait_seconds=19.0, pass_seconds=0.8, computed_tokens=400)
+    found, name = [], "p"
+    for batch in range(9):
+        beat, waited = heartbeat(batch), 60.0 * min(max(batch - 3, 0), 3)
+        beat = replace(beat, verifier=replace(beat.verifier, seconds=beat.verifier.seconds + waited))
+        meter.hear(name, beat)
+        if batch == 4:
+            meter.hear(name, m.Heartbeat(outage=m.RewardOutage(reason="connection refused")))
+        found.append(meter.committed(stats, 200, 20.0 * batch + waited))
+        if batch == 4 and not returns:
+            meter.forget(name)
+            name = "q"
+    assert found[4:7] == [None] * 3
+    assert found[-1].pace == pytest.approx(found[3].pace)
+    assert msgspec.to_builtins(found[-1].delays) == pytest.approx(msgspec.to_builtins(found[3].delays))
+
+
+@pytest.mark.parametrize("trained_of_four", [1, 4])
+def test_only_trained_rollouts_count_as_trained_tokens(trained_of_four):
+    """A token takes the learner 1 ms, and the prompts share 2,000."""
+    desk, peer, replace = Desk(config(rollouts_per_prompt=4)), producer(), msgspec.structs.replace
+    desk.state.allocator.set_prompt_tokens(desk.state.allocator.prompts.ids, [10] * 40)
+    tokens = 2000 + 2 * (10 + 200 * trained_of_four)
+    stats = replace(STATS, computed_tokens=tokens, pass_seconds=tokens / 1000, wait_seconds=20 - tokens / 1000)
+    for step in range(3):
+        fates = {"trained": (), "zero_signal": ()}
+        for number, order in enumerate(sorted(desk.training(peer), key=lambda order: order.prompt)):
+            desk.tell(peer, rollout_of(order, reward=float(number % 4 == 0), tokens=200, version=step))
+            fates["trained" if number % 4 < trained_of_four else "zero_signal"] += (order.work,)
+        desk.dispatcher.costs.hear(peer.key, heartbeat(step))
+        peer.version = step + 1
+        result = replace(done(desk.dispatcher.batch(step), peer.version), fates=fates, stats=stats)
+        desk.dispatcher.commit(result, 20.0 * step)
+    delays = desk.state.costs.delays
+    assert (delays.trained_token, delays.batch) == pytest.approx((0.001, 2))
+    assert delays.trained_failures == (trained_of_four == 4)
+
+
 def train(desk, peer, batches):
     for step in range(batches):
         while desk.dispatcher.batch(step) is None:
