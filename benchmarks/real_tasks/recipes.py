@@ -34,7 +34,7 @@ ARMS: dict[str, dict[str, Any]] = {
     "uniform": {"allocation.policy": "uniform", "allocation.rollouts_per_prompt": 8},
     "grpo": {"run.recipe": "grpo", "learner.kl_coefficient": 0, "allocation.max_lag": 2},
 }
-"""The keys of each arm, from `tuning`. All others are those that `train` decides on."""
+"""The keys of each arm. All others are those that `train` decides on."""
 
 
 class Comparison:

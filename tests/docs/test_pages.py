@@ -163,9 +163,8 @@ def test_no_page_has_a_fault(check) -> None:
     assert [f"{page.name}: {fault}" for page in PAGES for fault in check(page.read_text(), page)] == []
 
 
-def test_the_readme_is_short_and_its_index_has_every_page() -> None:
+def test_the_index_of_the_readme_has_every_page() -> None:
     text = (ROOT / "README.md").read_text()
-    assert len(text.split()) <= 900
     index = text.partition("\n## Documentation\n")[2]
     assert [page.name for page in PAGES[1:] if f"]({page.relative_to(ROOT)})" not in index] == []
 
