@@ -37,8 +37,9 @@ from gvm_stream.errors import StreamError
 TASK, PROMPTS = TASKS["slots"], 1000
 ROLES = ("allocator", "learner", "producer")
 POLL_S = 1.0
-MEMORY_WINDOWS = {"early": (1 / 6, 1 / 3), "late": (1 / 2, 2 / 3), "resumed": (5 / 6, 1)}
-"""Parts of the run. `late` ends before the kill, which would hide a leak."""
+MEMORY_WINDOWS = {"early": (1 / 4, 5 / 12), "late": (1 / 2, 2 / 3), "resumed": (5 / 6, 1)}
+"""Parts of the run. `early` begins after the first checkpoint, which takes memory once; `late` ends before the kill,
+which would hide a leak."""
 MAX_GROWTH, SLACK_MB = 1.1, 20
 """Memory is level if it stays within this factor of the early memory, plus the slack."""
 
@@ -105,7 +106,9 @@ class Run:
         self.step = self.expired = 0
         self.memory: dict[str, dict[int, int]] = defaultdict(dict)
         """Resident megabytes by kind of process and by the number of committed batches."""
-        self.cpu_seconds: dict[int, float] = {}
+        self.cpu_seconds: dict[int, int] = {}
+        """CPU time of all processes so far, by the number of committed batches."""
+        self._cpu_by_pid: dict[int, float] = {}
         self.start()
 
     def start(self) -> None:
@@ -144,7 +147,8 @@ class Run:
             with suppress(psutil.Error):
                 role = next((word for word in process.cmdline() if word in ROLES), "helpers")
                 resident["train" if process.pid == self._process.pid else role] += process.memory_info().rss
-                self.cpu_seconds[process.pid] = sum(process.cpu_times()[:2])
+                self._cpu_by_pid[process.pid] = sum(process.cpu_times()[:2])
+        self.cpu_seconds[self.step] = round(sum(self._cpu_by_pid.values()))
         for name, size in resident.items():
             self.memory[name][self.step] = max(self.memory[name].get(self.step, 0), size // 10**6)
 
@@ -237,7 +241,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     result = figures(report) | {
         "options": {name: value for name, value in vars(options).items() if name not in ("folder", "output", "json")},
         "machine": machine(),
-        "cpu_seconds": round(sum(run.cpu_seconds.values())),
+        "cpu_seconds_by_batch": run.cpu_seconds,
         "memory_mb_by_batch": run.memory,
         "memory_mb": {name: memory_by_window(sizes, options.batches) for name, sizes in run.memory.items()},
         "expired": run.expired,
@@ -255,7 +259,7 @@ def main() -> int:
     arguments.add_argument("--recipe", default="recommended")
     arguments.add_argument("--batches", type=int, default=200)
     arguments.add_argument("--seed", type=int, default=0)
-    arguments.add_argument("--prompts-per-step", type=int, default=8)
+    arguments.add_argument("--prompts-per-step", type=int, default=4)
     arguments.add_argument("--eval-every", type=int, default=40, help="batches between evaluations and checkpoints")
     arguments.add_argument("--eval-prompts", type=int, default=128)
     arguments.add_argument("--outage-s", type=float, default=120.0)
