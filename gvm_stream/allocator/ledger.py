@@ -49,6 +49,11 @@ class Receipt(Struct, frozen=True, gc=False):
     """Number of generated tokens in this report that were not known before."""
 
 
+def has_attempts_left(item: WorkItem, outcome: Outcome, max_attempts: int) -> bool:
+    """Return whether a rollout is attempted again after `item` has failed or expired."""
+    return item.attempt + 1 < max_attempts or (isinstance(outcome, Expired) and outcome.interrupted)
+
+
 class Ledger:
     """Tracks all attempts at rollouts and assigns rollout ids. `stride` is 1, or -1 for a second ledger with disjoint
     (negative) ids."""

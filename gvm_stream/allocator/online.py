@@ -28,7 +28,7 @@ from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
-from gvm_stream.allocator.ledger import Ledger, Reception
+from gvm_stream.allocator.ledger import Ledger, Reception, has_attempts_left
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
 from gvm_stream.allocator.monitoring.calibration import Calibration
 from gvm_stream.allocator.monitoring.census import Census
@@ -163,9 +163,13 @@ class OnlineAllocator:
         """Set the policy version that sampling starts from."""
         self._versions[-1] = self._scheduler.version = version
 
-    def quarantine(self, prompt: PromptId) -> None:
-        """Stop sampling this prompt; rollouts that are running continue. Raise KeyError for an unknown prompt."""
-        self.prompts.quarantine(self.prompts.position[prompt])
+    def quarantine(self, prompt: PromptId, *, temporary: bool = False) -> None:
+        """Stop sampling this prompt, for good or, if `temporary`, for as long as after a failed group. Rollouts that
+        are running continue. Raise KeyError for an unknown prompt."""
+        position = self.prompts.position[prompt]
+        self.prompts.readmission.begin(self.prompts, position)
+        if not temporary:
+            self.prompts.readmission.forget(position)
 
     # --- ask / tell / close ---
 
@@ -248,7 +252,7 @@ class OnlineAllocator:
         if isinstance(outcome, Scored):
             if (threshold := self.settings.success_threshold) is not None and outcome.success is None:
                 outcome = msgspec.structs.replace(outcome, success=bool(outcome.reward >= threshold))
-        elif isinstance(outcome, UNMADE) and self._may_retry(item):
+        elif isinstance(outcome, UNMADE) and self._may_retry(item, outcome):
             self._scheduler.attempt_failed(item, outcome)
             heappush(self._retry, (item.step, item.rollout_id, item))
             return TellResult(reception)
@@ -257,8 +261,8 @@ class OnlineAllocator:
 
     _take = take  # without the wrapper that accepts the released keyword
 
-    def _may_retry(self, item: WorkItem) -> bool:
-        return item.attempt + 1 < self.settings.max_attempts and self._scheduler.is_open(item.group)
+    def _may_retry(self, item: WorkItem, outcome: Outcome) -> bool:
+        return has_attempts_left(item, outcome, self.settings.max_attempts) and self._scheduler.is_open(item.group)
 
     def observe_grad_sq_norm(self, rollout_id: int, grad_sq_norm: float) -> bool:
         """Take the squared gradient norm of a scored rollout, measured later than its verdict but before its batch is
@@ -342,7 +346,8 @@ class OnlineAllocator:
 
     @property
     def quarantined(self) -> list[PromptId]:
-        """Prompts excluded for good: by `quarantine`, or because all rollouts of a group failed."""
+        """Prompts that are not sampled: by `quarantine`, or because all rollouts of a group failed. The latter get
+        another try after 50 batches, then after 100, and so on."""
         return [self.prompts.ids[i] for i in sorted(self.prompts.quarantined)]
 
     @property

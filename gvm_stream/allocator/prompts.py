@@ -7,10 +7,12 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.selection.prompt_sampler import WeightedPromptSampler
+from gvm_stream.allocator.selection.quarantine import Quarantine
 from gvm_stream.allocator.selection.retirement import NEVER, Retirement
 from gvm_stream.allocator.selection.strata import Strata
 from gvm_stream.allocator.types import PromptId
@@ -29,6 +31,7 @@ class Prompts:
         self.ids: list[PromptId] = []
         self.position: dict[PromptId, int] = {}
         self.quarantined: set[int] = set()
+        self.readmission = Quarantine()
         self.retired: dict[int, int] = {}
         """Maps positions to the policy version at which the prompt was retired, oldest first."""
         self.shuffle = True
@@ -186,6 +189,7 @@ class Prompts:
             del self._window_order[position]
             del self.position[self.ids[position]]
             self.quarantined.discard(position)
+            self.readmission.forget(position)
             self.retired.pop(position, None)
             self.ids[position] = prompt
             self.position[prompt] = position
@@ -197,6 +201,7 @@ class Prompts:
         return {
             "ids": list(self.ids),
             "quarantined": sorted(self.quarantined),
+            "readmission": msgspec.to_builtins(self.readmission, str_keys=True),
             "retired": list(self.retired.items()),
             "epoch": self._epoch,
             "order": self._order.astype("<i8").tobytes(),
@@ -216,6 +221,7 @@ class Prompts:
         added, self.ids = bool(self.ids), ids
         self.position = {prompt: i for i, prompt in enumerate(ids)}
         self.quarantined = set(state["quarantined"])
+        self.readmission = msgspec.convert(state.get("readmission", {}), Quarantine, str_keys=True)
         self.retired = dict(state["retired"])
         self._epoch, self._cursor, self._drawn = state["epoch"], state["cursor"], state["drawn"]
         self._order = np.frombuffer(state["order"], "<i8").astype(np.int64)

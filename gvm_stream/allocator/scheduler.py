@@ -118,6 +118,7 @@ class GroupScheduler:
             group.record(item.index, None)
             return False, self._advance(group)
         self._pending[item.rollout_id] = (group.number, None)
+        self._prompts.readmission.streak.clear()
         group.record(item.index, outcome)
         return True, () if group.left and group.rule is None else self._advance(group)
 
@@ -168,6 +169,7 @@ class GroupScheduler:
             del self._closed[number]
             self._committed(self.groups[number])
         self.version = version
+        self._prompts.readmission.after_batch(self._prompts)
 
     # --- state ---
 
@@ -303,7 +305,7 @@ class GroupScheduler:
         if not (drain and running):
             learn(group, self._planner, self._prompts, self.version)
         if group.failed and group.failed == group.ended >= group.first:  # `target` may count running rollouts, too
-            self._prompts.quarantine(group.prompt)
+            self._prompts.readmission.failed(self._prompts, group.prompt)
         if dropped and group.number not in batch.groups:
             self._committed(group)
         else:

@@ -137,6 +137,8 @@ class Expired(Struct, tag="expired", frozen=True, kw_only=True, gc=False):
     reason: str
     tokens: int = 0
     """Last known number of tokens of the rollout."""
+    interrupted: bool = False
+    """True if the rollout cannot be the cause, as when a run is stopped. It is attempted again, however often."""
 
 
 Outcome = Scored | Unscorable | Cancelled | Failed | Expired
