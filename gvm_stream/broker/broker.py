@@ -56,13 +56,16 @@ class Broker:
         now: float,
         saved: Saved | None,
         before: Config | None = None,
+        reward_code: str = "",
     ) -> None:
         """Continue from `saved` if it holds anything. With None, no journal is kept. `before` is the configuration that
-        the run had until now; None means the same. Raise StreamError if `saved` does not fit this run."""
+        the run had until now; None means the same. `reward_code` is from `comparability.code_checksum`.
+        Raise StreamError if `saved` does not fit this run."""
         self.config, self._shared_config, self._metrics, self.run = config, shared_config, metrics, run
         self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
         if saved is not None:
             self.dispatcher.restore(saved, prompts, before or config)
+        self.dispatcher.read_reward_code(reward_code)
         if problem := self.dispatcher.judge_groups(prompts.comparing):
             raise ConfigError(problem)
         self.left_out, self.sampled = left_out(prompts, config.eval.prompts), prompts.sampled
@@ -86,7 +89,7 @@ class Broker:
         self.spool_bytes = self.spool_waiting = 0
         """Size of the spool in bytes and number of turns that wait to be written; `broker.writer` sets both."""
         self._seconds_before = self.dispatcher.state.seconds
-        self._started_at = self._ticked_at = self.progress_at = now
+        self._started_at = self._ticked_at = self._repeated_at = self.progress_at = now
         self.connected_s = self.verifying_s = 0.0
         """Sum of the time that producers were connected, and of the part in which they only waited for verdicts, since
         this allocator process was started."""
@@ -150,12 +153,16 @@ class Broker:
             self._leave(peer, why, now)
         for peer in self.peers.of("producer"):
             stalled = self.dispatcher.stalled(peer, now)
-            self.dispatcher.expire(peer, stalled, f"no new token for {stream.progress_s:g} s", self.seconds(now))
+            why = f"no new token or other progress for stream.progress_s = {stream.progress_s:g} s"
+            self.dispatcher.expire(peer, stalled, why, self.seconds(now))
             if stalled:
+                self.progress_at = now  # the next attempts get their time
                 self._send(peer.identity, m.Cancel(works=tuple(s.rollout_id for s in stalled), reason="no progress"))
             astray = peer.astray(now, stream.silence_s)
-            self.dispatcher.expire(peer, astray, f"{peer.label} has never got it", self.seconds(now))
+            self.dispatcher.expire(peer, astray, "the order was lost", self.seconds(now), interrupted=True)
             peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in astray)
+        if now - self._repeated_at > stream.silence_s:
+            self._repeat(now)
         if not self.stopping and now - self.progress_at > stream.progress_s:
             waits = "; ".join(f"{wait.who}: {wait.what}" for wait in self.waits(now)) or "nothing that it knows of"
             self.fail(f"no progress for {stream.progress_s:g} s; waits: {waits}", now)
@@ -167,6 +174,17 @@ class Broker:
         self.verifying_s += elapsed * sum(peer.waiting_for == "verdicts" for peer in producers)
         self.dispatcher.tally.show(self._metrics)
         status.export(self, self._metrics, now, elapsed)
+
+    def _repeat(self, now: float) -> None:
+        """Send again what peers have not acted on, as it may have been lost with a connection."""
+        self._repeated_at = now
+        for peer in self.peers.of("producer"):
+            if self.weights and peer.version < self.weights.version:
+                self._send(peer.identity, m.NewWeights(weights=self.weights))
+            if owed := sorted({rollout_id for rollout_id, _ in peer.owed} - peer.leases.keys()):
+                self._send(peer.identity, m.Cancel(works=tuple(owed), reason="it is no longer yours"))
+        if self.stopping:
+            self._tell_all(self.stopping)
 
     def unreachable(self, identity: bytes, now: float) -> None:
         """Note that a message could not be sent because the peer's connection is gone. If the peer comes back, it has
@@ -198,9 +216,16 @@ class Broker:
             return
         state = self.dispatcher.state
         committed, steps = state.allocator.committed_steps, state.steps if state.last else None
-        self._send(
-            identity, m.Welcome(run=self.run, next_step=next_step, settled=committed, weights=self.weights, steps=steps)
+        welcome = m.Welcome(
+            run=self.run,
+            next_step=next_step,
+            settled=committed,
+            weights=self.weights,
+            steps=steps,
+            version=state.newest_version,
+            evaluate_every=self.config.eval.every_steps,
         )
+        self._send(identity, welcome)
         if hello.role == "producer":
             peer.last_seq = self.dispatcher.state.last_seq.get(peer.key, 0)
             self._take_over(peer, replaced, hello, now)
@@ -229,7 +254,7 @@ class Broker:
         elif replaced is not None:
             self.dispatcher.release(replaced, "started again", self.seconds(now))
         lost, foreign = peer.reconcile(hello.in_hand, now)
-        self.dispatcher.expire(peer, lost, f"{peer.label} has never got it", self.seconds(now))
+        self.dispatcher.expire(peer, lost, "the order was lost", self.seconds(now), interrupted=True)
         peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in lost)
         if foreign:
             self._send(peer.identity, m.Cancel(works=tuple(foreign), reason="it is no longer yours"))
@@ -251,7 +276,7 @@ class Broker:
 
     def _leave(self, peer: Peer, why: str, now: float) -> None:
         self.peers.remove(peer.identity)
-        self.dispatcher.release(peer, why, self.seconds(now))
+        self.dispatcher.release(peer, why, self.seconds(now), stopping=bool(self.stopping))
         if peer.role == "learner":
             self.wanted = None
 
@@ -261,10 +286,14 @@ class Broker:
         peer.waiting_for = message.waiting_for
         if peer.role == "producer":
             self._watch_outage(peer, message.outage, now)
+            if message.version is not None and message.slots is not None:
+                peer.slots, peer.version = max(0, message.slots), message.version
         self.dispatcher.costs.hear(peer.key, message)
         found = message.comparing and not self.dispatcher.state.comparing and peer.role == "producer"
         if found and (problem := self.dispatcher.judge_groups(message.comparing)):
             self.fail(problem, now)
+        elif found:
+            self._cancel_abandoned()
         working = peer.role == "learner" and not message.waiting_for
         starting = peer.role != "observer" and message.busy
         if peer.hear(message.running, now, set(message.advancing)) or working or starting or peer.outage:
@@ -316,7 +345,8 @@ class Broker:
         self._reporting.clear()
 
     def _from_learner(self, peer: Peer, message: FromLearner, now: float) -> None:
-        self.progress_at = now
+        if peer.said.get(type(message)) != message:  # a learner that waits repeats itself, which is no progress
+            peer.said[type(message)], self.progress_at = message, now
         match message:
             case m.Published():
                 self._published(message)
@@ -330,7 +360,8 @@ class Broker:
     def _published(self, message: m.Published) -> None:
         if self.weights is not None and message.weights.version <= self.weights.version:
             return  # repeated after a hello
-        self.dispatcher.published(message.weights.version, message.step)
+        self.dispatcher.published(message.weights.version, message.step, message.weights.checksum)
+        self._cancel_abandoned()
         self.weights = message.weights
         set_version(message.weights.version)
         for producer in self.peers.of("producer"):
@@ -392,6 +423,9 @@ class Broker:
         dispatcher.estimate_length(self.seconds(now))
         for peer, order in dispatcher.dispatch(self.peers.of("producer"), now):
             self._send(peer.identity, order)
+            self.progress_at = now
+        if dispatcher.state.evaluation.current:  # newer weights would reach the engines while it runs
+            return
         # The result of the previous batch may still be on its way, or lost. The learner repeats it while it waits.
         batch = (
             dispatcher.batch(self.wanted)
@@ -403,6 +437,15 @@ class Broker:
         elif batch is not None:
             self.wanted = None
             self._send(learners[0].identity, dispatcher.hand_out(batch, self.seconds(now)))
+
+    def _cancel_abandoned(self) -> None:
+        """Take back the rollouts of an evaluation that begins again."""
+        for peer in self.peers.all():
+            abandoned = sorted(peer.leases.keys() - self.dispatcher.state.owners.keys())
+            for rollout_id in abandoned:
+                peer.lose(peer.leases[rollout_id])
+            if abandoned:
+                self._send(peer.identity, m.Cancel(works=tuple(abandoned), reason="its evaluation begins again"))
 
     def _cancel_what_is_over(self) -> None:
         """Tell producers to cancel the rollouts whose group has closed."""
@@ -438,6 +481,10 @@ class Broker:
     def _begin_stop(self, reason: str, now: float, *, final: bool = False) -> None:
         stop = m.Stop(reason=reason, final=final, evaluated=self.dispatcher.state.record.best())
         self.stopping, self._stopped_at = stop, now
+        self._repeated_at = now
+        self._tell_all(stop)
+
+    def _tell_all(self, stop: m.Stop) -> None:
         for role in ("producer", "learner"):
             for peer in self.peers.of(role):
                 self._send(peer.identity, stop)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import BUDGETS, RunSection
+from gvm_stream.wire.measure import valid_evaluations
 
 ALL_DONE = "all batches are done"
 """Why a run has ended after `run.steps`."""
@@ -25,7 +26,7 @@ class Spent(NamedTuple):
 
     @classmethod
     def of_report(cls, report: Mapping[str, Any]) -> Spent:
-        tokens, evaluations = report["tokens"], report["history"]["evaluations"]
+        tokens, evaluations = report["tokens"], valid_evaluations(report)
         accuracy = max((row["accuracy"] or 0.0 for row in evaluations), default=0.0)
         judge = [report.get("judge", {}).get(name, 0) for name in ("calls", "tokens")]
         generated = tokens["generated"] - tokens["evaluation"]

@@ -43,6 +43,7 @@ from gvm_stream.broker.journal import (
     Lost,
     Reported,
     Restarted,
+    RewardCodeRead,
     RunEnded,
     Trained,
     TrendsBegan,
@@ -50,6 +51,7 @@ from gvm_stream.broker.journal import (
     WeightsPublished,
     encode_entry,
 )
+from gvm_stream.broker.missing_verdicts import MissingVerdicts
 from gvm_stream.broker.peers import Lease, Peer
 from gvm_stream.broker.run_state import Effects, RunState, recover
 from gvm_stream.broker.spool import Changes, Saved
@@ -104,6 +106,7 @@ class Dispatcher:
         self._batch: m.Batch | None = None
         """The last complete batch."""
         self.tally = Tally()
+        self._missing = MissingVerdicts()
         allocation = config.allocation
         self.costs = CostMeter(overlap=allocation.max_lag > 0, prompt_token_cost=allocation.prompt_token_cost)
         self._changes = Changes()
@@ -135,6 +138,11 @@ class Dispatcher:
         self._apply(Restarted())
         if saved.lost_batches:
             self.lose(saved.lost_batches)
+
+    def read_reward_code(self, checksum: str) -> None:
+        """Note the checksum of the user's rewards and tools. Scores from before a change do not count any more."""
+        if checksum and checksum != self.state.reward_code:
+            self._apply(RewardCodeRead(checksum))
 
     def lose(self, batches: int) -> None:
         """Note that the spool has lost committed batches. This is in the next snapshot, which therefore follows
@@ -203,12 +211,17 @@ class Dispatcher:
         """
         problems: list[str] = []
         results, spoiled = [], set()
+        newest, last_attempt = self.state.newest_version, self._config.allocation.max_attempts - 1
         for rollout, (payload, problem) in zip(rollouts, open_rollouts(rollouts), strict=True):
             rollout_id, digest = rollout.rollout_id, 0
             outcome: Outcome = rollout.outcome
             max_tokens = self._max_tokens if self._max_tokens == self._eval_max_tokens else self._limit(rollout_id)
             if outcome.tokens > max_tokens:
                 problem = f"{outcome.tokens} tokens, sampling.max_tokens is {max_tokens}"
+            item = self.state.item(rollout_id)
+            item = item if item and item.attempt == rollout.attempt else None
+            if item and type(outcome) is Scored and not item.min_version <= outcome.oldest_version <= newest:
+                problem = problem or f"policy version {outcome.oldest_version}, expected {item.min_version} to {newest}"
             if problem:
                 problems.append(f"rollout {rollout_id} of {peer.label}: {problem}")
                 spoiled.add(self.state.group_of(rollout_id))
@@ -221,8 +234,10 @@ class Dispatcher:
                     entropy=_entropy(payload, outcome.tokens),
                     energy=None if self._learner_measures else outcome.grad_sq_norm,
                 )
-            elif type(outcome) is Cancelled and stopping:
-                outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens)
+            elif (type(outcome) is Cancelled and stopping) or (type(outcome) is Failed and (stopping or peer.outage)):
+                outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens, interrupted=True)
+            if item and not is_evaluation(rollout_id):
+                self._missing.see(item.step, outcome, last_attempt=item.attempt >= last_attempt)
             rejected = rollout.rejected[: m.MAX_ANSWER_CHARACTERS]
             results.append(
                 AttemptResult(rollout_id, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed)
@@ -242,31 +257,38 @@ class Dispatcher:
         self._take_effect(effects)
         return problems
 
-    def expire(self, peer: Peer, leases: Sequence[Lease], why: str, seconds: float) -> None:
-        """End these leases, because the producer is dead or stuck. Their work can be issued again."""
+    def expire(
+        self, peer: Peer, leases: Sequence[Lease], why: str, seconds: float, *, interrupted: bool = False
+    ) -> None:
+        """End these leases, because the producer is dead or stuck. Their work can be issued again, even after its last
+        attempt if it is `interrupted`."""
         if not leases:
             return
         items = (
             (lease.rollout_id, lease.attempt, min(lease.tokens, self._limit(lease.rollout_id))) for lease in leases
         )
-        entry = Lost(why, tuple(items), seconds)
+        entry = Lost(why, tuple(items), seconds, interrupted)
         effects = self.state.apply_lost(entry)
         self._note(entry)
         self._take_effect(effects)
+        level, unstarted = logging.INFO if interrupted else logging.WARNING, sum(not one.tokens for one in leases)
+        log.log(
+            level, "%d attempts of %s expired, %d before their first token: %s", len(leases), peer.label, unstarted, why
+        )
         for lease in leases:
-            log.debug("rollout %d expired: %s", lease.rollout_id, why)
             peer.lose(lease)
 
-    def release(self, peer: Peer, why: str, seconds: float) -> None:
-        """End all leases of a producer."""
+    def release(self, peer: Peer, why: str, seconds: float, *, stopping: bool = False) -> None:
+        """End all leases of a producer. They are not to blame if it was paused, or ended with the whole run."""
         self.costs.forget(peer.key)
-        self.expire(peer, list(peer.leases.values()), f"{peer.label} {why}", seconds)
+        interrupted = stopping or peer.inherited or peer.outage is not None
+        self.expire(peer, list(peer.leases.values()), f"{peer.label} {why}", seconds, interrupted=interrupted)
 
     # --- the learner ---
 
-    def published(self, version: int, step: int) -> None:
+    def published(self, version: int, step: int, checksum: str = "") -> None:
         """Note that the learner has published `version`, which was trained on `step` batches."""
-        self._apply(WeightsPublished(version, step))
+        self._apply(WeightsPublished(version, step, checksum))
 
     def batch(self, step: int) -> m.Batch | None:
         """Return batch `step` without its payloads, which `wire.payload.fill` adds; None if the batch is not complete
@@ -290,11 +312,13 @@ class Dispatcher:
             self._apply(state.estimate_length(seconds))
 
     def stuck(self) -> str:
-        """Return why the run has failed if `learner.max_skipped` batches in a row had no gradient, unless that is
-        because the model has learned what it can; else an empty text."""
-        record = self.state.record
+        """Return why the run has failed if the last batches have hardly any verdicts, or if `learner.max_skipped` in a
+        row had no gradient, unless that is because the model has learned what it can; else an empty text."""
+        record, step = self.state.record, self.state.allocator.committed_steps
         if self._skipped < self._config.learner.max_skipped or self.state.last:
-            return ""
+            return self._missing.problem(step)
+        if missing := self._missing.problem(step, self._skipped):
+            return f"{self._skipped} batches in a row gave no usable gradient; {missing}"
         stats = [row.stats for row in record.steps]
         last = [one for one in stats[-self._skipped :] if one.groups]
         succeeds = any(one.unsolved_groups < one.groups for one in last)
@@ -333,6 +357,7 @@ class Dispatcher:
         self.state.apply_trained(entry)
         self._note(entry)
         self._skipped = 0 if done.trained else self._skipped + 1
+        self._missing.committed(done.step)
         assert batch is not None
         assert groups is not None, "a batch that is committed was complete"
         self._changes.committed.append((done.step, _encode(batch)))
@@ -381,6 +406,10 @@ class Dispatcher:
             if not group.members and not group.unused:
                 log.warning("prompt %s: none of its %d rollouts has a verdict", group.prompt, group.planned)
         for row in effects.evaluated:
+            if not row.valid:
+                verdicts = f"only {row.samples} of its {row.planned} responses have a verdict"
+                log.warning("the evaluation after %d batches does not count: %s", row.step, verdicts)
+                continue
             self._metrics.set("gvm_heldout_accuracy", row.accuracy)
             self._metrics.set("gvm_heldout_reward", math.nan if row.reward is None else row.reward)
             for name, part in row.sets.items():

@@ -1,5 +1,5 @@
 """Held-out evaluation: rounds of rollouts that producers make like all others, and that are scored but never trained
-on."""
+on. The learner gets no batch during a round, so no newer weights can reach an engine."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from typing import Any
 import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
-from gvm_stream.allocator.ledger import Ledger, Reception
+from gvm_stream.allocator.ledger import Ledger, Reception, has_attempts_left
 from gvm_stream.allocator.types import Cancelled, Disposition, Expired, Failed, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.data.prompts import set_of
 from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.verify.reward.history import PartMeans
+from gvm_stream.wire.measure import is_complete
 
 
 def pass_at_k(counts: Iterable[tuple[int, int]]) -> dict[str, float]:
@@ -47,7 +48,7 @@ def _chances(counts: Iterable[tuple[int, int]]) -> dict[str, list[float]]:
 
 
 class EvalRound(msgspec.Struct):
-    """A round of rollouts of held-out prompts, sampled by policy `version` or a newer one."""
+    """A round of rollouts of held-out prompts, sampled by the weights of policy `version`."""
 
     step: int
     """Number of batches that this policy was trained on."""
@@ -100,8 +101,21 @@ class EvalRound(msgspec.Struct):
 
     @property
     def standard_error(self) -> float:
-        """Binomial standard error of `accuracy` over all samples; NaN if there are none."""
-        return math.sqrt(self.accuracy * (1 - self.accuracy) / max(len(self.rewards), 1))
+        """Standard error of `accuracy`, clustered by prompt; NaN without samples. It is the binomial one if each
+        prompt has one sample, and that of a single sample if there is only one prompt."""
+        mean, counts = self.accuracy, self._counts()
+        if len(counts) < 2:
+            return math.sqrt(mean * (1 - mean) / max(self.num_prompts, 1))
+        return math.hypot(*(successes - n * mean for n, successes in counts)) / len(self.rewards)
+
+    @property
+    def num_prompts(self) -> int:
+        """Number of prompts with a verdict; that of samples if their prompts are not known."""
+        return len(self._counts()) or len(self.rewards)
+
+    @property
+    def complete(self) -> bool:
+        return is_complete(len(self.rewards), self.planned)
 
     @property
     def pass_at_k(self) -> dict[str, float]:
@@ -138,7 +152,7 @@ class Evaluation:
     def __init__(
         self, prompts: list[PromptId], account: TokenAccount, max_attempts: int, max_tokens: int = 1 << 62
     ) -> None:
-        self._prompts = prompts
+        self.prompts = prompts
         self._account = account
         self._max_attempts, self._max_tokens = max_attempts, max_tokens
         self.ledger = Ledger(stride=-1)
@@ -147,8 +161,18 @@ class Evaluation:
 
     def schedule(self, step: int, version: int, samples: int) -> None:
         """Add a round with `samples` rollouts of every prompt."""
-        queue = [prompt for prompt in reversed(self._prompts) for _ in range(samples)]
+        queue = [prompt for prompt in reversed(self.prompts) for _ in range(samples)]
         self._rounds.append(EvalRound(step, version, len(queue), len(queue), queue))
+
+    def abandon(self) -> list[int]:
+        """Drop the unfinished rounds. Return the ids of their running rollouts, whose results will be ignored."""
+        running = self.ledger.running()
+        for item in running:
+            self.ledger.finish(item.rollout_id, item.attempt, Expired(reason="its evaluation begins again"))
+            self._account.add(Disposition.FAILED, 0)
+        self._rounds.clear()
+        self._retry.clear()
+        return [item.rollout_id for item in running]
 
     def can_issue(self, version: int) -> bool:
         """Return False if `ask` would find no work for a producer with policy `version`."""
@@ -205,7 +229,7 @@ class Evaluation:
                 self._account.add(Disposition.CANCELLED, tokens)
             case Failed() | Expired():
                 self._account.add(Disposition.FAILED, tokens)
-                if attempt + 1 < self._max_attempts:
+                if has_attempts_left(item, outcome, self._max_attempts):
                     self._retry.append(item)
                     return reception, None
             case _:

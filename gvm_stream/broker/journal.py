@@ -67,6 +67,8 @@ class Lost(_Entry, tag="lost", frozen=True, array_like=True, gc=False):
     items: tuple[tuple[int, int, int], ...]
     """The expired attempts, as (rollout id, attempt, number of tokens in the producer's last report)."""
     seconds: float
+    interrupted: bool = False
+    """As in `Expired`."""
 
 
 class WeightsPublished(_Entry, tag="publish", frozen=True, array_like=True, gc=False):
@@ -75,6 +77,14 @@ class WeightsPublished(_Entry, tag="publish", frozen=True, array_like=True, gc=F
     version: int
     step: int
     """Number of batches that these weights were trained on."""
+    checksum: str = ""
+    """Checksum of their file; empty in the journals of releases whose evaluations took any newer weights."""
+
+
+class RewardCodeRead(_Entry, tag="code", frozen=True, array_like=True, gc=False):
+    """From here on, the user's rewards and tools have this code."""
+
+    checksum: str
 
 
 class Trained(_Entry, tag="train", frozen=True, array_like=True, gc=False):
@@ -141,6 +151,7 @@ Entry = (
     | Reported
     | Lost
     | WeightsPublished
+    | RewardCodeRead
     | Trained
     | CheckpointsAdvanced
     | RunEnded

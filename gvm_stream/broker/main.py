@@ -14,6 +14,7 @@ import trio
 
 from gvm_stream.attempts import report_working
 from gvm_stream.broker.broker import Broker
+from gvm_stream.broker.comparability import code_checksum
 from gvm_stream.broker.completions.tracking import CompletionTables
 from gvm_stream.broker.resuming import SPOOL as SPOOL
 from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config
@@ -83,6 +84,7 @@ async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
                     now=trio.current_time(),
                     saved=await trio.to_thread.run_sync(spool.load) if config.stream.spool else None,
                     before=read_config(folder / "config.json"),
+                    reward_code=await trio.to_thread.run_sync(code_checksum, config),
                 )
                 # Written only after the broker has accepted it, so that a configuration that does not fit the run does
                 # not replace the one that does, and after the snapshot that no longer needs the one before.

@@ -52,6 +52,10 @@ class Peer:
     version: int = -1
     waiting_for: str = ""
     outage: RewardOutage | None = None
+    said: dict[type, object] = field(default_factory=dict)
+    """A learner's last message of each type."""
+    inherited: bool = False
+    """True for a producer that is known only from the journal of an earlier allocator process."""
     unreachable_at: float | None = None
     """Since when messages to it cannot be sent; None if they can."""
     last_seq: int = 0
@@ -144,7 +148,7 @@ def absent_producer(key: str, rollout_ids: dict[int, int], now: float) -> Peer:
     _, _, rest = key.partition("/")
     name, _, epoch = rest.rpartition("/")
     leases = {rollout_id: Lease(rollout_id, attempt, 0, now, now) for rollout_id, attempt in rollout_ids.items()}
-    return Peer(key.encode(), "producer", name, int(epoch, 16), last_seen_at=now, leases=leases)
+    return Peer(key.encode(), "producer", name, int(epoch, 16), last_seen_at=now, leases=leases, inherited=True)
 
 
 class PeerTable:

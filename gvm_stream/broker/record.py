@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import platform
+from bisect import bisect_right
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any, Literal
@@ -30,7 +31,7 @@ from gvm_stream.diagnosis import (
 )
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.verify.verdict import TIMEOUT
-from gvm_stream.wire.measure import Measure, choose_measure
+from gvm_stream.wire.measure import Measure, choose_measure, is_complete
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
 from gvm_stream.wire.report import AllocationReport, CostsReport, RunReport
 
@@ -40,6 +41,8 @@ MIN_JUDGED = 64
 """Number of responses after which a verifier that has scored hardly any of them is taken for broken."""
 HOPELESS_SHARE = 0.9
 MIN_TIMEOUTS = 8
+DIAGNOSED = 200
+"""Number of first batches, and of last ones, that a diagnosis looks at."""
 
 
 class StepRow(msgspec.Struct, frozen=True):
@@ -110,6 +113,13 @@ class EvalRow(msgspec.Struct, frozen=True):
     """Mean reward; None in rows whose `accuracy` is the mean reward."""
     parts: dict[str, float] = {}
     reward_standard_error: float | None = None
+    superseded: bool = False
+    """True if the reward or the settings of evaluations have changed since."""
+
+    @property
+    def valid(self) -> bool:
+        """True if the result may decide something: it is of the present measure, and has enough verdicts."""
+        return not self.superseded and is_complete(self.samples, self.planned) and not math.isnan(self.accuracy)
 
     @property
     def mean_reward(self) -> float:
@@ -138,11 +148,19 @@ class Record(msgspec.Struct):
     rewards: RewardHistory = msgspec.field(default_factory=RewardHistory)
     judge_calls: int = 0
     judge_tokens: int = 0
+    groups: int = 0
+    """Number of groups in all committed batches."""
+
+    def __post_init__(self) -> None:
+        self.groups = sum(row.stats.groups for row in self.steps)
 
     @property
-    def groups(self) -> int:
-        """Number of groups in all committed batches."""
-        return sum(row.stats.groups for row in self.steps)
+    def valid(self) -> list[EvalRow]:
+        return [row for row in self.evaluations if row.valid]
+
+    def supersede(self) -> None:
+        """Note that the evaluations so far cannot be compared with later ones."""
+        self.evaluations = [msgspec.structs.replace(row, superseded=True) for row in self.evaluations]
 
     def restarted(self) -> None:
         """Count a restart of the allocator. The verifier may have been repaired meanwhile."""
@@ -182,16 +200,17 @@ class Record(msgspec.Struct):
                 done.step, done.version, done.trained, round(seconds, 3), generated, rollouts, done.stats, census, parts
             )
         )
-        if self.collapsed:
+        self.groups += done.stats.groups
+        if self.collapsed or not done.stats.entropy:
             return None
-        trend = entropy_trend(row.stats.entropy for row in self.steps)
+        trend = entropy_trend(stats.entropy for stats in self._first_and_last())
         self.collapsed = trend is not None and trend.collapsed
         return trend if self.collapsed else None
 
     def diagnose(self, max_tokens: int, of_rewards: str = "", overlong: str = "wrong") -> str:
         """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
         empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `diagnosis`."""
-        found, first = diagnosis([row.stats for row in self.steps], max_tokens, overlong), self.accuracy_at(0)
+        found, first = diagnosis(self._first_and_last(), max_tokens, overlong), self.accuracy_at(0)
         if found in (NONE_ACCEPTED, ALL_ACCEPTED) and self.groups < MIN_RESPONSES and first and 0 < first.accuracy < 1:
             found = ""  # a few small batches may be alike by chance
         found = _both(of_rewards, found)
@@ -203,6 +222,8 @@ class Record(msgspec.Struct):
         self, result: EvalRound, max_tokens: int, of_rewards: str = "", overlong: str = "wrong"
     ) -> str:
         """Look for faults in the responses of an evaluation, as `diagnose` does for batches."""
+        if not result.complete:
+            return ""
         if result.step == 0:
             self.diagnosis = _both(
                 of_rewards,
@@ -211,10 +232,13 @@ class Record(msgspec.Struct):
         elif self.rewards.compared_late:
             self.diagnosis = of_rewards
         elif (first := self.accuracy_at(0)) and DIVERGED not in self.diagnosis:
-            samples = len(result.rewards)
-            if has_collapsed(first.accuracy * first.samples, first.samples, result.accuracy * samples, samples):
+            prompts = result.num_prompts
+            if has_collapsed(first.accuracy * prompts, prompts, result.accuracy * prompts, prompts):
                 self.diagnosis = _both(of_rewards, DIVERGED)
         return self._news()
+
+    def _first_and_last(self) -> list[StepStats]:
+        return [row.stats for row in self.steps[:DIAGNOSED] + self.steps[max(DIAGNOSED, len(self.steps) - DIAGNOSED) :]]
 
     def _news(self) -> str:
         if not self.diagnosis or self.diagnosis in self.diagnosed:
@@ -250,24 +274,31 @@ class Record(msgspec.Struct):
 
     @property
     def measure(self) -> Measure:
-        scored = [(row.accuracy, row.reward) for row in self.evaluations if not math.isnan(row.accuracy)]
+        scored = [(row.accuracy, row.reward) for row in self.valid]
         return choose_measure(scored, guessed=self.success_guessed)
 
     def best(self) -> Evaluated | None:
         """Return which trained weights were evaluated last, and which were the best."""
-        rows = [row for row in self.evaluations if row.step and not math.isnan(row.accuracy)]
-        if not rows:
+        if not self.evaluations or not (newest := self.evaluations[-1]).step:
             return None
         by_reward = self.measure == "reward"
 
         def rank(row: EvalRow) -> tuple[float, float, int]:
             return row.mean_reward if by_reward else row.accuracy, row.mean_reward, row.step
 
-        return Evaluated(newest=rows[-1].step, best=max(rows, key=rank).step)
+        best = max((row for row in reversed(self.valid) if row.step), key=rank, default=None)
+        return Evaluated(
+            newest=newest.step,
+            best=best.step if best else 0,
+            best_version=best.version if best else None,
+            superseded=max((row.step for row in self.evaluations if row.superseded), default=0),
+        )
 
     def accuracy_at(self, step: int) -> EvalRow | None:
-        """Return the first evaluation after `step` batches that has an accuracy, or None."""
-        return next((row for row in self.evaluations if row.step == step and not math.isnan(row.accuracy)), None)
+        """Return the last evaluation after `step` batches if it is valid, or else None."""
+        rows = self.evaluations
+        end = bisect_right(rows, step, key=lambda row: row.step)
+        return next((row for row in rows[end - 1 : end] if row.step == step and row.valid), None)
 
 
 def build_report(

@@ -9,6 +9,7 @@ fields: it clears `ended` when a resumed run has batches left, and adds to `lost
 from __future__ import annotations
 
 import logging
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import groupby
@@ -30,6 +31,7 @@ from gvm_stream.allocator.types import (
     WorkItem,
 )
 from gvm_stream.broker.budgets import Spent
+from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.broker.entropy import ADVICE, MEANING
 from gvm_stream.broker.evaluation import EvalRound, Evaluation
@@ -45,6 +47,7 @@ from gvm_stream.broker.journal import (
     Lost,
     Reported,
     Restarted,
+    RewardCodeRead,
     RunEnded,
     Trained,
     TrendsBegan,
@@ -145,8 +148,11 @@ class RunState:
         """The parts of the reward that need whole groups."""
         self.lost_batches = 0
         """Number of committed batches that the spool has lost in the course of the run."""
-        self._steps: dict[int, int] = {}
-        """Maps policy versions to the number of batches that they were trained on."""
+        self.newest_version = -1
+        """Highest policy version that the learner has published or named in a result; -1 if there is none."""
+        self._published: WeightsPublished | None = None
+        self.reward_code = ""
+        """Checksum of the user's rewards and tools; empty if it is not known."""
 
     # --- changes ---
 
@@ -183,11 +189,20 @@ class RunState:
                 self._set_trends(True)
             case Upgraded():
                 self._set_revision(entry.revision)
+                self.allocator.prompts.readmission.left = dict.fromkeys(sorted(self.allocator.prompts.quarantined), 1)
             case GroupsBegan():
                 self.comparing = entry.comparing
                 self.record.rewards.compared_late = self.record.judged > 0
+                if self.revision and self.record.rewards.compared_late:
+                    self._change_measure()
+            case RewardCodeRead():
+                if self.reward_code:
+                    self._change_measure()
+                self.reward_code = entry.checksum
             case Restarted():
                 self.record.restarted()
+                if (prompts := self.allocator.prompts).exhausted:  # the cause may have been removed
+                    prompts.readmission.readmit(prompts, [*prompts.quarantined])
 
     def can_issue(self, version: int) -> bool:
         """Return False if `apply_asked` would find no work for a producer with policy `version` and change nothing."""
@@ -224,16 +239,22 @@ class RunState:
     def apply_lost(self, entry: Lost) -> Effects:
         effects, self.seconds = Effects(), entry.seconds
         for rollout_id, attempt, tokens in entry.items:
-            self._tell(AttemptResult(rollout_id, attempt, Expired(reason=entry.reason, tokens=tokens)), effects)
+            outcome = Expired(reason=entry.reason, tokens=tokens, interrupted=entry.interrupted)
+            self._tell(AttemptResult(rollout_id, attempt, outcome), effects)
         return effects
 
     def apply_published(self, entry: WeightsPublished) -> None:
-        self._steps[entry.version] = entry.step
+        self.newest_version = max(self.newest_version, entry.version)
         if entry.step == self.allocator.committed_steps:
             self.allocator.start(entry.version)
         if not self.started:
             self.started = True
             self._evaluate_if_due(entry.step, entry.version)
+        elif entry.checksum and self._outdates_evaluation(entry):
+            self._abandon_evaluations()
+            if entry.step == self.allocator.committed_steps:
+                self._evaluate_if_due(entry.step, entry.version)
+        self._published = entry
 
     def apply_trained(self, entry: Trained, *, again: bool = False) -> None:
         """Commit a batch. Raise ValueError if the dispositions do not fit the batch; then only squared norms have
@@ -242,12 +263,13 @@ class RunState:
         done, allocator = entry.done, self.allocator
         for rollout_id, grad_sq_norm in done.energies.items():
             allocator.observe_grad_sq_norm(rollout_id, grad_sq_norm)
+        quarantined = set(allocator.quarantined)
         allocator.commit(
             done.step, done.version, {Disposition(name): rollout_ids for name, rollout_ids in done.fates.items()}
         )
-        self._steps[done.version] = allocator.committed_steps
-        oldest = allocator.committed_steps - self._config.allocation.max_lag
-        self._steps = {version: step for version, step in self._steps.items() if step >= oldest}
+        self.newest_version = max(self.newest_version, done.version)
+        for prompt in quarantined.difference(allocator.quarantined):
+            self.flaky.forget(prompt)
         self.seconds = entry.seconds
         collapse = self.record.step_done(
             done,
@@ -296,29 +318,30 @@ class RunState:
     def spent(self, seconds: float, more_groups: int = 0) -> Spent:
         """Return how far the run has come, with `more_groups` that are not committed yet."""
         account, groups = self.allocator.account, more_groups + self.record.groups
-        accuracy = max((row.accuracy for row in self.record.evaluations if row.samples), default=0.0)
+        accuracy = max((row.accuracy for row in self.record.valid), default=0.0)
         tokens = account.generated - account.tokens[Disposition.EVALUATION]
         epochs = groups / max(1, len(self.allocator.prompts.ids))
         return Spent(tokens, seconds, epochs, accuracy, self.record.judge_calls, self.record.judge_tokens)
 
     def lag(self, version: int, step: int) -> int:
         """Return the number of training batches between policy `version` and the policy that is trained on batch
-        `step`."""
-        return max(0, step - self._steps.get(version, 0))  # a version that has been deleted counts as 0 batches
+        `step`. Skipped batches leave the version as it is, so it stands for the last batch that has it. Raise
+        ValueError for a version that is not known."""
+        if not 0 <= version <= self.newest_version:
+            raise ValueError(f"policy version {version} is not known; the newest is {self.newest_version}")
+        return max(0, step - bisect_right(self.record.steps, version, key=lambda row: row.version))
 
-    @property
-    def newest_version(self) -> int:
-        """Newest known policy version; -1 if there is none."""
-        return max(self._steps, default=-1)
+    def item(self, rollout_id: int) -> WorkItem | None:
+        """Return the running attempt at a rollout of training or evaluation, if there is one."""
+        return (self.evaluation if is_evaluation(rollout_id) else self.allocator).ledger.item(rollout_id)
 
     def group_of(self, rollout_id: int) -> str:
         """Return a name for the group of a rollout in flight if groups are judged as a whole, or else an empty text."""
-        ledger = (self.evaluation if is_evaluation(rollout_id) else self.allocator).ledger
-        return f"{item.group} {item.prompt}" if self.comparing and (item := ledger.item(rollout_id)) else ""
+        return f"{item.group} {item.prompt}" if self.comparing and (item := self.item(rollout_id)) else ""
 
     def attempt_of(self, rollout_id: int) -> int:
         """Return the running attempt of a work item in flight."""
-        item = (self.evaluation if is_evaluation(rollout_id) else self.allocator).ledger.item(rollout_id)
+        item = self.item(rollout_id)
         assert item is not None, "work in somebody's hands is running"
         return item.attempt
 
@@ -356,7 +379,9 @@ class RunState:
             "seconds": self.seconds,
             "started": self.started,
             "ended": self.ended,
-            "steps": self._steps,
+            "newest_version": self.newest_version,
+            "published": msgspec.to_builtins(self._published),
+            "reward_code": self.reward_code,
             "lost_batches": self.lost_batches,
             "last": msgspec.to_builtins(self.last),
             "length": msgspec.to_builtins(self.length),
@@ -383,7 +408,9 @@ class RunState:
         self.last_seq, self.reported = dict(state["heard"]), Counter(state["reported"])
         self.oldest_checkpoint_step, self.seconds = state["covered"], state["seconds"]
         self.started, self.ended = state["started"], state["ended"]
-        self._steps = dict(state["steps"])
+        self.newest_version = state.get("newest_version", max(state.get("steps", ()), default=-1))
+        self._published = msgspec.convert(state.get("published"), WeightsPublished | None)
+        self.reward_code = state.get("reward_code", "")
         self.lost_batches = state.get("lost_batches", 0)
         self.last = msgspec.convert(state.get("last"), LastBatchChosen | None)
         self._expect(msgspec.convert(state.get("length"), LengthEstimated | None))
@@ -398,6 +425,9 @@ class RunState:
         """Take over the state of a run that had another configuration until now. Batches that are planned keep their
         prompts and their numbers of rollouts."""
         self.load_state_dict(before.state_dict() | {"length": None})
+        same_prompts = self.evaluation.prompts == before.evaluation.prompts
+        if not same_prompts or evaluation_settings(self._config) != evaluation_settings(before._config):
+            self._change_measure()
         if not self.spent(self.seconds).reached(self._config.run):
             self.last = None
         if self.allocator.planner.capabilities.two_stage != before.allocator.planner.capabilities.two_stage:
@@ -440,7 +470,7 @@ class RunState:
     def _set_revision(self, revision: int) -> None:
         self.revision = revision
         self.allocator.estimates.max_tokens = self.methods.max_cost if revision >= 1 else self.methods.max_sampling_cost
-        self.flaky.reserves_places = revision >= 1
+        self.flaky.reserves_places = self.allocator.prompts.readmission.temporary = revision >= 1
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
@@ -460,7 +490,7 @@ class RunState:
         if held_out:
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
             if finished is not None:
-                if finished.step == 0 and self._takes_prior:
+                if finished.step == 0 and self._takes_prior and (finished.complete or not self.revision):
                     self._take_prior(finished)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
@@ -519,7 +549,29 @@ class RunState:
             and self.flaky.is_flaky(item.prompt)
         ):
             log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)
-            self.allocator.quarantine(item.prompt)
+            self.allocator.quarantine(item.prompt, temporary=True)
+
+    def _outdates_evaluation(self, new: WeightsPublished) -> bool:
+        """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner
+        that was killed and has trained again comes to the same weights only if its arithmetic is reproducible."""
+        last = [row for row in self.record.evaluations[-1:] if row.step == self.steps and not self.ended]
+        evaluation, old = self.evaluation.current or next(iter(last), None), self._published
+        if evaluation is None or new.version <= evaluation.version:
+            return False
+        return not (old and old.version >= evaluation.version and old.checksum == new.checksum)
+
+    def _change_measure(self) -> None:
+        """Keep the scores so far from competing with later ones. A running, first or last evaluation begins again."""
+        self.record.supersede()
+        step = self.allocator.committed_steps
+        if self.evaluation.current or (self.started and step in (0, self.steps)):
+            self._abandon_evaluations()
+            self._evaluate_if_due(step, self.newest_version)
+            self.ended = False
+
+    def _abandon_evaluations(self) -> None:
+        for rollout_id in self.evaluation.abandon():
+            del self.owners[rollout_id]
 
     def _evaluate_if_due(self, step: int, version: int) -> None:
         evaluate, least = self._config.eval, MIN_GROUP if self.comparing else 1

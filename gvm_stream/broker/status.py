@@ -83,7 +83,8 @@ def waits(broker: Broker) -> list[Waiting]:
     if current is not None and published:
         run("evaluation", f"evaluation after batch {current.step}: {current.left} of {current.planned} rollouts left")
     if broker.wanted is not None and published:
-        run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))
+        if current is None or state.allocator.batch(broker.wanted) is None:
+            run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))
     elif learners and published and committed < state.steps:
         run("training", f"the learner to train on batch {committed}", str(committed))
     elif learners and published and current is None:
@@ -136,8 +137,8 @@ def status(broker: Broker, now: float) -> Status:
         price=_finite(allocator.price),
         gain=gain.gain,
         gain_interval=None if gain.low is None or gain.high is None else (gain.low, gain.high),
-        accuracy=tuple((row.step, row.accuracy) for row in record.evaluations),
-        reward=tuple((row.step, row.mean_reward) for row in record.evaluations) if record.measure == "reward" else (),
+        accuracy=tuple((row.step, row.accuracy) for row in record.valid),
+        reward=tuple((row.step, row.mean_reward) for row in record.valid) if record.measure == "reward" else (),
         last_step=record.steps[-1].stats if record.steps else None,
         peers=broker.peers.status(now, broker.version),
         waits=broker.waits(now),

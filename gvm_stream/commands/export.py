@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from gvm_stream.commands.arguments import require_access
 from gvm_stream.errors import ConfigError, ModelError, plain
 from gvm_stream.files import checkpoint_folders
+from gvm_stream.learner.best import best_state
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -39,13 +40,15 @@ def add_command(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(command=_export)
 
 
-def checkpoint_of(run: Path, *, best: bool = False) -> Path:
-    """Return the newest checkpoint of a run, or its best model: as a checkpoint if one of that batch is kept."""
+def checkpoint_of(run: Path, *, best: bool = False, averaged: bool = False) -> Path:
+    """Return the newest checkpoint of a run, or its best model: as a checkpoint if one with the evaluated
+    weights is kept. `averaged` says that checkpoints have an average of the weights."""
     folder = run / "checkpoints"
     require_access(folder)
     kept = dict(checkpoint_folders(folder))
-    if best and (folder / "best" / "state.json").is_file():
-        return kept.get(json.loads((folder / "best" / "state.json").read_bytes())["step"], folder / "best")
+    if best and (state := best_state(folder / "best")):
+        saved = best_state(kept[state.step]) if state.step in kept and (state.last or not averaged) else None
+        return kept[state.step] if saved and state.version in (None, saved.version) else folder / "best"
     if best or not kept:
         apart = "" if folder.exists() else "; if the learner has a run.dir of its own, give it as --run.dir"
         raise ConfigError(f"the run in {run} has no {'evaluated model' if best else 'checkpoint'} yet{apart}")
@@ -110,7 +113,8 @@ def export(
     empty folder, unless the files of a model in it are to be overwritten."""
     from gvm_stream.models.files import is_adapter
 
-    source, out = checkpoint_of(run, best=best), target.absolute()
+    averaged = bool(config.learner.average or config.learner.bema)
+    source, out = checkpoint_of(run, best=best, averaged=averaged), target.absolute()
     if out.exists() and (not out.is_dir() or (any(out.iterdir()) and not overwrite)):
         raise ConfigError(f"{target} exists and is not overwritten; expected a new or empty folder")
     if adapter and not is_adapter(str(source)):

@@ -1,15 +1,17 @@
 """The model of the best held-out evaluation, in `checkpoints/best`.
 
-The allocator evaluates published weights while the learner trains on, and says later which were the best. Until then
-their file is held under a second name. A hard link takes no room while the published file is there.
+The allocator has published weights evaluated, and says with the next batch which were the best. Until then their file
+is held under a second name, which outlasts restarts. A hard link takes no room while the published file is there.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -19,6 +21,32 @@ from gvm_stream.errors import ModelError
 from gvm_stream.wire.messages import Evaluated
 
 log = logging.getLogger(__name__)
+
+_HELD = re.compile(r"evaluated-(\d+)(?:-v(\d+))?")
+"""Number of batches and policy version in the name of a held file. Earlier releases leave out the version."""
+
+
+class BestState(msgspec.Struct, frozen=True):
+    """The content of `checkpoints/best/state.json`."""
+
+    step: int
+    version: int | None = None
+    last: bool = True
+    """True for the last weights of a run, which alone are averaged like those of checkpoints."""
+
+
+def best_state(folder: Path) -> BestState | None:
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode((folder / "state.json").read_bytes(), type=BestState)
+    return None
+
+
+def _link(source: Path, target: Path) -> None:
+    target.unlink(missing_ok=True)
+    try:
+        os.link(source, target)
+    except OSError:  # a file system without hard links
+        shutil.copyfile(source, target)
 
 
 class BestModel:
@@ -36,38 +64,37 @@ class BestModel:
     def published(self, step: int, path: Path) -> None:
         """Hold the weights at `path` if they will be evaluated. They were trained on `step` batches."""
         if self.is_evaluated(step):
-            held = self._held / f"evaluated-{step:06d}.safetensors"
             try:
-                held.unlink(missing_ok=True)
-                try:
-                    os.link(path, held)
-                except OSError:  # a file system without hard links
-                    shutil.copyfile(path, held)
+                _link(path, self._held / f"evaluated-{step:06d}-{path.name}")
             except OSError as error:
                 log.warning("the weights after %d batches cannot be kept for the best model: %s", step, error)
 
     def evaluated(self, found: Evaluated | None) -> None:
         """Keep the best model and delete the other evaluated ones. Raise ModelError if it cannot be saved."""
-        for path in self._held.glob("evaluated-*.safetensors") if found else ():
-            step = int(path.stem.partition("-")[2])
-            if found and step == found.best:
-                self._keep(path, step)
-            elif found and step <= found.newest:
+        for path in sorted(self._held.glob("evaluated-*.safetensors")):
+            if found and (name := _HELD.match(path.name)) and (step := int(name[1])) <= found.newest:
+                version = int(name[2]) if name[2] else None
+                if step == found.best and (version is None or found.best_version in (None, version)):
+                    self._keep(path, BestState(step, version, step == self.steps), found.superseded)
                 path.unlink(missing_ok=True)
 
-    def _keep(self, weights: Path, step: int) -> None:
-        partial = self._folder.with_name(".partial-best")
+    def _keep(self, weights: Path, state: BestState, superseded: int) -> None:
+        partial, step = self._folder.with_name(".partial-best"), state.step
         try:
             shutil.rmtree(partial, ignore_errors=True)
             partial.mkdir(parents=True)
             self._describe(partial)
-            (partial / "state.json").write_bytes(msgspec.json.encode({"step": step}))
-            weights.rename(partial / "model.safetensors")
+            (partial / "state.json").write_bytes(msgspec.json.encode(state))
+            _link(weights, partial / "model.safetensors")
+            if (old := best_state(self._folder)) and step != old.step <= superseded:
+                aside = self._folder.with_name(f"best-{old.step:06d}")
+                shutil.rmtree(aside, ignore_errors=True)
+                log.info("the best model by the earlier measure is now in %s", self._folder.rename(aside))
             self._folder.mkdir(exist_ok=True)
             for file in sorted(partial.iterdir()):  # one by one, so that there is a whole model at every moment
                 shutil.rmtree(self._folder / file.name, ignore_errors=True)
                 file.replace(self._folder / file.name)
-            partial.rmdir()
+            shutil.rmtree(partial)  # a link is not moved onto the same file
         except OSError as error:
             raise ModelError(
                 f"the best checkpoint, of step {step}, cannot be saved in {self._folder}: {error}"

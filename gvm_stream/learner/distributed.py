@@ -87,15 +87,19 @@ class SharedFeed:
         """`feed` is given on rank 0 only."""
         self._feed, self._ranks = feed, ranks
         self.steps: int | None = None
-        """`Welcome.steps`, after `join`."""
+        self.evaluate_every: int | None = None
+        self.version = -1
+        """These three are those of the `Welcome`, after `join`."""
         self.problem: StreamError | None = None
         """The error that ended the batches, if it was one; only on rank 0."""
 
     def join(self) -> tuple[int, int]:
         """Call `Feed.join` and return the batch to start with and the number of committed batches."""
         welcome = self._feed.join() if self._feed else None
-        self.steps = self._ranks.share(welcome.steps if welcome else None)
-        return self._ranks.share((welcome.next_step, welcome.settled) if welcome else (0, 0))
+        welcome = self._ranks.share(welcome)
+        assert welcome is not None, "rank 0 has a feed"
+        self.steps, self.evaluate_every, self.version = welcome.steps, welcome.evaluate_every, welcome.version
+        return welcome.next_step, welcome.settled
 
     def batch(self, step: int) -> Batch | None:
         """Return what `Feed.batch` returns. If the allocator is lost, return None as well and set `problem`, so that

@@ -19,7 +19,7 @@ from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.attempts import report_working
-from gvm_stream.config import Config
+from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.file import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
 from gvm_stream.errors import ConfigError, DataError, ModelError, TrainingError, WeightsError
@@ -215,14 +215,16 @@ class Learner:
             failed=feed.interrupt,  # the allocator may be waiting for this checkpoint, and the learner for it
             description=lambda: trained_files(config, root),
         )
-        self._best = BestModel(root, config.eval, self._steps, lambda to: self._saver.describe(to, config.model.dtype))
+        evaluation = config.eval if feed.evaluate_every is None else EvalSection(every_steps=feed.evaluate_every)
+        self._best = BestModel(root, evaluation, self._steps, lambda to: self._saver.describe(to, config.model.dtype))
         self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.published)
         self._step = self._saved = 0
         self._history: list[StepStats] = []
         self._changed = False
         """True if the weights have changed since the newest version was published."""
-        # Versions always increase, because producers may have some that were published after the checkpoint.
-        self._version = max(ranks.share(published_versions(root / "weights")), default=-1)
+        # Versions always increase, because producers may have some that were published after the checkpoint,
+        # and the allocator may wait for one that was never written.
+        self._version = max([feed.version, *ranks.share(published_versions(root / "weights"))])
         if checkpoint:
             state = self._trainer.state_dict()
             read_trainer_state(checkpoint.path, state, ranks)

@@ -116,7 +116,8 @@ class Publisher:
             weights = stream or checkpoint_names(self._skeleton, self._host)
             address = self._config.stream.weights_address
             factors = adapter_file(self._model, adapter) if adapter else b""
-            info = publish(weights, self._folder, version, address, canary=canary, keep=KEEP, adapter=factors)
+            with self._feed.busy():
+                info = publish(weights, self._folder, version, address, canary=canary, keep=KEEP, adapter=factors)
         except Exception:
             self._feed.interrupt()  # the main thread may be waiting for a batch that needs these weights
             raise

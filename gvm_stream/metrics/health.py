@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -23,7 +22,7 @@ class Health:
         and `stream.progress_s` for a learner, whose turns are micro-batches."""
         self._bound_s, self._clock = bound_s, clock
         self._turned_at = clock()
-        self._busy_since = -math.inf
+        self._busy_since: list[float] = []
         self.waiting_for = "its own start"
         """What the process waits for before it can take part in the run. Empty if it takes part."""
 
@@ -32,18 +31,19 @@ class Health:
 
     @contextmanager
     def busy(self) -> Iterator[None]:
-        """Say that the main loop makes no turns while the block runs, because it loads or writes large files."""
-        self._busy_since = self._clock()
+        """Say that the main loop makes no turns while the block runs, because it loads or writes large files. Blocks
+        of several threads may overlap."""
+        self._busy_since.append(since := self._clock())
         try:
             yield
         finally:
-            self._busy_since = -math.inf
+            self._busy_since.remove(since)
             self.turn()
 
     @property
     def is_busy(self) -> bool:
         """True inside the block of `busy`, for up to `PATIENCE_S`."""
-        return self._clock() - self._busy_since <= PATIENCE_S
+        return any(self._clock() - since <= PATIENCE_S for since in self._busy_since[:1])
 
     @asynccontextmanager
     async def turning(self) -> AsyncIterator[None]:

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Literal
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
 
 from gvm_stream.verify.reward.history import GUESSED
-from gvm_stream.wire.report import HeldoutResult, RunReport
+from gvm_stream.wire.report import EvaluationReport, HeldoutResult, RunReport
 
 Measure = Literal["accuracy", "reward"]
+MIN_SCORED = 0.8
+"""Share of its samples that an evaluation needs verdicts for to decide anything."""
+
+
+def is_complete(samples: float, planned: float) -> bool:
+    return samples > 0 and samples >= MIN_SCORED * planned
+
+
+def valid_evaluations(report: Mapping[str, Any]) -> list[EvaluationReport]:
+    """Return the evaluations that can be compared: those of the last measure that have enough verdicts."""
+    rows = report["history"]["evaluations"]
+    return [row for row in rows if is_complete(row["samples"], row.get("planned", 0)) and not row.get("superseded")]
 
 
 def choose_measure(evaluations: Iterable[tuple[float | None, float | None]], *, guessed: bool) -> Measure:
@@ -26,7 +38,7 @@ def success_guessed(report: RunReport) -> bool:
 
 
 def measure_of(report: RunReport) -> Measure:
-    rows = report["history"]["evaluations"]
+    rows = valid_evaluations(report)
     return choose_measure([(row["accuracy"], row.get("reward")) for row in rows], guessed=success_guessed(report))
 
 
@@ -41,5 +53,5 @@ def estimate(row: HeldoutResult | None, measure: Measure) -> tuple[float | None,
 
 def heldout_curve(report: RunReport, measure: Measure) -> list[tuple[int, float]]:
     """Return (step, value) of the evaluations that have the measure."""
-    rows = report["history"]["evaluations"]
+    rows = valid_evaluations(report)
     return [(row["step"], value) for row in rows if (value := estimate(row, measure)[0]) is not None]

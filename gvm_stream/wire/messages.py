@@ -348,6 +348,10 @@ class Welcome(Message, tag="welcome", frozen=True, kw_only=True):
     """Newest published weights; None if the learner has not published any."""
     steps: int | None = None
     """Number of batches after which the run ends, if a budget has set it."""
+    version: int = -1
+    """Highest policy version that the allocator has heard of, published or not. A new learner begins above it."""
+    evaluate_every: int | None = None
+    """The allocator's `eval.every_steps`. The learner must publish the weights that are evaluated."""
 
 
 class Unknown(Message, tag="unknown", frozen=True, kw_only=True):
@@ -484,7 +488,11 @@ class Evaluated(Message, frozen=True, kw_only=True):
     newest: int
     """The last weights that were evaluated."""
     best: int
-    """The weights with the highest accuracy, the newer ones if two are equal."""
+    """The weights with the highest accuracy, the newer ones if two are equal; 0 if no evaluation counts."""
+    best_version: int | None = None
+    """Policy version of `best`. A learner that trains on the same batches again may come to other weights."""
+    superseded: int = 0
+    """The last weights that were evaluated by an earlier reward or with other settings."""
 
 
 class Batch(Message, tag="batch", frozen=True, kw_only=True):

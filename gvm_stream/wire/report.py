@@ -16,7 +16,7 @@ class HeldoutResult(TypedDict):
     accuracy: float | None
     """Share of the scored samples that are a success."""
     standard_error: float | None
-    """Binomial standard error of `accuracy`."""
+    """Standard error of `accuracy`, clustered by prompt."""
     samples: int
     """Number of scored samples."""
     pass_at_k: NotRequired[dict[str, float]]
@@ -44,6 +44,8 @@ class EvaluationReport(HeldoutResult):
     """Number of these tokens that were generated for evaluations."""
     planned: NotRequired[int]
     """Number of samples requested; those beyond `samples` got no verdict. 0: not known."""
+    superseded: NotRequired[bool]
+    """True if the reward or the settings of evaluations have changed since, so that later scores are not comparable."""
     sets: NotRequired[dict[str, HeldoutResult]]
     """Result of each held-out set by its name, if there are several."""
     parts: NotRequired[dict[str, float]]
@@ -239,7 +241,7 @@ class RunReport(TypedDict):
     reason: str
     """Why it ended: all batches are done, a budget or target is reached, a signal, or an error."""
     heldout_before: float | None
-    """Held-out accuracy before training."""
+    """Held-out accuracy before training; null if that evaluation [does not count](stream.md#evaluations)."""
     heldout_after: float | None
     """Held-out accuracy after the last batch; null if the run did not get there."""
     heldout_reward: NotRequired[list[float | None]]

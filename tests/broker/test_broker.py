@@ -19,7 +19,7 @@ def test_a_run_goes_from_hello_to_the_final_stop_in_any_order_of_joining(order: 
     assert isinstance(learner, Learner)
     stage.play()
     assert stage.broker.done(stage.now)
-    stop = m.Stop(reason="all batches are done", final=True, evaluated=m.Evaluated(newest=2, best=2))
+    stop = m.Stop(reason="all batches are done", final=True, evaluated=m.Evaluated(newest=2, best=2, best_version=2))
     assert [peer.last(m.Stop) for peer in joined.values()] == [stop] * 3
     assert [batch.step for batch in learner.model] == [0, 1]
     report = stage.report()
@@ -304,5 +304,17 @@ def test_a_run_none_of_whose_prompts_can_be_sampled_says_so_and_fails() -> None:
     while producer.orders:
         producer.finish("failed", tokens=0)
         stage.deliver()
+    assert "out of memory" in stage.broker.failure
+    assert stage.broker.dispatcher.state.allocator.quarantined == []
+
+
+def test_a_run_whose_few_prompts_are_all_quarantined_fails_and_tries_them_again_when_resumed() -> None:
+    stage = Stage(config(), train=4)
+    _, producer = Learner(stage), Producer(stage, "p")
+    stage.deliver()
+    while producer.orders:
+        producer.finish("failed", tokens=0)
+        stage.deliver()
     assert "all prompts are quarantined" in stage.broker.failure
-    assert len(stage.broker.dispatcher.state.allocator.quarantined) == 40
+    stage.restart()
+    assert stage.broker.dispatcher.state.allocator.quarantined == []

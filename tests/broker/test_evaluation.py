@@ -48,7 +48,7 @@ def test_a_round_samples_every_prompt_and_reports_mean_and_standard_error() -> N
     assert tell_all(e, items[:3], scored(1.0), scored(0.0), scored(0.0)) == []
     (result,) = tell_all(e, items[3:], scored(0.0))
     assert (result.step, result.version, result.accuracy) == (0, 3, 0.25)
-    assert result.standard_error == pytest.approx(math.sqrt(0.25 * 0.75 / 4))
+    assert result.standard_error == pytest.approx(0.25 / math.sqrt(2))  # two prompts, at 0 and 0.5
     assert e.current is None
 
 

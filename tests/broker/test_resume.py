@@ -358,7 +358,7 @@ def test_who_has_not_heard_of_the_end_hears_it_from_the_next_allocator() -> None
     stage.restart()
     learner, producer = Learner(stage, epoch=2), Producer(stage, "p", 2)
     stage.wait(5)
-    stop = m.Stop(reason="all batches are done", final=True, evaluated=m.Evaluated(newest=4, best=4))
+    stop = m.Stop(reason="all batches are done", final=True, evaluated=m.Evaluated(newest=4, best=4, best_version=4))
     assert (learner.last(m.Stop), producer.last(m.Stop)) == (stop, stop)
     assert not producer.all(m.Work)
     assert not stage.broker.done(stage.now)

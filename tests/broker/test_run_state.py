@@ -176,8 +176,9 @@ def test_an_account_that_does_not_fit_changes_nothing() -> None:
 
 def test_the_lag_is_counted_in_batches_however_often_weights_were_published() -> None:
     state = fresh(config(max_lag=2))
-    for version, step in ((4, 0), (5, 0), (9, 1)):
+    for step, version in enumerate([9, 9, 9, 10]):  # two batches are skipped
+        state.record.step_done(done(m.Batch(step=step, groups=()), version), seconds=0, generated=0, rollouts=0)
+    for version, step in ((4, 0), (5, 0), (9, 1), (10, 4), (11, 4)):  # announced late, and by restarted learners
         state.apply_published(WeightsPublished(version, step))
-    assert [state.lag(version, 3) for version in (9, 5, 4)] == [2, 3, 3]
-    assert state.lag(8, 3) == 3  # one that nobody has heard of is as old as can be
+    assert [state.lag(version, 4) for version in (4, 5, 9, 10, 11)] == [4, 4, 1, 0, 0]
     assert state.lag(9, 0) == 0

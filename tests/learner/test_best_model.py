@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from gvm_stream.broker.record import Record
+from gvm_stream.commands.export import checkpoint_of
 from gvm_stream.config import EvalSection
 from gvm_stream.learner.best import BestModel
 from gvm_stream.weights.publish import delete_old_versions, published_versions
@@ -32,25 +33,25 @@ def kept(run: Path) -> str:
     return (run / "checkpoints" / "best" / "model.safetensors").read_text()
 
 
-def held(run: Path) -> list[str]:
-    return sorted(path.name for path in (run / "weights").glob("evaluated-*"))
+def held(run: Path) -> list[int]:
+    return sorted(int(path.name.split("-")[1]) for path in (run / "weights").glob("evaluated-*"))
 
 
 def test_the_best_evaluated_model_is_kept_although_its_version_is_gone(tmp_path: Path) -> None:
     best = best_model(tmp_path)
     for step in (0, 5, 10, 15, 20):
         publish(best, tmp_path, step)
-    assert held(tmp_path) == ["evaluated-000010.safetensors", "evaluated-000020.safetensors"]
+    assert held(tmp_path) == [10, 20]
     best.evaluated(None)
     best.evaluated(Evaluated(newest=10, best=10))
-    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", ["evaluated-000020.safetensors"])
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", [20])
     best = best_model(tmp_path)  # the learner was killed and started again
     publish(best, tmp_path, 25)
     best.evaluated(Evaluated(newest=20, best=10))
-    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", ["evaluated-000025.safetensors"])
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", [25])
     best.evaluated(Evaluated(newest=25, best=25))
     assert (kept(tmp_path), held(tmp_path)) == ("weights 25", [])
-    assert (tmp_path / "checkpoints" / "best" / "state.json").read_text() == '{"step":25}'
+    assert (tmp_path / "checkpoints" / "best" / "state.json").read_text() == '{"step":25,"version":25,"last":true}'
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["best"]
 
 
@@ -67,7 +68,7 @@ def test_without_hard_links_the_weights_are_copied(tmp_path: Path, monkeypatch: 
 
 def test_the_best_weights_are_the_newer_ones_of_two_equals_and_never_the_untrained() -> None:
     rows = [eval_row(0, 0.9), eval_row(10, 0.4), eval_row(20, math.nan), eval_row(30, 0.4), eval_row(40, 0.3)]
-    assert Record(evaluations=rows).best() == Evaluated(newest=40, best=30)
+    assert Record(evaluations=rows).best() == Evaluated(newest=40, best=30, best_version=30)
     assert Record(evaluations=rows[:1]).best() is None
 
 
@@ -76,3 +77,34 @@ def test_one_published_version_is_left(tmp_path: Path) -> None:
         (tmp_path / f"v{version:08d}.safetensors").touch()
     delete_old_versions(tmp_path)
     assert published_versions(tmp_path) == [10]
+
+
+def test_weights_that_an_earlier_release_has_held_become_the_best(tmp_path: Path) -> None:
+    best = best_model(tmp_path)
+    (tmp_path / "weights" / "evaluated-000010.safetensors").write_text("older")
+    best.evaluated(Evaluated(newest=10, best=10, best_version=7))
+    assert kept(tmp_path) == "older"
+
+
+def test_the_best_model_of_an_earlier_measure_is_set_aside(tmp_path: Path) -> None:
+    best = best_model(tmp_path)
+    for step, superseded in ((10, 0), (20, 10), (25, 10)):
+        publish(best, tmp_path, step)
+        best.evaluated(Evaluated(newest=step, best=step, best_version=step, superseded=superseded))
+    found = {path.parent.name: path.read_text() for path in tmp_path.glob("checkpoints/*/model.safetensors")}
+    assert found == {"best-000010": "weights 10", "best": "weights 25"}
+
+
+@pytest.mark.parametrize(
+    ("step", "version", "averaged", "exported"),
+    [(10, 10, False, "step-000010"), (10, 12, False, "best"), (10, 10, True, "best"), (25, 25, True, "step-000025")],
+)
+def test_a_checkpoint_is_exported_as_the_best_only_with_the_evaluated_weights(
+    tmp_path, step, version, averaged, exported
+):
+    best = best_model(tmp_path)
+    publish(best, tmp_path, step)
+    best.evaluated(Evaluated(newest=step, best=step, best_version=step))
+    (saved := tmp_path / "checkpoints" / f"step-{step:06d}").mkdir()
+    (saved / "state.json").write_text(f'{{"step": {step}, "version": {version}}}')
+    assert checkpoint_of(tmp_path, best=True, averaged=averaged).name == exported

@@ -143,4 +143,4 @@ def test_weights_after_a_skipped_last_batch_can_still_be_the_best(tmp_path: Path
     silent = msgspec.structs.replace(batches[-1], rollouts=())
     with closing(learner(tmp_path, ScriptedFeed([*batches[:-1], silent]))) as whole:
         whole.run()
-    assert (tmp_path / "weights" / f"evaluated-{STEPS:06d}.safetensors").is_file()
+    assert any((tmp_path / "weights").glob(f"evaluated-{STEPS:06d}-*.safetensors"))

@@ -17,7 +17,7 @@ from gvm_stream.commands.report.file import REPORT, RunNotEnded, load_report, re
 from gvm_stream.config.file import defaults, dotted
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
-from gvm_stream.wire.measure import success_guessed
+from gvm_stream.wire.measure import is_complete, success_guessed
 from gvm_stream.wire.report import RunReport, rows_by_reason
 
 Cost = Literal["tokens", "seconds"]
@@ -38,6 +38,8 @@ class CurvePoint(msgspec.Struct, frozen=True):
     reward: Score | None = None
     """Mean reward; None in reports of versions whose accuracy is the mean reward."""
     reward_standard_error: Amount | None = None
+    planned: Amount = 0
+    superseded: bool = False
 
     def by_reward(self) -> CurvePoint:
         if self.reward is None:
@@ -119,9 +121,8 @@ def _read(path: Path, name: str) -> ComparedRun:
         run = msgspec.convert(given, ComparedRun)
     except msgspec.ValidationError as error:
         raise DataError(f"{report_file(path)} is damaged or of another version of gvm-stream: {error}") from error
-    return msgspec.structs.replace(
-        run, evaluations=[row for row in run.evaluations if row.accuracy is not None and row.samples]
-    )
+    valid = [row for row in run.evaluations if is_complete(row.samples, row.planned) and not row.superseded]
+    return msgspec.structs.replace(run, evaluations=[row for row in valid if row.accuracy is not None])
 
 
 def _heldout_rows(report: RunReport) -> str:

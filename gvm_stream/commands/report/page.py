@@ -27,7 +27,7 @@ from gvm_stream.commands.terminal import SELECTED_REWARD, count, duration, share
 from gvm_stream.config import UNLIMITED_STEPS, Config
 from gvm_stream.errors import DataError, GvmStreamError
 from gvm_stream.rewards import MAX_PARTS
-from gvm_stream.wire.measure import Measure, estimate, heldout_curve, measure_of
+from gvm_stream.wire.measure import Measure, estimate, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.wire.report import BatchReport, EvaluationReport, HeldoutResult, RunReport
 
 ENDS = {
@@ -107,7 +107,7 @@ def _tiles(report: RunReport) -> list[tuple[str, str, str]]:
 
 
 def _curves(report: RunReport) -> list[Chart]:
-    steps, evaluations = report["history"]["steps"], report["history"]["evaluations"]
+    steps, evaluations = report["history"]["steps"], valid_evaluations(report)
     measure = measure_of(report)
     heldout, by_accuracy = _heldout(evaluations, measure), measure == "accuracy"
     batch = [row["step"] + 1 for row in steps]

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 from gvm_stream.broker.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.commands.terminal import count, share, without_verdict
-from gvm_stream.wire.measure import estimate, measure_of
+from gvm_stream.wire.measure import estimate, measure_of, valid_evaluations
 from gvm_stream.wire.report import RunReport
 
 Z95 = 1.96
@@ -45,7 +45,7 @@ def verdicts(report: RunReport) -> list[Conclusion]:
 def learned(report: RunReport) -> Conclusion:
     """Compare the first and the last evaluation. Their errors are treated as independent, which makes the interval
     wider than necessary, because both use the same prompts."""
-    question, measure, evaluations = "Did it learn?", measure_of(report), report["history"]["evaluations"]
+    question, measure, evaluations = "Did it learn?", measure_of(report), valid_evaluations(report)
     rows = [(row, value) for row in evaluations if (value := estimate(row, measure)[0]) is not None]
     if len(rows) < 2:
         return Conclusion(
@@ -62,20 +62,20 @@ def learned(report: RunReport) -> Conclusion:
             "with a verifier of its own (data.heldout_sets) shows progress.",
         )  # fmt: skip
     change, errors = after - before, [estimate(row, measure)[1] for row in (first, last)]
-    text = f"Held-out {measure} went from {share(before)} to {share(after)} in {last['step']} batches: {change:+.3f}"
+    batches = last["step"] - first["step"]
+    text = f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: {change:+.3f}"
     if measure == "reward" and None in errors:
         advice = "There is no interval with a single held-out prompt, or for an evaluation by an earlier version."
         return Conclusion(question, "Cannot be told", "unclear", f"{text}.", advice)
     half = Z95 * math.hypot(*(error or 0.0 for error in errors))
-    scope = "clustered by prompt" if measure == "reward" else "on these prompts"
-    text += f" (95 % interval {change - half:+.3f} to {change + half:+.3f}, {scope})."
+    text += f" (95 % interval {change - half:+.3f} to {change + half:+.3f}, clustered by prompt)."
     if change > half:
         return Conclusion(question, "Yes", "good", text)
     if change < -half:
         return Conclusion(
             question, "It got worse", "bad", text, "Look at loss, gradient norm and mismatch; try a lower learner.lr."
         )
-    advice = "More held-out samples (eval.prompts, eval.samples) or more batches would tell."
+    advice = "More held-out prompts (eval.prompts) or more batches would tell."
     return Conclusion(question, "Cannot be told", "unclear", text, advice)
 
 
