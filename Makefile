@@ -12,7 +12,7 @@ READY := .venv/ready
 WITH_VLLM := .venv/ready-with-vllm
 UV := build/uv/bin/uv
 
-.PHONY: run test test-fast test-most test-vllm test-slow test-matrix test-slurm test-gpu-day
+.PHONY: run test test-fast test-most test-vllm test-slow test-simulation test-matrix test-slurm test-gpu-day
 .PHONY: test-newest test-oldest test-newest-python test-conda test-images constraints
 .PHONY: check ops-check ops-tools ops-programs clean
 
@@ -40,6 +40,11 @@ test-vllm: $(WITH_VLLM)
 # A real language model (270 MB come from the Hugging Face hub): minutes.
 test-slow: $(WITH_VLLM)
 	$(BIN)/pytest -m slow
+
+# Runs of thousands of batches in virtual time, and many short ones, with faults and without a model: 20 minutes.
+test-simulation: $(READY)
+	$(BIN)/python -m benchmarks.simulation --seeds 18 --batches 3000
+	$(BIN)/python -m benchmarks.simulation --first 18 --seeds 1000 --batches 20
 
 # The whole life of a run for every pair of settings; writes the tables of docs/models.md. Half an hour.
 test-matrix: $(WITH_VLLM)

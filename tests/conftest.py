@@ -23,6 +23,7 @@ HEAVY = (
     *("verify/test_code.", "verify/test_constants", "verify/test_pool", "verify/test_reward_functions"),
     *("allocator/policies/test_cochran", "allocator/policies/test_elimination", "allocator/test_properties"),
     *(
+        "broker/test_simulation",
         "commands/test_launch",
         "commands/gpus/",
         "learner/test_on_a_gpu",

@@ -1,0 +1,51 @@
+"""Simulated runs keep the promises of docs/stream.md, and the simulation finds planted faults. `make test-simulation`
+runs it for longer."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from gvm_stream.broker.broker import Broker
+from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.broker.run_state import RunState
+from tests.support.simulation.scenario import FAULTS, METHODS, Scenario
+from tests.support.simulation.world import simulate
+
+
+@pytest.mark.parametrize("seed", range(2 * len(METHODS)))
+def test_a_run_with_every_kind_of_fault_keeps_the_promises(seed):
+    run = simulate(replace(Scenario.of(seed, 30), faults=FAULTS, fault_every=4))
+    assert run.faults.total() > 0
+
+
+def test_two_thousand_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the_state_level():
+    scenario = Scenario.of(0, 2000)
+    keys = scenario.keys | {"run.epochs": 0, "allocation.max_lag": 2, "eval.every_steps": 20}
+    slow = {"publish_s": 1.0, "train_s": 0.05, "silent_share": 0.2, "faults": ("outage", "slow_engine")}
+    run = simulate(replace(scenario, keys=keys, fault_every=100, bad_prompts=False, **slow))
+    assert (run.report["steps"], run.report["tokens"]["stale"], run.report["quarantined_prompts"]) == (2000, 0, [])
+    assert run.state_growth < 1.3
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "planted", "fault", "found"),
+    [
+        (RunState, "lag", lambda self, version, step: max(0, step - version), "outage", "stale rollouts"),
+        (RunState, "_outdates_evaluation", lambda self, new: False, "kill_learner", "of other weights|not evaluated"),
+        (Record, "supersede", lambda self: None, "change_settings", "best is of another batch"),
+        (EvalRow, "valid", property(lambda self: self.samples > 0), "kill_producer", "best is of another batch"),
+        (Broker, "_repeat", lambda self, now: None, "lose_messages", "no progress|left behind|best"),
+    ],
+)
+def test_a_planted_fault_is_found(monkeypatch, owner, name, planted, fault, found):
+    def search():
+        for seed in range(1, 600, len(METHODS)):
+            scenario = Scenario.of(seed, 16)
+            keys = scenario.keys | {"eval.every_steps": 2}
+            simulate(replace(scenario, keys=keys, faults=(fault,), fault_every=3, reproducible=False, bad_prompts=True))
+
+    monkeypatch.setattr(owner, name, planted)
+    with pytest.raises(AssertionError, match=found):
+        search()
