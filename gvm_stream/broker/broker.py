@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 STOP_GRACE_S = 10.0
 """Time that producers have to say goodbye after a stop. The learner has `stream.progress_s`, because it saves its last
 checkpoint."""
+LEARNER_RESTART_S = 45.0
+"""Time that a learner which has died during the goodbyes has to come back."""
 
 FromProducer = m.Ask | m.Loaded
 FromLearner = m.Published | m.BatchRequest | m.StepDone | m.Checkpointed
@@ -150,6 +152,8 @@ class Broker:
             if peer.role != "observer":
                 log.warning("%s is taken for dead: %s", peer.label, why)
                 self.lost[peer.role] += 1
+            if peer.role == "learner" and self.stopping and self.stopping.final:  # it may not have saved the best model
+                self._farewell_s = now - self._stopped_at + LEARNER_RESTART_S
             self._leave(peer, why, now)
         for peer in self.peers.of("producer"):
             stalled = self.dispatcher.stalled(peer, now)
@@ -415,7 +419,9 @@ class Broker:
         if allocator.exhausted and not trained:
             self.fail("no rollout of any prompt can be made: all prompts are quarantined (see the log)", now)
             return
-        if trained and dispatcher.state.evaluation.current is None and steps in self.checkpoints:
+        # A restarted learner may have come to other weights, and it has yet to be told which were the best.
+        saved = steps in self.checkpoints and any(m.Published in learner.said for learner in learners)
+        if trained and saved and dispatcher.state.evaluation.current is None:
             self.dispatcher.end()
             self._end(now)
             return
@@ -479,7 +485,9 @@ class Broker:
         self._begin_stop(last.reason if last else ALL_DONE, now, final=True)
 
     def _begin_stop(self, reason: str, now: float, *, final: bool = False) -> None:
-        stop = m.Stop(reason=reason, final=final, evaluated=self.dispatcher.state.record.best())
+        state = self.dispatcher.state
+        settled = final or state.allocator.committed_steps < state.steps  # the last evaluation may be repeated
+        stop = m.Stop(reason=reason, final=final, evaluated=state.record.best() if settled else None)
         self.stopping, self._stopped_at = stop, now
         self._repeated_at = now
         self._tell_all(stop)

@@ -13,6 +13,7 @@ from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.journal import Trained, WeightsPublished, decode_entry
 from gvm_stream.broker.run_state import RunState, recover
 from gvm_stream.config import Config
+from gvm_stream.wire import messages as m
 from gvm_stream.wire.messages import StepDone, ToAllocator
 from tests.support.allocator_world import NAMES, PLANS
 from tests.support.scripted_peers import Learner, Producer, Stage, config, done, prompt_set, ready

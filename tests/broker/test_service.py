@@ -168,7 +168,9 @@ async def test_messages_that_are_not_for_a_role_or_about_unknown_work_are_counte
     async with service(tmp_path) as running, running.peer("producer") as producer:
         await producer.say(TO_ALLOCATOR["batch_request"], TO_ALLOCATOR["published"])
         order = m.WorkOrder(work=77, attempt=0, prompt="train-1", prompt_tokens=b"", answer="")
-        assert await producer.ask(m.RolloutReport(seq=1, rollouts=(rollout_of(order),))) == m.Received(seq=1)
+        assert await producer.ask(
+            m.RolloutReport(seq=1, rollouts=(rollout_of(order, version=WEIGHTS.version),))
+        ) == m.Received(seq=1)
         assert running.refused == 2
         status = await producer.ask(m.StatusRequest())
         assert isinstance(status, m.Status)
@@ -197,7 +199,9 @@ async def test_what_was_answered_is_written_down_and_a_stop_ends_the_service_aft
                 work = await producer.answer()
                 assert isinstance(work, m.Work)
                 (order,) = work.orders
-                assert await producer.ask(m.RolloutReport(seq=1, rollouts=(rollout_of(order),))) == m.Received(seq=1)
+                assert await producer.ask(
+                    m.RolloutReport(seq=1, rollouts=(rollout_of(order, version=WEIGHTS.version),))
+                ) == m.Received(seq=1)
                 running.stop.set()
                 while not isinstance(await producer.answer(), m.Stop):
                     pass

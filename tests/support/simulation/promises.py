@@ -86,6 +86,7 @@ class Promises:
         rows = [row for row in rows if row.step and row.samples >= 0.8 * row.planned]
         if rows := [row for row in rows if math.isclose(row.parts["temperature"], temperature)]:
             best, folder = max(reversed(rows), key=lambda row: row.accuracy), world.folder / "checkpoints" / "best"
+            assert folder.is_dir(), "best is missing"
             assert json.loads((folder / "state.json").read_text())["step"] == best.step, "best is of another batch"
             kept = float((folder / "model.safetensors").read_text())
             assert kept == world.models[best.version].mark, "best has other weights than were evaluated"
