@@ -478,7 +478,8 @@ class Broker:
             self._begin_stop(reason, now)
 
     def _end(self, now: float) -> None:
-        if problem := self.dispatcher.state.record.hopeless(min_judged=1):
+        record = self.dispatcher.state.record  # a restart near the end leaves too few responses to go by
+        if not record.valid and (problem := record.hopeless(min_judged=1)):
             self.fail(problem, now)
             return
         last = self.dispatcher.state.last

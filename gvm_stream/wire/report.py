@@ -292,7 +292,7 @@ class RunReport(TypedDict):
     producer_shares: dict[str, float | None]
     """`verifier`: share of the producers' time in which they only waited for verdicts."""
     quarantined_prompts: list[str]
-    """Ids of the prompts that were dropped because their rollouts kept failing."""
+    """Ids of the prompts that are in quarantine because their rollouts kept failing."""
     flaky_prompts: list[dict[str, Any]]
     """Prompts with unreliable verdicts: `prompt`, `reason`, and the numbers `scored`, `unscorable`, `disagreements`."""
     without_verdict: NotRequired[dict[str, int]]
