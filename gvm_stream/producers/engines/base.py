@@ -101,7 +101,11 @@ class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
 
 class Engine(Protocol):
     """What a producer needs from an inference engine. An engine may also count the prompt tokens that it has computed
-    in `prefilled_tokens`, so that their cost can be told from that of generated tokens."""
+    in `prefilled_tokens`, so that their cost can be told from that of generated tokens.
+
+    A slow engine may show that it works without new tokens: by `activity`, a number that grows while it computes and
+    that another thread reads, or by `advancing()`, which returns the ids of the requests that have advanced since its
+    last call. `prefilling` is true while it has computed tokens that `prefilled_tokens` does not count yet."""
 
     @property
     def version(self) -> int:
@@ -120,8 +124,8 @@ class Engine(Protocol):
         ids are ignored, because these requests have ended already."""
 
     def step(self) -> list[Completion]:
-        """Generate at least one token for every running request and return the requests that have ended. This is cheap
-        when the engine is idle."""
+        """Do a bounded part of the prefill, generate at least one token for every request that is prefilled, and return
+        the requests that have ended. This is cheap when the engine is idle."""
 
     def has_work(self) -> bool:
         """Return True while there is a submitted request that `step` has not returned."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Iterator, Sized
 from dataclasses import dataclass
 
 import numpy as np
@@ -9,6 +12,9 @@ import numpy as np
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, Float32, Int32, Request
 from gvm_stream.wire.payload import Span
+
+READ_S = 1.0
+"""Time in seconds after which a step reads the images of no further request."""
 
 
 class QueuedEngine:
@@ -20,7 +26,7 @@ class QueuedEngine:
     """
 
     version: int
-    generated_tokens = prefilled_tokens = 0
+    generated_tokens = prefilled_tokens = activity = 0
     _images: PromptImages | None = None
     _vllm_temperatures: tuple[float, float] | None = None
 
@@ -41,6 +47,12 @@ class QueuedEngine:
             self._ended.append(without_tokens(request, "error", f"request {request.id}: {problem}"))
         else:
             self._waiting[request.id] = request
+
+    def _admitted(self, running: Sized) -> Iterator[Request]:
+        """Take the requests that begin in this step from the queue, while the caller adds them to `running`."""
+        deadline = time.monotonic() + (READ_S if self._images else math.inf)
+        while self._waiting and len(running) < self._slots and time.monotonic() < deadline:
+            yield self._waiting.pop(next(iter(self._waiting)))
 
     def _abort_waiting(self, ids: list[int]) -> None:
         self._ended += [without_tokens(self._waiting.pop(id), "abort") for id in ids if id in self._waiting]

@@ -15,8 +15,8 @@ from gvm_stream.models.vision.hooks import hook_images
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.engines.base import Request
+from gvm_stream.producers.engines.transformers import cohorts, slots
 from gvm_stream.producers.engines.transformers import engine as engine_module
-from gvm_stream.producers.engines.transformers import slots
 from gvm_stream.producers.self_test import self_test
 from gvm_stream.producers.weight_updates import ROUNDINGS
 from tests.support.emulated_cuda import emulated_cuda
@@ -62,6 +62,24 @@ def test_groups_have_the_log_probs_of_transformers_and_each_image_is_encoded_onc
         ended = generate(engine, prompts, update=weights(seeing))
     assert_as_transformers(seeing, prompts, ended)
     assert len(calls) == 3
+
+
+@pytest.mark.parametrize("way", ["slots", "cohorts"])
+def test_a_slow_engine_encodes_one_tile_a_step_and_none_twice(seeing, way, monkeypatch):
+    monkeypatch.setattr(engine_module, "step_tokens", lambda *_: 1)
+    monkeypatch.setattr(cohorts, "MIN_COLUMNS", 13)
+    monkeypatch.setattr(engine_module, "attends_to_all", lambda *_: way != "cohorts")
+    engine, prompts = started(seeing), seeing.prompts()[:2] * 2
+    calls, step = encoder_calls(engine._model), engine.step
+
+    def bounded():
+        before, ended = len(calls), step()
+        assert len(calls) <= before + 1
+        return ended
+
+    engine.step = bounded
+    assert_as_transformers(seeing, prompts, generate(engine, prompts, update=weights(seeing)))
+    assert len(calls) == (6 if seeing.model.config.model_type == "idefics3" else 2)
 
 
 def test_a_sampled_image_token_is_a_token_like_others(qwen):

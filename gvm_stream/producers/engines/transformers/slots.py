@@ -7,7 +7,7 @@ requests and the recomputation after a weight update, and one pass (`logits`) ev
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
 
 import numpy as np
@@ -23,6 +23,7 @@ from gvm_stream.models.sharing import hook_attention, sharing_problem
 from gvm_stream.models.tree_attention import additive_mask, attends
 from gvm_stream.models.vision.hooks import vision_of
 from gvm_stream.models.vision.layout import as_nodes
+from gvm_stream.producers.engines.base import Int32
 from gvm_stream.producers.engines.transformers.prefix_cache import Prefill, PrefixCache
 from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.shared_attention import SharedAttention
@@ -53,6 +54,9 @@ class SlotRunner:
 
     patience = 1
     """Factor on how long free rows wait for others, with which they are filled together."""
+    admitted_tokens = 2048
+    """Number of tokens that may be admitted together, even if they take several steps."""
+    prefilled_tokens = 0
     _shared: Tensor
     """Cache addresses of the S tokens that the n running rows share."""
     _has_shared: Tensor
@@ -77,17 +81,27 @@ class SlotRunner:
         self._cache.expect_prefill(first, first[:0])
         self._forward(model.base_model, first[None], first[None], first.new_zeros((1, 1, 1, 1), dtype=self._dtype))
 
-    def admit(self, rows: range) -> int:
-        """Prefill all tokens of new rows except the last one. Return how many were not cached."""
+    def admit(self, rows: range, budget: int) -> Iterator[float]:
+        """Prefill all tokens of new rows except the last one, and yield the work of each pass in tokens. Between two
+        passes the earlier rows can be decoded, but none can be removed. `update` abandons the rest."""
         new = {row: tokens[:-1] for row, (tokens, _) in zip(rows, self._rows.read(rows), strict=True)}
+        if len(self._shared):  # some of these addresses may be free, and be written to now
+            self._note_shared()
         prefill = self._prefixes.place(new)
-        if not self._fill(prefill):  # a value that is not finite has spread to all rows of its pass
+        if not (yield from self._fill(prefill, budget)):  # a value that is not finite has spread within its pass
             self._prefixes.forget()
+            self._cache.clear_rows(self._rows.index(rows))
             for row, tokens in new.items():
-                finite = self._fill(self._prefixes.place_alone(row, tokens))
+                finite = yield from self._fill(self._prefixes.place_alone(row, tokens), budget)
                 self._prefixes.slots[row].finite = finite
         self._note_shared()
-        return len(prefill.missing)
+        self.prefilled_tokens += len(prefill.missing)
+
+    def new_tokens(self, prompt: Int32, previous: Int32) -> Int32:
+        """Return the tokens of a prompt that must be computed if it is admitted with the `previous` one."""
+        length = min(len(prompt), len(previous))
+        differs = prompt[:length] != previous[:length]
+        return prompt[differs.argmax() if differs.any() else length :]
 
     def keep(self, prompts: dict[int, int], gone: Sequence[int]) -> None:
         """Keep prompts in the cache, given their lengths by row, before the rows `gone` are removed."""
@@ -96,11 +110,11 @@ class SlotRunner:
             self._cache.copy(self._tensor(sources), self._tensor(targets))
 
     def update(self, *, recompute: bool) -> None:
-        """Take note of new weights. With `recompute`, the running rows forget what was computed with earlier ones."""
+        """Share nothing computed so far with later rows. With `recompute`, all rows must be admitted again."""
         self._prefixes.forget()
-        if recompute and (count := len(self._prefixes.slots)):
-            self.remove(range(count), [], {})
-            self.admit(range(count))
+        self._note_shared()
+        if recompute:
+            self.remove(range(len(self._prefixes.slots)), [], {})
 
     def logits(self, count: int) -> Tensor:
         """Return the logits of the next token of every row, [count, V]."""
@@ -142,7 +156,7 @@ class SlotRunner:
         self._shared, self._has_shared = map(self._tensor, self._prefixes.shared_tokens())
         self._shared_lengths = self._has_shared.sum(1, keepdim=True)
 
-    def _fill(self, prefill: Prefill) -> bool:
+    def _fill(self, prefill: Prefill, budget: int) -> Generator[float, None, bool]:
         """Compute the missing nodes, a part at a time and without padding. Return whether all values are finite."""
         tree, missing = prefill.tree, prefill.missing
         token_ids, positions, ends, addresses = map(
@@ -155,6 +169,8 @@ class SlotRunner:
             )
         passes = -(-len(missing) // (PREFILL_TOKENS if self._device.type == "cpu" else GPU_PREFILL_TOKENS))
         for part in np.array_split(missing, passes) if passes else ():
+            if vision:
+                yield from vision.encoder.prepare(tree.token_ids[part].astype(np.int32), self._device, budget)
             nodes, past = self._tensor(part), self._tensor(tree.ancestors(part))
             mask = additive_mask(attends(nodes[:, None], torch.cat([past, nodes]), ends, positions), self._dtype)
             self._cache.expect_prefill(addresses[nodes], addresses[past])
@@ -163,9 +179,12 @@ class SlotRunner:
                 self._forward(
                     self._model.base_model, token_ids[nodes][None], positions[nodes][None], mask[None, None], **images
                 )
+            if not all(one.isfinite().all() for one in self._cache.read(addresses[nodes])):
+                return False
+            yield len(part)
         if len(prefill.copies[0]):
             self._cache.copy(*map(self._tensor, prefill.copies))
-        return all(one.isfinite().all() for one in self._cache.read(addresses[self._tensor(missing)]))
+        return True
 
     def _tensor(self, array: npt.NDArray[np.generic]) -> Tensor:
         return torch.from_numpy(array).to(self._device)
