@@ -349,6 +349,26 @@ def test_an_update_before_the_first_token_leaves_one_span(make_stepped: Factory,
     assert completions[1].spans == ((2, 0, 2),)
 
 
+@pytest.mark.parametrize("version", [1, 0], ids=["next version", "same version"])
+@pytest.mark.parametrize("recompute", [True, False], ids=["recompute", "keep"])
+def test_a_request_after_an_update_uses_nothing_that_earlier_weights_computed(
+    make_engine: Factory, model: Path, other: Path, recompute: bool, version: int
+) -> None:
+    engine = make_engine(model)
+    engine._recompute = recompute  # type: ignore[attr-defined]
+    kept, running, *later = requests_for(random_prompts(2, shortest=70, longest=70) * 2, max_tokens=3)
+    run(engine, [replace(kept, keep_prompt=True)])
+    engine.submit(replace(running, max_tokens=ENDLESS))
+    until_all_run(engine, [running.id])
+    engine.load_weights(other / "model.safetensors", version)
+    for request in later:
+        engine.submit(request)
+        while not (ended := engine.step()):
+            pass
+        assert_logprobs({version: other}, request, *ended)
+    abort(engine, [running.id])
+
+
 def test_loading_the_same_version_again_does_not_split_a_span(make_engine: Factory, model: Path) -> None:
     engine = make_engine(model)
     engine.submit(requests_for([prompt(1, 2)], max_tokens=ENDLESS)[0])

@@ -206,6 +206,17 @@ def test_an_image_that_vllm_has_dropped_is_given_again(vllm: Vllm, engine: Engin
     check(vllm.old, prompt, run(engine, requests_for([prompt], 4))[0])
 
 
+def test_a_cpu_answers_for_the_first_image_before_it_encodes_the_last(vllm: Vllm, engine: Engine) -> None:
+    if vllm.url:
+        pytest.skip("a server has its own budget")
+    for request in requests_for([vllm.prompt(picture(seed, (64, 64)), "?") for seed in range(8)], max_tokens=1):
+        engine.submit(request)
+    while not (ended := engine.step()):
+        assert engine.activity
+    assert 7 not in [one.id for one in ended]
+    assert 7 in run(engine, [])
+
+
 def test_an_unreadable_image_fails_only_its_request(vllm: Vllm, engine: Engine) -> None:
     lost, there = vllm.prompt(picture(7)), vllm.prompt(picture(8))
     vllm.old.store.path(*image_ids(lost)).unlink()

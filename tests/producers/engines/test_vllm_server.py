@@ -8,6 +8,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -391,3 +392,22 @@ def test_a_run_goes_on_when_its_only_server_is_replaced_and_ends_with_a_sentence
     content = report(tmp_path)
     assert content["ledger_conserved"]
     assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < 1e-4
+
+
+def test_requests_advance_only_at_a_server_that_computes(model: Path) -> None:
+    with closing(engine_for(model, shared_server(model).url, slots=1)) as engine:
+        server = engine._replicas[0].server
+
+        def advancing() -> set[int]:
+            engine.step()
+            engine._call(server.load)
+            return engine.advancing()
+
+        with engine._paused(server):
+            for request in requests_for(random_prompts(2), max_tokens=5000):
+                engine.submit(request)
+            while advancing():
+                pass
+        while not (ids := advancing()):
+            pass
+        assert ids == {0, 1}

@@ -7,6 +7,8 @@ Generation pauses for a weight update because `step` is not called meanwhile.
 
 from __future__ import annotations
 
+import math
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -33,6 +35,7 @@ from gvm_stream.errors import ConfigError, DataError, ModelError, WeightsError
 from gvm_stream.memory_needs import VLLM_SHARE
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
+from gvm_stream.producers.engines.budget import step_tokens
 from gvm_stream.producers.engines.requests import QueuedEngine, completion_of, without_tokens
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.producers.engines.vllm.pixels import (
@@ -43,7 +46,7 @@ from gvm_stream.producers.engines.vllm.pixels import (
     max_model_len,
     tile_size,
 )
-from gvm_stream.weights.causal_lm import Shapes, check_weights_file
+from gvm_stream.weights.causal_lm import Shapes, check_weights_file, expected_shapes
 from gvm_stream.weights.nccl_receiver import NcclWeights
 from gvm_stream.weights.vllm_transfer import BACKEND, STILL_LOADED, register
 from gvm_stream.wire.weight_messages import CallName
@@ -51,6 +54,8 @@ from gvm_stream.wire.weight_messages import CallName
 ON_CPU = {"enforce_eager": True, "kv_cache_memory_bytes": 1 << 30, "block_size": 32}
 """Default arguments of `EngineArgs` on a machine without a GPU. Compilation takes minutes there, the cache would take
 most of the memory, and prefixes of less than 128 tokens would not be shared."""
+CPU_IMAGE_TOKENS = 64
+"""Number of image tokens that a CPU encodes in one step, unless a single tile or image has more."""
 
 
 @dataclass
@@ -116,6 +121,14 @@ class VllmEngine(QueuedEngine):
         self._started = 0
         self._preempted = 0
         """Number of preemptions of requests that have ended."""
+        self._salt = secrets.token_hex(8)
+        """Names the weights in vLLM's caches. The version would not do: a resumed learner gives it to other weights."""
+        if images and llm.vllm_config.device_config.device_type == "cpu" and _chunks_prefill(llm):
+            scheduler.max_num_encoder_input_tokens = CPU_IMAGE_TOKENS
+
+    @property
+    def prefilling(self) -> bool:
+        return not all(sampled.tokens for sampled in self._running.values())
 
     def abort(self, ids: list[int]) -> None:
         self._abort_waiting(ids)
@@ -125,8 +138,8 @@ class VllmEngine(QueuedEngine):
             self._end(key, "abort")
 
     def step(self) -> list[Completion]:
-        while self._waiting and len(self._running) < self._slots:
-            self._start(self._waiting.pop(next(iter(self._waiting))))
+        for request in self._admitted(self._running):
+            self._start(request)
         if self._running:
             self._advance()
         ended, self._ended = self._ended, []
@@ -218,22 +231,27 @@ class VllmEngine(QueuedEngine):
     def _core_request(
         self, key: str, prompt: VllmPrompt, params: SamplingParams, priority: int = 0
     ) -> EngineCoreRequest:
+        for one in prompt.placeholders:  # vLLM would never schedule an item that exceeds the budget
+            self._scheduler.max_num_encoder_input_tokens = max(self._scheduler.max_num_encoder_input_tokens, one.length)
         return EngineCoreRequest(
             request_id=key,
             prompt_token_ids=prompt.token_ids,
-            mm_features=[_feature(placeholder, self.version) for placeholder in prompt.placeholders] or None,
+            mm_features=[_feature(placeholder, self._salt) for placeholder in prompt.placeholders] or None,
             sampling_params=params,
             pooling_params=None,
             arrival_time=time.time(),
             lora_request=None,
-            cache_salt=str(self.version),
+            cache_salt=self._salt,
             data_parallel_rank=None,
             priority=priority,
         )
 
     def _advance(self) -> None:
         """Run one scheduling step of vLLM."""
-        for output in self._core.get_output().outputs:
+        before = self._computed_tokens()
+        outputs = self._core.get_output().outputs
+        self.activity += self._computed_tokens() > before
+        for output in outputs:
             sampled = self._running.get(output.request_id)
             if sampled is None:  # a request of `score`
                 if (scores := output.new_prompt_logprobs_tensors) is not None:
@@ -245,6 +263,9 @@ class VllmEngine(QueuedEngine):
                 self._take_tokens(sampled, output)
             if output.finish_reason is not None:
                 self._finish(sampled, output.finish_reason)
+
+    def _computed_tokens(self) -> int:
+        return sum(request.num_computed_tokens for request in self._scheduler.running)
 
     def _take_tokens(self, sampled: Sampled, output: EngineCoreOutput) -> None:
         assert output.new_logprobs is not None
@@ -269,9 +290,10 @@ class VllmEngine(QueuedEngine):
     def _drop_cache(self) -> None:
         """Have running requests computed again after an update, if `kv_policy` says so.
 
-        Requests that start later have the new version as their cache salt. With `keep`, too, they therefore never use
+        Requests that start later have a new cache salt. With `keep`, too, they therefore never use
         keys, values or image embeddings that were computed for another request with other weights.
         """
+        self._salt = secrets.token_hex(8)
         if self._recompute:
             for request in self._scheduler.running:
                 self._running[request.request_id].put_back += 1
@@ -281,7 +303,7 @@ class VllmEngine(QueuedEngine):
                 self._llm.collective_rpc("reset_encoder_cache")
 
 
-def _feature(placeholder: Placeholder, version: int) -> multimodal.MultiModalFeatureSpec:
+def _feature(placeholder: Placeholder, salt: str) -> multimodal.MultiModalFeatureSpec:
     item, offset, length = placeholder
     flat = multimodal.MultiModalFlatField(slices=[slice(None)])
     batched = multimodal.MultiModalBatchedField(keep_on_cpu=True)
@@ -292,7 +314,7 @@ def _feature(placeholder: Placeholder, version: int) -> multimodal.MultiModalFea
     return multimodal.MultiModalFeatureSpec(
         data=multimodal.MultiModalKwargsItem(fields),
         modality="image",
-        identifier=f"{version}-{item.name}",
+        identifier=f"{salt}-{item.name}",
         mm_position=multimodal.PlaceholderRange(offset, length),
     )
 
@@ -353,7 +375,24 @@ def start_vllm(
         llm.collective_rpc("init_weight_transfer_engine", kwargs={"init_info": {}})
     if images and (size := tile_size(images)):
         llm.collective_rpc("set_tile_size", args=(str(size),))
+    if not torch.cuda.is_available() and not options.keys() & {"max_num_batched_tokens", "max_num_scheduled_tokens"}:
+        _limit_prefill(llm, expected_shapes(model_path), slots)
     return llm
+
+
+def _chunks_prefill(llm: LLMEngine) -> bool:
+    config = llm.vllm_config.scheduler_config
+    return config.enable_chunked_prefill and not config.disable_chunked_mm_input
+
+
+def _limit_prefill(llm: LLMEngine, shapes: Shapes, slots: int) -> None:
+    """Fit the tokens of a step on a CPU to the model's size. Only a started vLLM knows whether it can split the prompts
+    of this model, and the size of the blocks at which it splits those of a recurrent one."""
+    assert isinstance(llm.engine_core, InprocClient)
+    scheduler = llm.engine_core.engine_core.scheduler
+    if isinstance(scheduler, Scheduler) and _chunks_prefill(llm):
+        tokens = max(step_tokens(sum(map(math.prod, shapes.shapes.values())), "cpu"), scheduler.block_size)
+        scheduler.max_num_scheduled_tokens = min(scheduler.max_num_scheduled_tokens, slots + tokens)
 
 
 def nccl_weights(llm: LLMEngine, stream: StreamSection, name: str, shapes: Shapes) -> NcclWeights:

@@ -33,6 +33,8 @@ API_KEY = "VLLM_API_KEY"
 NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0, "presence_penalty": 0.0}
 """Sampling parameters sent with every request, because missing ones may be taken from the checkpoint."""
 LOAD = re.compile(r"^vllm:(\w+)(?:\{[^}]*\})? (\S+)$", re.MULTILINE)
+WORK = ("generation_tokens_total", "prompt_tokens_total", "kv_cache_usage_perc")
+"""Metrics that change while a server computes. During a chunked prefill only the last does."""
 GENERATE = "inference/v1/generate"
 JSON = {"content-type": "application/json"}
 AWAY = (429, 502, 503, 504)
@@ -64,6 +66,9 @@ class VllmServer:
         """Salt and items of a prompt -> whether the server has answered the first request with them."""
         self._open: set[trio.CancelScope] = set()
         """Requests that wait for their answer, other than generations."""
+        self.activity = 0
+        """Number of times that `load` has found the `WORK` metrics changed."""
+        self._work: list[list[float] | None] = []
 
     def hang_up(self) -> None:
         """Make the requests that wait for an answer raise `Unreachable`. A host that has vanished closes no
@@ -154,6 +159,8 @@ class VllmServer:
         found: dict[str, list[float]] = {}
         for name, value in LOAD.findall(answer.text):
             found.setdefault(name, []).append(float(value))  # there is one value for each data-parallel rank
+        before, self._work = self._work, [found.get(name) for name in WORK]
+        self.activity += self._work != before
         try:
             self._ranks = len(found["num_requests_running"])
             return EngineLoad(
@@ -168,10 +175,11 @@ class VllmServer:
                 "--disable-log-stats"
             ) from missing
 
-    async def pause(self, *, clear_cache: bool) -> None:
-        """Stop generating until `resume`. With `clear_cache`, running requests are computed again afterwards."""
+    async def pause(self, *, clear_cache: bool, step_s: float = 0.0) -> None:
+        """Stop generating until `resume`. With `clear_cache`, running requests are computed again afterwards. The
+        server first ends its step, which may take `step_s`."""
         self._uploads.clear()
-        await self._post(f"pause?mode=keep&clear_cache={str(clear_cache).lower()}", {})
+        await self._post(f"pause?mode=keep&clear_cache={str(clear_cache).lower()}", {}, max(ANSWER_S, step_s))
 
     async def resume(self) -> None:
         await self._post("resume", {})

@@ -78,6 +78,8 @@ class Replica:
     """Time of the last failed attempt to take the server back."""
     pull: Callable[[int], None] | None = None
     """Loads the weights of a version by NCCL; None if weights come from files."""
+    seen_activity: int = 0
+    """The server's `activity` at the last call of `advancing`."""
 
     def leave_out(self, error: ModelError | WeightsError) -> None:
         if not self.lost:
@@ -159,7 +161,7 @@ class VllmServerEngine(QueuedEngine):
         super().__init__(slots, max_length, vocabulary, kv_policy, version)
         self._shapes, self._end_tokens, self._stream = shapes, list(end_tokens), stream or StreamSection()
         self._salt, self._seeds = secrets.token_hex(8), random.Random(seed)
-        """The salt keeps this run apart from earlier ones in the servers' prefix caches."""
+        """The salt names the weights in the servers' caches. A version may stand for others after a resume."""
         self._sent: dict[str, Sent] = {}
         self._by_id: dict[int, Sent] = {}
         self._started = self._preemptions = 0
@@ -198,8 +200,9 @@ class VllmServerEngine(QueuedEngine):
 
     def step(self) -> list[Completion]:
         self._give_up()
-        while self._waiting and len(self._sent) < self._slots and (at := self._well):
-            self._send(self._waiting.pop(next(iter(self._waiting))), at)
+        if well := self._well:
+            for request in self._admitted(self._sent):
+                self._send(request, well)
         if (self._sent or self._waiting) and not self._ended:
             self._take(STEP_S)
         # Take only what has arrived by now: servers may be faster than this thread, which has other things to do.
@@ -215,6 +218,14 @@ class VllmServerEngine(QueuedEngine):
         running = {id: len(sent.tokens) for id, sent in self._by_id.items()}
         return dict.fromkeys(self._waiting, 0) | running
 
+    def advancing(self) -> set[int]:
+        """Return the requests at servers that have computed since the last call, and those that wait for a slot."""
+        active = [replica for replica in self._well if replica.server.activity != replica.seen_activity]
+        for replica in active:
+            replica.seen_activity = replica.server.activity
+        ids = {id for id, sent in self._by_id.items() if sent.replica in active}
+        return ids.union(self._waiting) if ids else ids
+
     def load(self) -> EngineLoad:
         loads = [replica.load for replica in self._well] or [IDLE]
         running = min(len(self._sent), sum(load.running for load in loads))
@@ -229,7 +240,7 @@ class VllmServerEngine(QueuedEngine):
         """Load the weights into all servers at once, also into those that are to be taken back. Leave out those that
         cannot take them, unless all refuse them."""
         info = {} if self._pull_as else self._announcement(path, version)
-        well = self._well
+        well, self._salt = self._well, secrets.token_hex(8)
         replicas = [*well, *filter(_may_return, self._replicas)]
         for replica in replicas[len(well) :]:
             self._end_requests_of(replica)
@@ -305,7 +316,7 @@ class VllmServerEngine(QueuedEngine):
     @contextmanager
     def _paused(self, server: VllmServer) -> Iterator[None]:
         try:
-            self._call(partial(server.pause, clear_cache=self._recompute))
+            self._call(partial(server.pause, clear_cache=self._recompute, step_s=self._stream.progress_s / 2))
             yield
         finally:
             self._call(server.resume)
@@ -341,7 +352,7 @@ class VllmServerEngine(QueuedEngine):
         self._started += 1
         sent = Sent(request, f"{request.id}-{self._started}", replica, ready)
         self._sent[sent.key] = self._by_id[request.id] = sent
-        self._spawn(self._generate, sent, f"{self._salt}-{self.version}", self._seeds.getrandbits(63))
+        self._spawn(self._generate, sent, self._salt, self._seeds.getrandbits(63))
 
     def _give_up(self) -> None:
         """End the requests of servers that have been left out for long. Raise `ModelError` if all have been."""
@@ -466,6 +477,7 @@ class VllmServerEngine(QueuedEngine):
                 replica.put_back -= ours
                 self._preemptions += more - ours
                 replica.load, replica.silent = load, False
+                self.activity = sum(one.server.activity for one in self._replicas)
             await trio.sleep(LOOK_S)
 
 
