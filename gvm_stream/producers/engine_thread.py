@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import queue
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -22,6 +23,7 @@ import trio
 from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engine_time import EngineTimer
 from gvm_stream.producers.engines.base import Completion, Engine, EngineLoad, Request
+from gvm_stream.producers.hand_over import HandOver
 from gvm_stream.wire.messages import Canary, EngineTime
 
 log = logging.getLogger(__name__)
@@ -95,8 +97,35 @@ class EngineThread:
         self.generated_tokens = 0
         self.outside = 0
         """Number of requests that wait for something else than the engine."""
+        self.testing = False
+        """True while the self-test runs."""
+        self._engine: Engine | None = None
+        self._hand_over = HandOver(lambda completions: events(Completed(completions)), HAND_OVER_S)
+        self._open: set[int] = set()
+        """Ids of the requests that are submitted and have not ended."""
+        self._advanced: set[int] = set()
+        """Those that the engine has named as advancing."""
+        self._lock = threading.Lock()
+        """Guards both sets."""
+        self._counted = self._seen_activity = 0
+
+    @property
+    def activity(self) -> int:
+        """A number that grows while the engine computes, and stands still if it hangs."""
+        return self._counted + getattr(self._engine, "activity", 0)
+
+    def advancing(self) -> set[int]:
+        """Return the ids of the requests that the engine has worked on since the last call, or that wait behind such
+        work. Unless the engine names them, it has one queue, so these are all or none."""
+        before, self._seen_activity = self._seen_activity, self.activity
+        with self._lock:
+            named, self._advanced = self._advanced, set()
+            everything = self._seen_activity != before and not hasattr(self._engine, "advancing")
+            return set(self._open) if everything else self._open & named
 
     def submit(self, requests: list[Request]) -> None:
+        with self._lock:
+            self._open.update(request.id for request in requests)
         self._commands.put(partial(_submit_all, requests))
 
     def abort(self, ids: list[int]) -> None:
@@ -111,23 +140,26 @@ class EngineThread:
 
     def run(self, make_engine: Callable[[], Engine], ready: Callable[[], None]) -> None:
         """Create the engine and serve it until `close` is called. This is the body of the thread."""
-        engine = make_engine()
+        engine = self._engine = make_engine()
         ready()
         try:
             self._serve(engine)
         except Exception as error:  # the engine is third-party code and may raise anything
             log.exception("the engine died")
+            self._hand_over.flush()
             self._emit(EngineDied(error))
         finally:
+            self._hand_over.flush()
+            self._engine = None
             self.generated_tokens = engine.generated_tokens - self._tested
             engine.close()
 
     def _serve(self, engine: Engine) -> None:
-        updated_at = handed_over_at = 0.0
-        ended: list[Completion] = []
+        updated_at = 0.0
         while True:
             idle = not engine.has_work()
             if idle:
+                self._hand_over.flush()
                 self.progress, self.load, self.time = {}, engine.load(), self._timer.totals()
             while idle or not self._commands.empty():
                 command = self._commands.get()
@@ -135,15 +167,19 @@ class EngineThread:
                     return
                 command(engine)
                 idle = False
-            ended += self._step(engine)
+            ended = self._step(engine)
             self.generated_tokens = engine.generated_tokens - self._tested
+            self._counted = engine.generated_tokens + _prefilled(engine)
+            with self._lock:
+                self._open.difference_update(completion.id for completion in ended)
+            self._hand_over.put(ended)
             now = time.monotonic()
-            if ended and (now - handed_over_at > HAND_OVER_S or not engine.has_work()):
-                self._emit(Completed(ended))
-                ended, handed_over_at = [], now
             if now - updated_at > PROGRESS_INTERVAL_S:
                 self.progress, self.load, updated_at = engine.progress(), engine.load(), now
                 self.time = self._timer.totals()
+                advanced: set[int] = getattr(engine, "advancing", set)()
+                with self._lock:
+                    self._advanced.update(advanced)
                 if not self._asked and getattr(engine, "wants_weights", False):
                     self._asked = True
                     self._emit(WeightsWanted())
@@ -152,7 +188,10 @@ class EngineThread:
         started, prefilled, generated = time.monotonic(), _prefilled(engine), engine.generated_tokens
         ended = engine.step()
         self._timer.step(
-            time.monotonic() - started, _prefilled(engine) - prefilled, engine.generated_tokens - generated
+            time.monotonic() - started,
+            _prefilled(engine) - prefilled,
+            engine.generated_tokens - generated,
+            prefilling=getattr(engine, "prefilling", False),
         )
         return ended
 
@@ -165,8 +204,9 @@ class EngineThread:
             return
         difference = difference_from(canary, engine)
         if self._test:
+            self.testing = True
             self._test(engine, path)
-            self._test, self._tested = None, engine.generated_tokens
+            self._test, self._tested, self.testing = None, engine.generated_tokens, False
         else:
             self._timer.update(time.monotonic() - started)
         self._emit(WeightsLoaded(version, time.monotonic() - started, difference))

@@ -18,9 +18,15 @@ class EngineTimer:
         self._totals = EngineTime()
         self._steps: list[tuple[float, float, float, float]] = []
         self._products = np.zeros((3, 4))
+        self._open = (0, 0, 0.0)
+        """Steps, generated tokens and seconds since an unfinished prefill began."""
 
-    def step(self, seconds: float, prefilled: int, generated: int) -> None:
-        self._steps.append((1, prefilled, generated, seconds))
+    def step(self, seconds: float, prefilled: int, generated: int, *, prefilling: bool = False) -> None:
+        """Count a step. The steps of a chunked prefill are one observation, since only the last reports its tokens."""
+        steps, generated, seconds = self._open = self._open[0] + 1, self._open[1] + generated, self._open[2] + seconds
+        if prefilled or not prefilling:
+            self._steps.append((steps, prefilled, generated, seconds))
+            self._open = (0, 0, 0.0)
 
     def update(self, seconds: float) -> None:
         """Count the time of a weight update."""

@@ -35,6 +35,19 @@ class Relay(ABC):
         return self._engine.time
 
     @property
+    def activity(self) -> int:
+        return self._engine.activity
+
+    @property
+    def testing(self) -> bool:
+        return self._engine.testing
+
+    def advancing(self) -> set[int]:
+        """Return the ids of the rollouts with a request that has advanced since the last call."""
+        advanced = self._engine.advancing()
+        return {rollout_id for rollout_id in self.progress if not advanced.isdisjoint(self._request_ids(rollout_id))}
+
+    @property
     @abstractmethod
     def progress(self) -> dict[int, int]: ...
 
@@ -60,6 +73,10 @@ class Relay(ABC):
                     self._generating.pop(completion.id).send_nowait(completion)
             else:
                 self._out.send_nowait(event)
+
+    def _request_ids(self, rollout_id: int) -> list[int]:
+        """Return the ids of the requests that a rollout may wait for."""
+        return [rollout_id]
 
     def _tokens(self, id: int) -> int:
         """Return the number of tokens so far of a request, or 0 if it is not in the engine."""

@@ -12,6 +12,7 @@ from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.logs import set_version
 from gvm_stream.metrics import Metrics
+from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.producers.engine_thread import EngineThread, WeightsFailed, WeightsLoaded
 from gvm_stream.producers.relay import Relay
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource
@@ -118,11 +119,17 @@ class WeightUpdates:
             await self._ready()
 
     async def _loaded_or_not(self, version: int) -> WeightsLoaded | WeightsFailed:
-        with trio.move_on_after(self._config.stream.progress_s):
-            return await self._outcome.receive()
-        raise ModelError(
-            f"the engine has not taken the weights of version {version} for {self._config.stream.progress_s:g} s"
-        )
+        """Wait for the engine until it has computed nothing for `stream.progress_s`. The self-test, most of which runs
+        outside the engine, has as long as the loading of a model."""
+        stream, activity = self._config.stream, self._engine.activity
+        started = active_at = trio.current_time()
+        while (left_s := active_at + stream.progress_s - trio.current_time()) > 0:
+            with trio.move_on_after(min(left_s, stream.heartbeat_s)):
+                return await self._outcome.receive()
+            now = trio.current_time()
+            if self._engine.activity != activity or (self._engine.testing and now - started < PATIENCE_S):
+                activity, active_at = self._engine.activity, now
+        raise ModelError(f"the engine has not taken the weights of version {version} for {stream.progress_s:g} s")
 
     async def _load(self, info: m.WeightsInfo) -> str:
         """Load these weights and return what went wrong, or an empty string."""

@@ -204,3 +204,25 @@ async def test_an_engine_that_fails_its_test_is_dead() -> None:
             died = await events.receive()
     assert isinstance(died, EngineDied)
     assert str(died.error) == "its log-probs are wrong"
+
+
+async def test_a_slow_step_holds_no_completion_back_and_work_advances_only_while_the_engine_computes() -> None:
+    engine, release = ScriptedEngine(), threading.Event()
+    engine.after[3] = lambda: release.wait(20)
+    async with running(lambda: engine) as (thread, events):
+        thread.submit([request(1, 7), request(2, 7, 8), request(3, ENDLESS)])
+        assert [(await events.receive()).completions[0].id for _ in range(2)] == [1, 2]
+        assert [thread.advancing(), thread.advancing()] == [{3}, set()]
+        thread.submit([request(4, 7)])
+        engine.activity = 1
+        assert [thread.advancing(), thread.advancing()] == [{3, 4}, set()]
+        release.set()
+
+
+async def test_an_engine_with_several_queues_names_what_advances() -> None:
+    engine = ScriptedEngine()
+    engine.advancing = lambda: {2}
+    async with running(lambda: engine) as (thread, events):
+        thread.submit([request(1, 7, 8), request(2, ENDLESS), request(3, ENDLESS)])
+        await events.receive()
+        assert thread.advancing() == {2}

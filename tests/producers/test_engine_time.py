@@ -26,3 +26,13 @@ def test_an_engine_that_counts_no_prompt_tokens_spends_all_its_time_decoding():
     timer.update(2.0)
     totals = timer.totals()
     assert (totals.prefill_seconds, totals.decode_seconds, totals.update_seconds) == (0, 0.5, 2)
+
+
+def test_the_steps_of_a_chunked_prefill_are_charged_to_its_tokens() -> None:
+    timer = EngineTimer()
+    for rows in (1, 4, 2):
+        timer.step(0.1, 0, rows)
+        for _ in range(5):
+            timer.step(2.1, 0, rows, prefilling=True)
+        timer.step(0.1, 1000, rows)
+    assert timer.totals().prefill_seconds == pytest.approx(30)
