@@ -260,6 +260,8 @@ RENAMED: dict[str, dict[str, str]] = {
     "verify.code.judge": {"Task": "JudgeTask"},
     "verify.code.sandbox": {"Ended": "ProgramExit"},
     "verify.extraction.boxes": {"Given": "BoxedAnswer"},
+    "verify.external": {"LONGEST_PAUSE_S": "verify.parts.retry.LONGEST_PAUSE_S"},
+    "verify.parts.judge": {name: f"verify.parts.retry.{name}" for name in ("retry_after", "LONGEST_PAUSE_S")},
     "verify.pool": {"PATIENCE_S": "TIMEOUT_S"},
     "verify.processes": {"Worker": "WorkerProcess"},
     "verify.reward_function": {"needed_columns": "compat.removed.needed_columns"},

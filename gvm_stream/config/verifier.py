@@ -193,6 +193,14 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     ] = 128
     judge: JudgeSection = JudgeSection()
     reward_model: RewardModelSection = RewardModelSection()
+    outage_s: Annotated[
+        float,
+        Meta(
+            ge=0,
+            description="Seconds for which a run waits for a reward that has stopped working. Then it saves and "
+            "fails. 0: it never waits, and the responses are unscorable.",
+        ),
+    ] = 1800.0
 
     @property
     def runs_user_code(self) -> bool:

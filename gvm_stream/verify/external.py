@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import math
-import random
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import PurePath
 
 import msgspec
@@ -19,6 +19,7 @@ from gvm_stream.config.verifier import FUNCTION, functions_of
 from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import import_class, with_options
 from gvm_stream.verify.parts.messages import PartCall, PartResult
+from gvm_stream.verify.parts.retry import RequestFailure, RetryPolicy
 from gvm_stream.verify.reward.result import figures, read_result
 from gvm_stream.verify.reward.sums import weighted_sum
 from gvm_stream.verify.reward_function import results, without_loop
@@ -32,10 +33,7 @@ from gvm_stream.verify.verdict import (
     given_verdicts,
 )
 
-RETRIED = frozenset({408, 429})
-"""Status codes after which a request is repeated, besides all from 500 on."""
 FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 5.0
 SHARE_OF_TIME = 0.9
 """Share of an item's time limit that may be spent on requests. The rest is for the way of the verdict to the pool."""
 LONGEST_REPLY = 1 << 20
@@ -89,39 +87,37 @@ def _function_verdict(path: str, value: object, logged: dict[object, object]) ->
     return replace(verdict, parts=verdict.parts | figures(logged)) if isinstance(verdict, VerdictScored) else verdict
 
 
+class HttpVerifier:
+    """Takes the `reward` in the JSON reply to a POST request with {"prompt", "response", "answer"}."""
+
+    def __init__(self, settings: VerifierSection) -> None:
+        self._options = settings.http
+        self._policy = RetryPolicy(
+            retries=settings.http.retries,
+            total_s=SHARE_OF_TIME * settings.timeout_s,
+            first_pause_s=FIRST_PAUSE_S,
+            concurrency=settings.concurrency,
+        )
+
+    async def __call__(self, items: Sequence[VerifyItem]) -> PartResult:
+        return PartResult([await self.verdict(item) for item in items])
+
+    async def verdict(self, item: VerifyItem) -> Verdict:
+        body = msgspec.json.encode({"prompt": item.prompt, "response": item.response, "answer": item.answer})
+        reply: bytes | RequestFailure = await self._policy.call(
+            lambda left: asyncio.to_thread(_post, self._options, body, left)
+        )
+        if isinstance(reply, RequestFailure):
+            return VerdictUnscorable(f"{self._options.url}: {reply.reason}", "external", reply.fault)
+        return _read_reply(self._options.url, reply)
+
+
 def http_service(settings: VerifierSection, item: VerifyItem) -> Verdict:
-    """Return the `reward` in the JSON reply to a POST request with {"prompt", "response", "answer"}.
-
-    After server errors, timeouts and broken connections the request is repeated. If there is still no reward, the
-    response is unscorable.
-    """
-    options = settings.http
-    body = msgspec.json.encode({"prompt": item.prompt, "response": item.response, "answer": item.answer})
-    end = time.monotonic() + SHARE_OF_TIME * settings.timeout_s
-    failure = ""
-    for attempt in range(options.retries + 1):
-        pause = 0.0 if attempt == 0 else _pause_s(attempt)
-        if in_time := time.monotonic() + pause < end:
-            time.sleep(pause)
-        if not in_time or (left := end - time.monotonic()) <= 0:  # on a busy machine, a pause lasts longer
-            return VerdictUnscorable(f"{options.url}: no time for another attempt after {failure}", "external")
-        reply = _post(options, body, left)
-        if isinstance(reply, bytes):
-            return _read_reply(options.url, reply)
-        failure, again = reply
-        if not again:
-            return VerdictUnscorable(f"{options.url}: {failure}", "external")
-    return VerdictUnscorable(f"{options.url}: {failure} in {options.retries + 1} attempts", "external")
+    """Return the verdict of the service, outside an event loop."""
+    return asyncio.run(HttpVerifier(settings).verdict(item))
 
 
-def _pause_s(attempt: int) -> float:
-    """Return the pause before an attempt, in seconds. It doubles with every attempt. It is random in part, so that
-    workers that failed together do not all try again at the same time."""
-    return min(FIRST_PAUSE_S * 2.0 ** (attempt - 1), LONGEST_PAUSE_S) * random.uniform(0.5, 1.5)
-
-
-def _post(options: HttpSection, body: bytes, max_s: float) -> bytes | tuple[str, bool]:
-    """Return the reply, or else what went wrong and whether another attempt makes sense."""
+def _post(options: HttpSection, body: bytes, max_s: float) -> bytes | RequestFailure:
     request = urllib.request.Request(
         options.url, data=body, headers={"Content-Type": "application/json", "Accept": "application/json"}
     )
@@ -130,10 +126,15 @@ def _post(options: HttpSection, body: bytes, max_s: float) -> bytes | tuple[str,
             read: bytes = reply.read(LONGEST_REPLY)
             return read
     except urllib.error.HTTPError as error:
-        with error:
-            return f"status {error.code}", error.code >= 500 or error.code in RETRIED
+        words = ""
+        with error, suppress(OSError, http.client.HTTPException):
+            words = error.read(LONGEST_REPLY).decode(errors="replace")
+        return RequestFailure.of_reply(
+            error.code, words, {name.lower(): value for name, value in error.headers.items()}
+        )
     except (OSError, http.client.HTTPException) as error:
-        return f"{type(error).__name__}: {error}", True
+        unsent = isinstance(error, urllib.error.URLError)
+        return RequestFailure(f"{type(error).__name__}: {error}", "unavailable" if unsent else "error")
 
 
 class _Reply(msgspec.Struct):

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection, used_kinds, verifier_problem
 from gvm_stream.verify import rules
+from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.parts.client import ServiceClient
 from gvm_stream.verify.parts.gather import Gathering, parts_of
 from gvm_stream.verify.parts.messages import PartCall, PartResult
@@ -37,9 +38,11 @@ class VerifierPool:
 
     def __init__(self, settings: VerifierSection, log: str = "") -> None:
         self.stats = PoolStats()
+        self.outages = OutageWatch(settings.outage_s, self.stats)
+        """State of the calls that wait for a reward which is down. `verify` and `verify_group` do not wait."""
         self.take_lists: tuple[str, ...] = ()
         """The parts that are functions of lists."""
-        self._settings, self._template = settings, Template(settings, log)
+        self.settings, self._template = settings, Template(settings, log)
         self._workers = Workers(settings, self._template, self.stats)
         self._services: dict[str, list[ServiceClient]] = {}
         self._kinds: set[str] = set()
@@ -48,7 +51,7 @@ class VerifierPool:
     async def __aenter__(self) -> VerifierPool:
         """Start the processes. Raise ConfigError if a judge or a reward model cannot be had."""
         try:
-            await self._prepare(set(used_kinds(self._settings)))
+            await self._prepare(set(used_kinds(self.settings)))
         except BaseException:
             await self.__aexit__(None, None, None)
             raise
@@ -65,7 +68,7 @@ class VerifierPool:
     @property
     def concurrency(self) -> int:
         """Number of responses that can wait for a service at the same time."""
-        return self._settings.concurrency * max(map(len, self._services.values()), default=0)
+        return self.settings.concurrency * max(map(len, self._services.values()), default=0)
 
     async def verify(
         self, items: Sequence[VerifyItem], on_verdict: Callable[[int, Verdict], None] = _ignore
@@ -95,7 +98,7 @@ class VerifierPool:
         """Return the verdicts on all responses to one prompt, of which the parts `comparing` need the whole group. In
         an `evaluation`, being better than the others is no success."""
         await self._prepare({item.kind for item in items if item.kind})
-        settings, verdicts = self._settings, await self._verdicts(items, {*comparing, *self.take_lists})
+        settings, verdicts = self.settings, await self._verdicts(items, {*comparing, *self.take_lists})
         if {*comparing}.isdisjoint(parts_of(settings, items[0].kind)):
             return verdicts
         complete = [not item.truncated or settings.overlong.mode == "score" for item in items]
@@ -115,11 +118,11 @@ class VerifierPool:
         return result
 
     async def _verdicts(self, items: Sequence[VerifyItem], together: Collection[str]) -> list[Verdict]:
-        parts, gathering = parts_of(self._settings, items[0].kind), Gathering(self._settings, items, self.ask)
+        parts, gathering = parts_of(self.settings, items[0].kind), Gathering(self.settings, items, self.ask)
         apart, started = [part for part in parts if part in self._services or part in together], anyio.current_time()
         items = await gathering.run(apart, together)
         if apart == parts:  # only their sum is left
-            verdicts = [rules.judge(self._settings, item) for item in items]
+            verdicts = [rules.judge(self.settings, item) for item in items]
             self.stats.verdicts += len(items)
             self.stats.seconds.append(anyio.current_time() - started)
         else:
@@ -137,7 +140,7 @@ class VerifierPool:
 
     async def _start(self, kinds: Set[str]) -> None:
         """Start the processes for further kinds of verifiers."""
-        settings = self._settings
+        settings = self.settings
         _allow_open_files(1024 + 4 * settings.workers * settings.concurrency)
         await self._template.prepare(kinds)
         await self._workers.discard_idle()

@@ -35,6 +35,8 @@ SLOW_FACTOR = 5.0
 """Multiple of the recent mean time of an item after which an item is slow."""
 GRACE_S = 5.0
 """Seconds after which a worker that should have ended itself is killed. It may have been stopped from outside."""
+CONTROL_WAIT_S = 5.0
+"""Seconds after which a control gets a worker of its own, because all items ahead of it may hang."""
 MEAN_WEIGHT = 0.05
 """Weight of each new verdict in the moving average of the time of a verdict."""
 
@@ -102,9 +104,12 @@ class Workers:
 
     async def _take_turn(self, call: _Call) -> None:
         """Have a worker judge some items, then queue again for the rest, so that calls take turns with the workers."""
-        await self._slots.acquire()
+        if not call.queue:
+            return
         with ExitStack() as slot:
-            slot.callback(self._slots.release)
+            with anyio.move_on_after(CONTROL_WAIT_S if call.items[0].control else None):
+                await self._slots.acquire()
+                slot.callback(self._slots.release)
             if not call.queue:
                 return
             worker = await self._worker()

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from gvm_stream.rewards import is_success
+from gvm_stream.verify.faults import Fault, fault_of_error
 
 _LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")
 
@@ -47,6 +48,8 @@ class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
     """The messages of a response with tool calls, as a JSON list. `response` is then the text of the last one."""
     given: tuple[GivenVerdict, ...] = ()
     """Verdicts of the parts of the reward that the pool has asked already."""
+    control: bool = False
+    """True if the response is judged again to see whether the reward works. No cache may answer then."""
 
 
 class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):
@@ -84,6 +87,8 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
     reason: str
     """What went wrong, in words."""
     cause: Cause = "other"
+    fault: Fault = ""
+    """What the failure says about a server behind the reward."""
 
 
 Verdict = VerdictScored | VerdictUnscorable
@@ -119,4 +124,5 @@ def failed(kind: str, error: Exception) -> VerdictUnscorable:
     where = f" (in {frames[-1].name}, {basename(frames[-1].filename)}, line {frames[-1].lineno})" if frames else ""
     if isinstance(error, MemoryError) or "allocate memory" in str(error):
         where += "; verifier.memory_mib may be too low"
-    return VerdictUnscorable(f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}{where}")
+    reason = f"verifier {kind} failed: {type(error).__name__}: {str(error)[:200]}{where}"
+    return VerdictUnscorable(reason, fault=fault_of_error(error))

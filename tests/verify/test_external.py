@@ -5,7 +5,6 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -263,7 +262,9 @@ def test_errors_of_the_server_and_broken_connections_are_tried_again(serve: Serv
 
 def test_a_server_that_stays_broken_is_unscorable(serve: Serve) -> None:
     url, bodies = serve([(500, b'{"reward": 0}')])
-    assert ask(url, retries=2) == VerdictUnscorable(f"{url}: status 500 in 3 attempts", "external")
+    assert ask(url, retries=2) == VerdictUnscorable(
+        f'{url}: status 500: {{"reward": 0}} in 3 attempts', "external", "error"
+    )
     assert len(bodies) == 3
 
 
@@ -277,7 +278,7 @@ def test_nobody_there_is_unscorable(serve: Serve) -> None:
 @pytest.mark.parametrize("status", [400, 401, 404, 422])
 def test_a_refusal_is_unscorable_at_once(serve: Serve, status: int) -> None:
     url, bodies = serve([(status, b'{"reward": 0}')])
-    assert ask(url) == VerdictUnscorable(f"{url}: status {status}", "external")
+    assert ask(url) == VerdictUnscorable(f'{url}: status {status}: {{"reward": 0}}', "external")
     assert len(bodies) == 1
 
 
@@ -294,24 +295,7 @@ def test_a_malformed_reply_is_unscorable_and_never_wrong(serve: Serve, body: byt
 
 
 def test_attempts_end_with_the_time_of_the_item(serve: Serve) -> None:
-    url, _ = serve([(503, b"")])
+    url, _ = serve([(500, b"")])
     verdict = ask(url, retries=10**6, timeout_s=0.2)
     assert isinstance(verdict, VerdictUnscorable)
     assert verdict.reason.startswith(f"{url}: no time for another attempt after ")
-
-
-def test_a_pause_that_lasts_beyond_the_time_of_the_item_is_the_last(
-    serve: Serve, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url, _ = serve([(503, b"")])
-    late = [0.0]
-    clock = SimpleNamespace(monotonic=lambda: sum(late), sleep=lambda seconds: late.append(1000 * seconds))
-    monkeypatch.setattr(external, "time", clock)
-    assert ask(url, retries=3, timeout_s=5).reason.startswith(f"{url}: no time for another attempt after ")
-
-
-def test_pauses_double_up_to_a_limit_with_jitter() -> None:
-    pauses = [external._pause_s(attempt) for attempt in (1, 2, 5, 50)]
-    for pause, mean in zip(pauses, (0.1, 0.2, 1.6, 5.0), strict=True):
-        assert 0.5 * mean <= pause <= 1.5 * mean
-    assert len({external._pause_s(3) for _ in range(5)}) == 5

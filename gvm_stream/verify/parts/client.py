@@ -10,8 +10,10 @@ import msgspec
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from gvm_stream.config.verifier import MODEL_KINDS, VerifierSection
+from gvm_stream.errors import ConfigError
 from gvm_stream.verify.frames import HEADER, content_length, frame
 from gvm_stream.verify.parts.messages import PartCall, PartResult, time_limit
+from gvm_stream.verify.parts.retry import GROWTH
 from gvm_stream.verify.processes import LOST, Template, WorkerProcess
 from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import CRASHED, VerdictUnscorable
@@ -19,8 +21,6 @@ from gvm_stream.verify.verdict import CRASHED, VerdictUnscorable
 Ask = Callable[[PartCall], Awaitable[PartResult]]
 SILENCE_S = 240.0
 """Seconds beyond its time limit after which a call takes its process for stopped. It may wait for many others."""
-GROWTH = 0.1
-"""Increase of a lowered limit with each answered call."""
 OVERLOADED = ("verifier timeout", "timed out", "ConnectionReset", "status 429", "status 503")
 """Words of the reasons that too many calls at once may be the cause of."""
 
@@ -54,6 +54,8 @@ class ServiceClient:
             await self._process.kill()
 
     async def ask(self, call: PartCall) -> PartResult:
+        if call.control:
+            return await self._exchange(call) or await self._again(call)
         self._count(+1)
         try:
             async with self._slots:
@@ -64,18 +66,27 @@ class ServiceClient:
     async def _ask(self, call: PartCall) -> PartResult:
         crowd, result = self._slots.borrowed_tokens, await self._exchange(call)
         if call.part in MODEL_KINDS:
-            return result or await self._exchange(call) or PartResult([CRASHED] * len(call.items))
+            return result or await self._again(call)
         crowd = max(crowd, self._slots.borrowed_tokens)
-        if result and not (crowd > 1 and _is_overloaded(result)):
+        if result and not (crowd > 1 and _is_overloaded(call, result)):
             self._limit = min(self._limit + GROWTH, self._settings.concurrency)
-        elif not _is_overloaded(result := await self._alone(call)) and crowd > 1:
+        elif not _is_overloaded(call, result := await self._alone(call)) and crowd > 1:
             self._limit = min(self._limit, crowd / 2)
         self._slots.total_tokens = int(self._limit)
         return result
 
+    async def _again(self, call: PartCall) -> PartResult:
+        """Repeat a call whose process has ended."""
+        if call.part not in MODEL_KINDS:
+            return await self._alone(call)
+        return await self._exchange(call) or PartResult([CRASHED] * len(call.items))
+
     async def _exchange(self, call: PartCall) -> PartResult | None:
         """Return the result, or None if the process has ended."""
-        process = await self.start()
+        try:
+            process = await self.start()
+        except ConfigError as error:  # it has started before, so it may again
+            return PartResult([VerdictUnscorable(str(error), "crashed")] * len(call.items))
         self._running[process] += 1
         process.judged += len(call.items)
         if process.judged >= self._settings.recycle_after and call.part not in MODEL_KINDS:
@@ -86,7 +97,10 @@ class ServiceClient:
                     await stream.send(frame(call))
                     reply = BufferedByteReceiveStream(stream)
                     content = await reply.receive_exactly(content_length(await reply.receive_exactly(HEADER)))
-            return msgspec.msgpack.decode(content, type=PartResult)
+            result = msgspec.msgpack.decode(content, type=PartResult)
+            if call.control and call.part == "reward_model" and isinstance(result.verdicts[0], VerdictUnscorable):
+                self._retire(process)  # an error of CUDA lasts as long as its process
+            return result
         except LOST:
             self._stats.killed += self._retire(process)
             return None
@@ -110,6 +124,9 @@ class ServiceClient:
         self.calls, self._counted_at = self.calls + change, now
 
 
-def _is_overloaded(result: PartResult) -> bool:
-    first = result.verdicts[0]
-    return isinstance(first, VerdictUnscorable) and any(words in first.reason for words in OVERLOADED)
+def _is_overloaded(call: PartCall, result: PartResult) -> bool:
+    if not isinstance(first := result.verdicts[0], VerdictUnscorable):
+        return False
+    if first.fault == "overloaded":
+        return call.part != "http"  # whose retry policy has dealt with it
+    return any(words in first.reason for words in OVERLOADED)

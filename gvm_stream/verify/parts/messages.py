@@ -37,12 +37,16 @@ class PartCall(msgspec.Struct, frozen=True):
     part: str
     items: list[VerifyItem]
 
+    @property
+    def control(self) -> bool:
+        return self.items[0].control
+
 
 class PartResult(msgspec.Struct, tag="part"):
     verdicts: list[Verdict | None]
     """One for each item; None where a function does not apply."""
     calls: int = 0
-    """Number of requests to a judge."""
+    """Number of requests to a judge that it has not refused."""
     tokens: int = 0
 
 

@@ -39,7 +39,7 @@ class Batched:
         self._waiting.append(row := self._model.encode(item.question, chat, item.response))
         try:
             async with self._busy:
-                if hash(row) not in self._rewards:
+                if item.control or hash(row) not in self._rewards:
                     rows = self._batch_with(row)
                     rewards = await asyncio.to_thread(self._model.rewards, rows)
                     self._rewards.update(zip(map(hash, rows), rewards, strict=True))

@@ -22,7 +22,7 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import FUNCTION
 from gvm_stream.errors import ConfigError
 from gvm_stream.unmatched import hide_unmatched
-from gvm_stream.verify.external import awaited_function, http_service
+from gvm_stream.verify.external import HttpVerifier, awaited_function
 from gvm_stream.verify.frames import HEADER, content_length, frame
 from gvm_stream.verify.golds import require_settings
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service, time_limit
@@ -65,11 +65,7 @@ def _handler(settings: VerifierSection, part: str) -> Handler:
         from gvm_stream.verify.parts.reward_models import RewardModels
 
         return RewardModels(settings.reward_model)
-    return partial(_posted, settings) if part == "http" else partial(awaited_function, settings, part)
-
-
-async def _posted(settings: VerifierSection, items: Sequence[VerifyItem]) -> PartResult:
-    return PartResult([await asyncio.to_thread(http_service, settings, item) for item in items])
+    return HttpVerifier(settings) if part == "http" else partial(awaited_function, settings, part)
 
 
 class Calls:

@@ -17,7 +17,7 @@ def weighted_sum(summands: Iterable[tuple[str, float, Verdict | None]]) -> Verdi
     details: dict[str, float] = {}
     for name, weight, verdict in summands:
         if isinstance(verdict, VerdictUnscorable):
-            return VerdictUnscorable(f"{name}: {verdict.reason}", verdict.cause)
+            return VerdictUnscorable(f"{name}: {verdict.reason}", verdict.cause, verdict.fault)
         parts[name] = verdict.reward if verdict else math.nan
         if verdict:
             scored.append((name, weight, verdict))

@@ -12,7 +12,7 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.judges import JudgeSection, judge_problem
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.blocking import BlockingVerifier
-from gvm_stream.verify.parts import judge
+from gvm_stream.verify.parts import judge, retry
 from gvm_stream.verify.parts.judge_prompt import read_reply
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.chat_api import chat_api, completion
@@ -90,7 +90,8 @@ def test_a_response_cannot_end_its_string_or_its_message():
 def test_a_fault_is_retried_and_then_unscorable(fault):
     with chat_api(fault(), fault(), fault()) as api:
         lost, found = (ask(api, "Paris", retries=1, timeout_s=2 if fault() == 60 else 30) for _ in range(2))
-    assert (lost.calls, lost.verdicts[0].cause, found.calls, found.verdicts[0].reward) == (2, "external", 2, 0.5)
+    assert (len(api.requests), lost.verdicts[0].cause, found.verdicts[0].reward) == (4, "external", 0.5)
+    assert (lost.calls, found.calls) == ((0, 1) if getattr(fault(), "status", 200) > 200 else (2, 2))
     assert KEY not in repr(lost)
 
 
@@ -99,16 +100,25 @@ def test_retry_after_is_kept_within_bounds():
         assert "no time for another attempt after status 429" in ask(api, "Paris").verdicts[0].reason
         assert ask(api, "Paris").verdicts[0].reward == 0.5
     assert api.times[2] - api.times[1] >= 0.5
-    assert 20 < judge.retry_after({"retry-after": formatdate(time.time() + 30, usegmt=True)}) <= 30
+    assert 20 < retry.retry_after({"retry-after": formatdate(time.time() + 30, usegmt=True)}) <= 30
 
 
 @pytest.mark.parametrize("status", [401, 404])
 def test_a_refusal_is_not_repeated_and_does_not_show_the_key(status):
-    with chat_api(web.Response(status=status, text=f"not with {KEY}")) as api:
+    with chat_api(web.Response(status=status, text=f"not with {KEY} or sk-****{KEY[-4:]}")) as api:
         found = ask(api, "Paris")
-    assert found.calls == 1
+    assert (len(api.requests), found.calls) == (1, 0)
     assert f"status {status}" in found.verdicts[0].reason
-    assert KEY not in repr(found)
+    assert KEY[-4:] not in repr(found)
+
+
+@pytest.mark.parametrize(
+    ("status", "words"), [(402, "pay"), (429, "insufficient_quota"), (400, "Your credit balance is too low")]
+)
+def test_an_empty_account_is_not_asked_again_and_its_words_are_kept(status, words):
+    with chat_api(web.Response(status=status, text=words)) as api:
+        (verdict,) = ask(api, "Paris").verdicts
+    assert (verdict.fault, verdict.reason, len(api.requests)) == ("account", f"the judge: status {status}: {words}", 1)
 
 
 def test_tokens_are_estimated_if_the_api_does_not_count_them():

@@ -1,0 +1,44 @@
+"""What a failed request says about its server."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+Fault = Literal["", "error", "unavailable", "overloaded", "account"]
+"""`error`: status 500 or a time-out, which the request may have caused. `unavailable`: the server cannot be reached.
+`overloaded`: it asks for fewer requests. `account`: it asks for money. Empty: nothing points to a server."""
+
+_BY_STATUS: dict[int, Fault] = {
+    402: "account",
+    408: "error",
+    429: "overloaded",
+    502: "unavailable",
+    503: "overloaded",
+    529: "overloaded",
+}
+_NO_CREDIT = re.compile(
+    r"insufficient[_ ](quota|balance|credit|funds)|credit balance is too low|billing_(hard_limit|not_active)"
+    r"|budget_exceeded|out of credits",
+    re.IGNORECASE,
+)
+
+
+def fault_of_reply(status: int, body: str) -> Fault:
+    if status < 500 and _NO_CREDIT.search(body):
+        return "account"
+    return _BY_STATUS.get(status, "error" if status >= 500 else "")
+
+
+def fault_of_error(error: BaseException | None) -> Fault:
+    """Return the fault behind an exception of a user's HTTP client, such as requests, httpx, aiohttp or openai."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        status = getattr(getattr(error, "response", error), "status_code", None) or getattr(error, "status", None)
+        if isinstance(status, int):
+            return fault_of_reply(status, str(error))
+        if isinstance(error, ConnectionError):
+            return "error"
+        error = error.__cause__ or error.__context__
+    return ""

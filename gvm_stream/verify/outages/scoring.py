@@ -1,0 +1,66 @@
+"""Verdicts of a pool that wait for the end of an outage."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import anyio
+from msgspec.structs import replace
+
+from gvm_stream.config.verifier import ANSWER_KINDS, VerifierSection
+from gvm_stream.errors import StreamError
+from gvm_stream.verify.parts.gather import parts_of
+from gvm_stream.verify.pool import VerifierPool
+from gvm_stream.verify.verdict import Verdict, VerifyItem
+
+SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format"}
+"""Verifiers that depend on nothing but response and gold answer."""
+
+
+def can_go_down(settings: VerifierSection, kind: str) -> bool:
+    return not SELF_CONTAINED.issuperset(parts_of(settings, kind))
+
+
+async def score(
+    pool: VerifierPool, items: Sequence[VerifyItem], comparing: Collection[str] = (), *, evaluation: bool = False
+) -> list[Verdict]:
+    """Return the verdicts on one response, or on several to one prompt, which are a group for the parts `comparing`."""
+    settings = pool.settings
+
+    async def attempt(*, control: bool) -> list[Verdict]:
+        asked = [replace(item, control=control) for item in items]
+        return await (pool.verify_group(asked, comparing, evaluation=evaluation) if comparing else pool.verify(asked))
+
+    if not items or not can_go_down(settings, items[0].kind):
+        return await attempt(control=False)
+    texts = {
+        item.messages or item.response for item in items if not item.truncated or settings.overlong.mode == "score"
+    }
+    ranked = "judge" in comparing and "judge" in parts_of(settings, items[0].kind)
+    asks_reward = len(texts) >= (2 if ranked else 1)
+    return await pool.outages.score(attempt, kind=items[0].kind, prompt=items[0].prompt, asks_reward=asks_reward)
+
+
+async def evaluate(
+    settings: VerifierSection, groups: Sequence[Sequence[VerifyItem]], comparing: Collection[str]
+) -> list[Verdict]:
+    """Return the verdicts on the groups of an evaluation, in order. Raise StreamError if the reward stays down."""
+    groups = groups if comparing else [[item] for group in groups for item in group]
+    found: dict[int, list[Verdict]] = {}
+
+    async def score_one(index: int) -> None:
+        found[index] = await score(pool, groups[index], comparing, evaluation=True)
+
+    async def score_all() -> None:
+        async with anyio.create_task_group() as scoring:
+            for index in range(len(groups)):
+                scoring.start_soon(score_one, index)
+        tasks.cancel_scope.cancel()
+
+    async with VerifierPool(settings) as pool, anyio.create_task_group() as tasks:
+        tasks.start_soon(score_all)
+        await pool.outages.given_up()
+        tasks.cancel_scope.cancel()
+    if pool.outages.fatal:
+        raise StreamError(pool.outages.fatal)
+    return [verdict for index in range(len(groups)) for verdict in found[index]]
