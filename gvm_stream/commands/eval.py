@@ -41,7 +41,7 @@ from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
-from gvm_stream.verify.blocking import BlockingVerifier
+from gvm_stream.verify.outages import scoring
 from gvm_stream.verify.parts.comparing import comparing_parts
 from gvm_stream.verify.reward.history import GUESSED, warns_of_guess
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
@@ -205,9 +205,8 @@ def judge(
         )
         for prompt, completion in zip(prompts, completions, strict=True)
     ]
-    with BlockingVerifier(config.verifier) as verifier:
-        groups = (list(group) for _, group in groupby(items, attrgetter("prompt")))
-        return verifier.evaluate_groups(groups, comparing) if comparing else verifier.verify(items)
+    groups = [list(group) for _, group in groupby(items, attrgetter("prompt"))]
+    return run_process(partial(scoring.evaluate, config.verifier, groups, comparing))
 
 
 async def play(config: Config, make: Callable[[], Engine], prompts: Sequence[Prompt]) -> list[Completion]:

@@ -64,6 +64,7 @@ class Progress:
         self._view = TopView(config.stream.address)
         self._told: set[str] = set()
         """The notes from the status that have been printed."""
+        self._paused = False
         budgets = "".join(f"  {key} {limit:.12g}" for key in BUDGETS if (limit := getattr(config.run, key)))
         steps = "" if config.run.steps == UNLIMITED_STEPS else f"{config.run.steps} "
         self._console.print(
@@ -125,11 +126,21 @@ class Progress:
             if note not in self._told:
                 self._told.add(note)
                 self.note(note)
+        self._note_outage(status)
         if self._live:
             self._live.update(picture(self._view, status, self._console.width, self._recent))
         elif now - self._shown_at >= PLAIN_INTERVAL_S:
             self._shown_at = now
             self._console.print(terminal.line(status, self._view.rates))
+
+    def _note_outage(self, status: Status) -> None:
+        wait = next((one.what for one in status.waits if one.who == "run" and one.what.startswith("the reward")), "")
+        if wait and not self._paused:
+            limit = f"verifier.outage_s = {self._config.verifier.outage_s:g} s"
+            self.note(f"paused: the run waits up to {limit} for {terminal.plain(wait)}")
+        elif self._paused and not wait and status.phase != "stopping":
+            self.note("the reward works again")
+        self._paused = bool(wait)
 
     def summary(self, report: RunReport, folder: Path) -> None:
         tokens, lag, waited = report["tokens"], report["mean_lag"], report["learner_wait_share"] or 0

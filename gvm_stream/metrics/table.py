@@ -393,7 +393,8 @@ TABLE: tuple[Spec, ...] = (
     Spec("producer", "counter", "gvm_unscorable", "Responses without a verdict, by cause.", "cause", get_args(Cause)),
     Spec("producer", "gauge", "gvm_verifier_waiting", "Responses that wait for a free verifier process."),
     Spec("producer", "counter", "gvm_verifier_killed", "Verifier processes that ended while they checked a response."),
-    Spec("producer", "counter", "gvm_judge_calls", "Requests to the judge, failed ones included."),
+    Spec("producer", "counter", "gvm_judge_calls", "Requests to the judge, without those that it has refused."),
+    Spec("producer", "gauge", "gvm_reward_down", "1 while the producer waits for its reward to work again."),
     Spec("producer", "counter", "gvm_judge_tokens", "Tokens that the judge has read and written."),
     Spec(
         "producer",
@@ -426,7 +427,7 @@ TABLE: tuple[Spec, ...] = (
         "gvm_producer_wait_seconds",
         "Time in which the producer had nothing to do, by what it waited for.",
         "reason",
-        ("weights", "work", "verdicts"),
+        ("weights", "work", "verdicts", "reward"),
         unit="seconds",
     ),
     # --- learner ---

@@ -17,8 +17,11 @@ from gvm_stream.environments import messages as m
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.environment import EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
+from gvm_stream.producers.extra_requests import FIRST_ID
+from gvm_stream.producers.holds import Holds
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.transcript import Transcript, joined
+from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.success import with_success
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
@@ -75,8 +78,14 @@ async def receive_unless(
 
 class Episodes(Relay):
     def __init__(
-        self, config: Config, engine: EngineThread, processes: list[EnvironmentProcess], nursery: trio.Nursery
+        self,
+        config: Config,
+        engine: EngineThread,
+        processes: list[EnvironmentProcess],
+        nursery: trio.Nursery,
+        outages: OutageWatch | None = None,
     ) -> None:
+        """With `outages`, episodes that fail because the environment is down are played again when it is back."""
         super().__init__(engine, nursery)
         self._processes, self._verifier = processes, config.verifier
         self._max_prompt_tokens = config.data.max_prompt_tokens
@@ -84,12 +93,20 @@ class Episodes(Relay):
         self._turn_cost, self._second_cost = config.environment.turn_cost, config.environment.second_cost
         self._episodes: dict[int, Episode] = {}
         self._numbers = count()
+        self._outages, self._holds = outages, Holds()
+        self._discarded = 0
+        """Tokens of controls and repeated episodes that no rollout has reported yet."""
+        self._playing: set[int] = set()
 
     # --- as an engine ---
 
     @property
     def progress(self) -> dict[int, int]:
         return {rollout_id: episode.tokens + self._tokens(rollout_id) for rollout_id, episode in self._episodes.items()}
+
+    @property
+    def awaiting_verdicts(self) -> set[int]:
+        return self._holds.ids - self._playing
 
     def submit(self, requests: list[Request]) -> None:
         for request in requests:
@@ -101,13 +118,60 @@ class Episodes(Relay):
             if episode := self._episodes.get(rollout_id):
                 episode.aborted.set()
         self._engine.abort(ids)
+        self._holds.release(ids)
 
     # --- a rollout ---
 
     async def _run(self, episode: Episode) -> None:
-        completion = await self._complete(episode)
+        watched = self._outages if not episode.aborted.is_set() else None
+        completion = await (self._outlast(episode.request, watched) if watched else self._complete(episode))
         del self._episodes[episode.request.id]
         self._out.send_nowait(Completed([completion]))
+
+    async def _outlast(self, request: Request, outages: OutageWatch) -> Completion:
+        """Return an episode from a time at which the environment worked."""
+        played: list[Completion] = []
+
+        async def attempt(*, control: bool) -> list[Verdict]:
+            if control:
+                other = msgspec.structs.replace(request, id=FIRST_ID + next(self._numbers))
+                completion = await self._complete_or_abort(Episode(other))
+                self._discarded += completion.sampled.size
+            else:
+                self._episodes[request.id] = Episode(request)
+                played.append(completion := await self._complete_or_abort(self._episodes[request.id]))
+            await trio.lowlevel.checkpoint_if_cancelled()
+            return [completion.verdict] if completion.verdict else []
+
+        with self._holds.hold([request.id]) as held:
+            await outages.score(attempt, kind="environment", prompt=request.judged.prompt, tries=1)
+        last = played.pop() if played else Episode(request).completion("abort")
+        if held.cancelled_caught:
+            last = msgspec.structs.replace(last, finish="abort", verdict=None)
+        discarded, self._discarded = self._discarded + sum(one.sampled.size for one in played), 0
+        return msgspec.structs.replace(last, extra_tokens=discarded)
+
+    async def _complete_or_abort(self, episode: Episode) -> Completion:
+        """Play an episode. If the caller is cancelled, abort it and still return it, for its tokens."""
+        send, ended = trio.open_memory_channel[Completion](1)
+
+        async def play() -> None:
+            with send:
+                send.send_nowait(await self._complete(episode))
+
+        self._playing.add(episode.request.id)
+        self._nursery.start_soon(play)
+        try:
+            return await ended.receive()
+        except trio.Cancelled:
+            episode.aborted.set()
+            self._engine.abort([episode.request.id])
+            with trio.CancelScope(shield=True):
+                async for completion in ended:
+                    return completion
+            raise
+        finally:
+            self._playing.discard(episode.request.id)
 
     async def _complete(self, episode: Episode) -> Completion:
         process = min(self._processes, key=lambda process: process.rollouts)
@@ -210,10 +274,10 @@ class Episodes(Relay):
 
 @asynccontextmanager
 async def run_environments(
-    config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event]
+    config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event], outages: OutageWatch | None = None
 ) -> AsyncIterator[Episodes]:
     """Start the processes with the environment, and end them and all their rollouts with the block."""
     async with run_processes(config) as (processes, nursery):
-        episodes = Episodes(config, engine, processes, nursery)
+        episodes = Episodes(config, engine, processes, nursery, outages)
         nursery.start_soon(episodes.pass_on, events)
         yield episodes

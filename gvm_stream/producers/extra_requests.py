@@ -15,10 +15,12 @@ from msgspec.structs import replace
 from gvm_stream.methods import ExtraRequest, RequestMethod
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, Int32, Request
+from gvm_stream.producers.holds import Holds
 from gvm_stream.producers.relay import Relay
 from gvm_stream.sample import SampleKind
+from gvm_stream.verify.outages.scoring import score
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.verdict import VerdictScored
+from gvm_stream.verify.verdict import Verdict, VerdictScored
 from gvm_stream.wire.messages import Canary
 
 log = logging.getLogger(__name__)
@@ -79,6 +81,7 @@ class WithExtraRequests(Relay):
         """The responses to `prompt_requests` under the weights in use, by prompt."""
         self._numbers = count(FIRST_ID)
         self._problems: set[str] = set()
+        self._holds = Holds()
 
     @property
     def progress(self) -> dict[int, int]:
@@ -88,6 +91,15 @@ class WithExtraRequests(Relay):
             + self._tokens(rollout_id)
             + sum(answers.tokens or sum(map(self._tokens, answers.ids)) for answers in rollout.answers)
             for rollout_id, rollout in self._rollouts.items()
+        }
+
+    @property
+    def awaiting_verdicts(self) -> set[int]:
+        held = self._holds.ids
+        return {
+            rollout_id
+            for rollout_id, rollout in self._rollouts.items()
+            if rollout_id not in self._generating and any(answers.ids[0] in held for answers in rollout.answers)
         }
 
     def submit(self, requests: list[Request]) -> None:
@@ -110,6 +122,7 @@ class WithExtraRequests(Relay):
                     unwanted += answers.ids
                     self._shared.pop(_prompt(rollout.request), None)
         self._engine.abort(unwanted)
+        self._holds.release(unwanted)
 
     def load_weights(self, path: Path, version: int, canary: Canary | None) -> None:
         self._shared.clear()  # the engine makes later requests with the new weights
@@ -177,7 +190,11 @@ class WithExtraRequests(Relay):
             )
             for number in complete
         ]
-        for number, verdict in zip(complete, await self._pool.verify(items), strict=True):
+        verdicts: list[Verdict] = []
+        if not all(rollout.aborted for rollout in answers.rollouts):
+            with self._holds.hold(answers.ids):
+                verdicts = await score(self._pool, items)
+        for number, verdict in zip(complete, verdicts, strict=False):
             if isinstance(verdict, VerdictScored):
                 rewards[number] = verdict.reward
             elif verdict.cause not in self._problems:

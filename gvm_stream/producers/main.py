@@ -87,12 +87,11 @@ async def produce(config: Config, name: str) -> None:
                 from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
 
                 watch_gpu(metrics, config.producer.device)
+            verifier = VerifierSection(outage_s=config.verifier.outage_s) if config.environment.id else config.verifier
             prints = f"{config.run.dir}/logs/rewards-{name.replace('/', '-')}.log"
             async with (
                 weights_source(config, name, partial(_count_fetched, metrics)) as weights,
-                VerifierPool(
-                    VerifierSection(kind="exact") if config.environment.id else config.verifier, prints
-                ) as pool,
+                VerifierPool(verifier, prints) as pool,
                 run_engine(make, to_session, _self_test(config)) as engine,
             ):
                 health.waiting_for = "weights"
@@ -116,7 +115,7 @@ async def relayed(
     """Give the engine and its events, or what stands before them if the rollouts are made in an environment or need
     extra requests."""
     if config.environment.multi_turn:
-        async with run_episodes(config, engine, events) as episodes:
+        async with run_episodes(config, engine, events, pool.outages) as episodes:
             yield episodes, episodes.events
     elif method := load_methods(config, "shared").requests:
         async with run_extra_requests(method, engine, events, pool, decode) as answering:

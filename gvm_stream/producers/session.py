@@ -2,21 +2,20 @@
 weights.
 
 Its loops run in one nursery. `_read_allocator` passes orders to the engine. `_read_engine` passes responses that ended
-together to `_verify`, which passes the rollouts to `Delivery`. `WeightUpdates` loads the weights. Every order ends as
+together to `Verdicts`, which passes the rollouts to `Delivery`. `WeightUpdates` loads the weights. Every order ends as
 exactly one `Rollout` message, also at shutdown.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import trio
 from msgspec.structs import replace
 
-from gvm_stream.allocator.types import Cancelled, Failed, Scored, Unscorable
-from gvm_stream.attempts import report_working
+from gvm_stream.allocator.types import Cancelled, Failed
 from gvm_stream.config import Config, Sampling
 from gvm_stream.errors import ModelError
 from gvm_stream.metrics import Metrics
@@ -33,22 +32,24 @@ from gvm_stream.producers.engine_thread import (
     WeightsWanted,
 )
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
-from gvm_stream.producers.groups import ComparisonWatch, OpenGroups
+from gvm_stream.producers.episodes import Episodes
+from gvm_stream.producers.extra_requests import WithExtraRequests
+from gvm_stream.producers.groups import OpenGroups
 from gvm_stream.producers.relay import Relay
+from gvm_stream.producers.verdicts import Decode, Verdicts
 from gvm_stream.producers.weight_updates import WeightUpdates
 from gvm_stream.sample import SampleKind, is_evaluation
 from gvm_stream.verify.pool import VerifierPool
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
+from gvm_stream.verify.verdict import VerifyItem
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.images import with_local_images
 from gvm_stream.wire.link import Link
-from gvm_stream.wire.payload import pack, sampled_spans
 
 log = logging.getLogger(__name__)
 
-Decode = Callable[[Sequence[int]], str]
+WAIT_LABELS = {"work": "work", "verdicts": "verdicts", "the reward": "reward"}
+"""The waits of a producer that takes part in the run, with their labels in the metrics."""
 
 
 class Session:
@@ -65,7 +66,7 @@ class Session:
         health: Health,
     ) -> None:
         self._config, self._link, self._engine, self._events = config, link, engine, events
-        self._pool, self._decode, self._metrics, self._health = pool, decode, metrics, health
+        self._pool, self._metrics, self._health = pool, metrics, health
         self._requests: dict[int, Request] = {}
         """Requests in the engine, by rollout id."""
         self._next: dict[int, m.WorkOrder] = {}
@@ -73,19 +74,21 @@ class Session:
         as lost."""
         self._delivery = Delivery(link, config.stream.silence_s / 3)
         self._credits = Credits(config.producer.slots)
-        self._groups, self._watch = OpenGroups(), ComparisonWatch(pool)
+        self._groups = OpenGroups()
         self._comparing: tuple[str, ...] = ()
-        self._verifying = 0
-        """Number of responses in the verifier pool."""
-        self._judge_usage = (0, 0)
-        """Calls and tokens of the judge that rollouts have reported."""
-        self._updates = WeightUpdates(
+        self._verdicts = Verdicts(
+            config, pool, decode, metrics, self._delivery, version=lambda: self._updates.version, returned=self._ended
+        )
+        pool.outages.has_worked = link.welcome.settled > 0
+        self._told_version: int | None = None
+        self._told_slots: int | None = None
+        self._updates: WeightUpdates = WeightUpdates(
             config,
             engine,
             weights,
             metrics,
             ready=self._begin,
-            loaded=lambda version: link.send(m.Loaded(version=version)),
+            loaded=lambda version: self._tell(m.Loaded(version=version)),
             quarantine=self._quarantine,
         )
         self._updates.want(link.welcome.weights)
@@ -127,6 +130,7 @@ class Session:
                     self._submit(message.orders)
                 case m.Cancel():
                     self._engine.abort([rollout_id for rollout_id in message.works if rollout_id in self._requests])
+                    self._verdicts.release(message.works)
                 case m.Received():
                     self._delivery.received(message.seq)
                 case m.Welcome():
@@ -156,54 +160,34 @@ class Session:
                     await self._engine_died(error)
 
     async def _verify(self, finished: list[tuple[Request, Completion]]) -> None:
-        """Judge responses that ended together, and report each as soon as its verdict is known, since one verdict may
-        take long."""
         judged = []
         for request, completion in finished:
             if self._is_unusable(request, completion):
                 self._delivery.put(self._ended(request, completion))
             elif completion.verdict is not None:
-                self._delivery.put(self._judged(request, completion, completion.verdict))
+                self._verdicts.report([(request, completion)], [completion.verdict])
             else:
                 judged.append((request, completion))
-        if not judged:
-            return
-        started = trio.current_time()
-
-        def report(index: int, verdict: Verdict) -> None:
-            self._metrics.observe("gvm_verify_seconds", trio.current_time() - started)
-            self._delivery.put(self._judged(*judged[index], verdict))
-            self._verifying -= 1
-
-        self._verifying += len(judged)
-        await self._pool.verify(items := [self._item(*pair) for pair in judged], report)
-        if self._config.verifier.group == "auto":
-            await self._watch.see(items)
+        if judged:
+            await self._verdicts.each(judged)
 
     async def _verify_group(self, group: list[tuple[Request, Completion]]) -> None:
         """Judge and report a group as a whole. If one of its responses has not come to its end, all share its fate."""
         if broken := [self._ended(*pair).outcome for pair in group if self._is_unusable(*pair)]:
             ended = [self._ended(*pair) for pair in group]
             self._delivery.put(*[replace(one, outcome=replace(broken[0], tokens=one.outcome.tokens)) for one in ended])
-            return
-        started, items = trio.current_time(), [self._item(*pair) for pair in group]
-        if failure := next((completion.verdict for _, completion in group if completion.verdict), None):  # of a tool
-            verdicts = [failure] * len(group)
+        elif failure := next((completion.verdict for _, completion in group if completion.verdict), None):  # of a tool
+            self._verdicts.report(group, [failure] * len(group))
         else:
-            self._verifying += len(group)
-            verdicts = await self._pool.verify_group(items, self._comparing, evaluation=is_evaluation(group[0][0].id))
-            self._verifying -= len(group)
-        for _ in group:
-            self._metrics.observe("gvm_verify_seconds", trio.current_time() - started)
-        self._delivery.put(*[self._judged(*pair, verdict) for pair, verdict in zip(group, verdicts, strict=True)])
+            await self._verdicts.together(group, self._comparing)
 
     async def _look_at_the_engine(self) -> None:
         """Ask for as much work as the engine can keep running, and adjust this number at every heartbeat."""
         while True:
             await trio.sleep(self._config.stream.heartbeat_s)
             outside, judged = (
-                self._engine.outside + len(self._groups.held),
-                min(self._verifying, self._pool.concurrency),
+                self._engine.outside + len(self._groups.held) + self._pool.outages.held,
+                min(len(self._verdicts.pending), self._pool.concurrency),
             )
             if self._credits.look(self._engine.load, outside, judged):
                 await self._ask()
@@ -211,7 +195,7 @@ class Session:
     async def _leave_when_told(self, leave: trio.Event, nursery: trio.Nursery) -> None:
         await leave.wait()
         if not self._leaving:  # ask for nothing first, or returned work comes back at once and uses up its attempts
-            await self._link.send(m.Ask(slots=0, version=self._updates.version))
+            await self._tell(m.Ask(slots=0, version=self._updates.version))
         self._hand_back("producer leaves", Failed, nursery)
 
     # --- steps of the loops ---
@@ -220,6 +204,7 @@ class Session:
         self._delivery.take(orders)
         again = {order.rollout_id: order for order in orders if order.rollout_id in self._requests}
         self._next |= again
+        self._verdicts.release(order.rollout_id for order in orders)  # earlier attempts
         self._engine.abort(list(again))
         self._start([order for order in orders if order.rollout_id not in again])
 
@@ -268,8 +253,15 @@ class Session:
         await self._ask()
 
     async def _ask(self) -> None:
-        if not self._leaving and self._updates.version >= 0:
-            await self._link.send(m.Ask(slots=self._credits.orders, version=self._updates.version, whole_groups=True))
+        if not (self._leaving or self._quarantined) and self._updates.version >= 0:
+            await self._tell(m.Ask(slots=self._credits.orders, version=self._updates.version, whole_groups=True))
+
+    async def _tell(self, message: m.Ask | m.Loaded) -> None:
+        """Send a message whose values the heartbeats repeat, in case it is lost."""
+        self._told_version = message.version
+        if isinstance(message, m.Ask):
+            self._told_slots = message.slots
+        await self._link.send(message)
 
     async def _quarantine(self, version: int, reason: str) -> None:
         """Return the running work and take no more. The running work may have tokens that were sampled with the wrong
@@ -277,7 +269,7 @@ class Session:
         self._quarantined = reason
         self._invalidated.update((rollout_id, (version, reason)) for rollout_id in self._requests)
         self._engine.abort(list(self._requests))
-        await self._link.send(m.Ask(slots=0, version=version))
+        await self._tell(m.Ask(slots=0, version=version))
 
     async def _rejoin(self, welcome: m.Welcome) -> None:
         """Send again what the allocator may not have, after it was started again or had taken this producer for
@@ -291,6 +283,7 @@ class Session:
         if not self._leaving:
             self._leaving, self._end = reason, end
             self._engine.abort(list(self._requests))
+            self._verdicts.close()
             nursery.start_soon(self._say_goodbye, nursery.cancel_scope)
 
     async def _say_goodbye(self, scope: trio.CancelScope) -> None:
@@ -307,78 +300,13 @@ class Session:
         """Return the work that the engine had, then raise the engine's own error."""
         reason = str(error) if isinstance(error, ModelError) else f"the engine died: {error}"
         lost = [(request, self._tokens_of(request.id)) for request in self._requests.values()]
-        lost += [(request, completion.sampled.size) for request, completion in self._groups.held.values()]
+        held = self._groups.held | self._verdicts.pending
+        lost += [(request, completion.sampled.size) for request, completion in held.values()]
         lost.sort(key=lambda pair: abs(pair[0].id))  # the members of a group follow each other
         await self._delivery.send(
             [m.Rollout(work=one.id, attempt=one.attempt, outcome=Failed(reason=reason, tokens=n)) for one, n in lost]
         )
         raise ModelError(reason) from error
-
-    def _item(self, request: Request, completion: Completion) -> VerifyItem:
-        return replace(
-            request.judged,
-            response=self._decode(completion.last_turn.tolist()),
-            messages=completion.messages,
-            truncated=completion.finish == "length",
-            tokens=len(completion.tokens),
-            token_ids=completion.tokens.tolist() if request.judged.columns else (),
-        )
-
-    def _judged(self, request: Request, completion: Completion, verdict: Verdict) -> m.Rollout:
-        report_working()
-        seconds = trio.current_time() - request.submitted_at
-        self._metrics.observe("gvm_rollout_seconds", seconds)
-        tokens, truncated = completion.sampled.size, completion.finish == "length"
-        payload = pack(
-            completion.tokens.astype("<i4").tobytes(),
-            completion.logprobs.astype("<f4").tobytes(),
-            completion.spans,
-            truncated=truncated,
-            answers=completion.answers,
-        )
-        extra, (calls, read) = completion.extra_tokens, self._judge_usage
-        self._judge_usage = self._pool.stats.judge_calls, self._pool.stats.judge_tokens
-        usage = self._judge_usage[0] - calls, self._judge_usage[1] - read
-        if not isinstance(verdict, VerdictScored):
-            self._metrics.count("gvm_verdicts", label="unscorable")
-            self._metrics.count("gvm_unscorable", label=verdict.cause)
-            outcome = Unscorable(reason=verdict.reason, tokens=tokens, seconds=seconds)
-            return m.Rollout(
-                work=request.id,
-                attempt=request.attempt,
-                outcome=outcome,
-                payload=payload,
-                extra_tokens=extra,
-                judge_usage=usage,
-            )
-        versions = [version for version, _, _ in sampled_spans(completion.spans)] or [self._updates.version]
-        self._metrics.observe("gvm_response_tokens", tokens)
-        self._metrics.count("gvm_rollouts_truncated", truncated)
-        self._metrics.count("gvm_verdicts", label="right" if verdict.accepted else "wrong")
-        return m.Rollout(
-            work=request.id,
-            attempt=request.attempt,
-            outcome=Scored(
-                reward=verdict.reward,
-                success=verdict.accepted,
-                tokens=tokens,
-                seconds=seconds,
-                oldest_version=min(versions),
-                newest_version=max(versions),
-                truncated=truncated,
-                grad_sq_norm=grad_sq_norm_proxy(completion.sampled),
-                extra_cost=completion.extra_cost
-                + extra
-                + self._config.verifier.judge.token_cost * verdict.judge_tokens,
-            ),
-            payload=payload,
-            extra_tokens=extra,
-            parts=verdict.parts,
-            guessed=verdict.guessed,
-            explanation=verdict.explanation,
-            judge_usage=usage,
-            rejected="" if verdict.accepted else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
-        )
 
     def _ended(self, request: Request, completion: Completion) -> m.Rollout:
         """Return the rollout for a request that was aborted or that the engine could not complete."""
@@ -427,30 +355,39 @@ class Session:
         self._metrics.total("gvm_verifier_killed", self._pool.stats.killed)
         self._metrics.total("gvm_judge_calls", self._pool.stats.judge_calls)
         self._metrics.total("gvm_judge_tokens", self._pool.stats.judge_tokens)
-        waiting = ""
+        waiting, outage = "", self._verdicts.outage
+        self._metrics.set("gvm_reward_down", bool(outage))
         if self._quarantined:
             waiting = "weights that give the learner's log-probs"
         elif self._updates.version < 0:
             waiting = "weights" if self._updates.wanted else "the learner's first weights"
+        elif outage:
+            waiting = "the reward"
         elif not self._delivery.in_flight:
             waiting = "work"
-        elif not self._requests and self._pool.stats.waiting + self._pool.stats.running:
+        elif not self._requests and self._verdicts.pending:
             waiting = "verdicts"
-        self._health.waiting_for = "" if waiting in ("work", "verdicts") else waiting
+        reason = WAIT_LABELS.get(waiting, "weights")
+        self._health.waiting_for = waiting if reason == "weights" else ""
         if waiting:
-            reason = waiting if waiting in ("work", "verdicts") else "weights"
             self._metrics.count("gvm_producer_wait_seconds", self._config.stream.heartbeat_s, label=reason)
-        tokens, judged = self._engine.progress, self._pool.stats
+        tokens = self._engine.progress
         return m.Heartbeat(
             waiting_for=waiting,
             busy=waiting == "weights" and trio.current_time() - self._began_at < PATIENCE_S,
             running={rollout_id: tokens.get(rollout_id, 0) for rollout_id in self._delivery.in_flight},
             engine=self._engine.time,
-            comparing=self._watch.found,
-            verifier=m.VerifierTime(
-                seconds=judged.total_seconds, verdicts=judged.verdicts, workers=self._config.verifier.workers
-            ),
+            comparing=self._verdicts.comparisons.found,
+            verifier=self._verdicts.time(),
+            advancing=tuple(self._awaiting_verdicts()),
+            outage=outage,
+            version=self._told_version,
+            slots=self._told_slots,
         )
+
+    def _awaiting_verdicts(self) -> set[int]:
+        relayed = self._engine.awaiting_verdicts if isinstance(self._engine, Episodes | WithExtraRequests) else set()
+        return relayed | {rollout_id for rollout_id, _ in (*self._verdicts.pending, *self._groups.held)}
 
     def _tokens_of(self, rollout_id: int) -> int:
         return min(self._engine.progress.get(rollout_id, 0), self._requests[rollout_id].max_tokens)

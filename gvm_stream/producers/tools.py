@@ -20,6 +20,7 @@ from gvm_stream.producers.engines.base import Completion
 from gvm_stream.producers.environment import EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
 from gvm_stream.producers.episodes import Episode, Episodes, receive_unless, run_environments
 from gvm_stream.producers.transcript import Transcript
+from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.verdict import VerdictUnscorable
 
 log = logging.getLogger(__name__)
@@ -123,11 +124,11 @@ class ToolEpisodes(Episodes):
 
 @asynccontextmanager
 async def run_episodes(
-    config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event]
+    config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event], outages: OutageWatch | None = None
 ) -> AsyncIterator[Episodes]:
     """Start the processes with the tools or the environment, and end them and all their rollouts with the block."""
     if not config.environment.tools:
-        async with run_environments(config, engine, events) as episodes:
+        async with run_environments(config, engine, events, outages) as episodes:
             yield episodes
         return
     async with run_processes(config) as (processes, nursery):

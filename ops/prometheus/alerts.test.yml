@@ -28,6 +28,8 @@ tests:
         values: 0+480x180
       - series: gvm_verdicts_total{verdict="unscorable", run="a"}
         values: 0+20x180
+      - series: gvm_reward_down{instance="p0", run="a"}
+        values: 0x180
       - series: gvm_ledger_conserved{run="a"}
         values: 1x180
       - series: gvm_learner_skips_total{cause="not_finite", run="a"}
@@ -46,6 +48,7 @@ tests:
         values: 600x180
     alert_rule_test:
       - {alertname: GvmNoProgress, eval_time: 3h}
+      - {alertname: GvmRewardDown, eval_time: 3h}
       - {alertname: GvmProcessDown, eval_time: 3h}
       - {alertname: GvmProducerDown, eval_time: 3h}
       - {alertname: GvmLagAtBound, eval_time: 3h}
@@ -241,3 +244,20 @@ tests:
             exp_annotations:
               summary: Hard prompts get 2.5% of their share of the rollouts
               runbook_url: docs/runbook.md#gvmhardpromptsstarved
+
+  - name: the reward of one producer is down for ten minutes
+    interval: 1m
+    input_series:
+      - series: gvm_reward_down{instance="p0", run="a"}
+        values: 0x4 1x9 0x9
+      - series: gvm_reward_down{instance="p1", run="a"}
+        values: 0x24
+    alert_rule_test:
+      - alertname: GvmRewardDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a}
+            exp_annotations:
+              summary: The run waits for its reward, and fails after verifier.outage_s
+              runbook_url: docs/runbook.md#gvmrewarddown
+      - {alertname: GvmRewardDown, eval_time: 16m}

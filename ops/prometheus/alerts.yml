@@ -52,6 +52,14 @@ groups:
           summary: The engine at {{ $labels.instance }} does not give the learner's log-probs; it takes no work
           runbook_url: docs/runbook.md#gvmenginequarantined
 
+      - alert: GvmRewardDown
+        expr: max by (run) (gvm_reward_down) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The run waits for its reward, and fails after verifier.outage_s
+          runbook_url: docs/runbook.md#gvmrewarddown
+
       - alert: GvmUnscorableSurge
         expr: |
           sum by (run) (increase(gvm_verdicts_total{verdict="unscorable"}[10m]))

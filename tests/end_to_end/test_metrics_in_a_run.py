@@ -33,6 +33,7 @@ DID_NOT_HAPPEN = {
     "gvm_messages_refused": "a peer breaks the protocol",
     "gvm_prompts_quarantined": "a prompt fails too often",
     "gvm_prompts_retired": "a prompt is shown to be dead or solved",
+    "gvm_reward_down": "the reward stops working",
     "gvm_reward_part_mean": "the reward has parts",
     "gvm_rollouts_duplicate": "a producer says something twice",
     "gvm_spool_waiting": "the disk is slow",

@@ -19,6 +19,7 @@ from gvm_stream.errors import ModelError
 from gvm_stream.producers import engine_thread
 from gvm_stream.producers.engines.base import EngineLoad
 from gvm_stream.producers.weight_updates import LOAD_ATTEMPTS, TOLERANCE
+from gvm_stream.verify.outages import watch
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.payload import unpack
 from tests.support.doubles import (
@@ -27,6 +28,7 @@ from tests.support.doubles import (
     text_tokens,
 )
 from tests.support.sessions import FOR_EVER, MAX_TOKENS, order, staged
+from tests.support.verifier_pool import FAULTS
 
 
 async def test_every_order_ends_as_exactly_one_rollout(tmp_path: Path) -> None:
@@ -418,3 +420,43 @@ async def test_evaluations_have_their_own_sampling(tmp_path: Path) -> None:
         await stage.rollouts(2)
         stage.allocator.say(m.Stop(reason="s", final=True))
     assert asked == {1: (1.0, 1.0, 9, 9), -1: (0.6, 0.9, 20, 20)}
+
+
+async def test_responses_are_held_in_an_outage_and_then_scored_or_returned(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(watch, "NOTICE_S", 0)
+    monkeypatch.setattr(watch, "FIRST_PAUSE_S", 0.01)
+    service = tmp_path / "service"
+    service.write_text("1")
+
+    async def held(*works: int) -> m.Heartbeat:
+        service.unlink()
+        stage.allocator.say(m.Work(orders=tuple(order(work, "needs", str(service)) for work in works)))
+        while True:
+            beat = await stage.allocator.receive_any()
+            assert not isinstance(beat, m.RolloutReport)
+            if isinstance(beat, m.Heartbeat) and beat.outage and {*beat.advancing} == {*works}:
+                return beat
+
+    async def outcome() -> object:
+        while not isinstance(report := await stage.allocator.receive(), m.RolloutReport):
+            pass
+        stage.allocator.say(m.Received(seq=report.seq))
+        (rollout,) = report.rollouts
+        assert rollout.outcome.tokens >= len("needs")
+        return rollout.work, type(rollout.outcome)
+
+    async with staged(tmp_path, verifier=FAULTS, limit_s=60) as stage:
+        await stage.join(stage.weights(0))
+        await stage.asked(0)
+        stage.allocator.say(m.Work(orders=(order(1, "needs", str(service)),)))
+        assert await outcome() == (1, Scored)
+        beat = await held(2, 3)
+        assert "FileNotFoundError" in beat.outage.reason
+        assert (beat.version, beat.slots > 0, beat.verifier.verdicts, stage.health.waiting_for) == (0, True, 1, "")
+        stage.allocator.say(m.Cancel(works=(2,), reason="not needed"))
+        assert await outcome() == (2, Cancelled)
+        service.write_text("1")
+        assert await outcome() == (3, Scored)
+        await held(4)
+        stage.leave.set()
+        assert await outcome() == (4, Failed)

@@ -126,6 +126,7 @@ async def staged(
     heartbeat_s: float = 0.05,
     silence_s: float = 10,
     progress_s: float = 30,
+    limit_s: float = 8,
     max_tokens: int = MAX_TOKENS,
     verifier: VerifierSection = VerifierSection(),  # noqa: B008 (frozen)
     learner: LearnerSection = LearnerSection(),  # noqa: B008 (frozen)
@@ -146,7 +147,7 @@ async def staged(
     async with scripted_allocator(config.stream) as allocator, trio.open_nursery() as nursery:
         stage = Stage(allocator, engine, leave, folder)
         nursery.start_soon(play, config, stage)
-        with trio.fail_after(8):
+        with trio.fail_after(limit_s):
             yield stage
             await stage.ended.wait()
 

@@ -18,6 +18,8 @@ def misbehave(answer: str, response: str) -> float:
                 Path(answer).touch()
                 os.kill(os.getpid(), signal.SIGKILL)
             return 1.0
+        case "needs":
+            return float(Path(answer).read_text())
         case "hang":
             9**9**9
         case "sleep then touch":

@@ -82,6 +82,12 @@ ENGINES = dashboard(
             quantiles("Time of a verdict", "From completion to verdict.", "s", "gvm_verify_seconds"),
             graph("Verifier queue", "Responses that wait.", "none", Curve("gvm_verifier_waiting", "{{instance}}")),
             VERDICTS,
+            graph(
+                "Reward down",
+                "1 while a producer waits for its reward.",
+                "none",
+                Curve("gvm_reward_down", "{{instance}}"),
+            ),
             graph("Unscorable a second", "By cause.", "none", rate_by("cause", "gvm_unscorable_total"), stacked=True),
             graph(
                 "Verifier processes lost a second",
@@ -91,7 +97,7 @@ ENGINES = dashboard(
             ),
             graph(
                 "Calls and tokens of the judge a second",
-                "Failed requests count as calls. Tokens are those that it reads and writes.",
+                "Refused requests are no calls. Tokens are those that it reads and writes.",
                 "none",
                 rate("gvm_judge_calls_total", "calls {{instance}}"),
                 rate("gvm_judge_tokens_total", "tokens {{instance}}"),

@@ -1,0 +1,183 @@
+"""Gets the verdicts on finished responses, and makes rollouts of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import trio
+from msgspec.structs import replace
+
+from gvm_stream.allocator.types import Scored, Unscorable
+from gvm_stream.attempts import report_working
+from gvm_stream.config import Config
+from gvm_stream.metrics import Metrics
+from gvm_stream.producers.delivery import Delivery
+from gvm_stream.producers.engines.base import Completion, Request
+from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
+from gvm_stream.producers.groups import ComparisonWatch, Ended
+from gvm_stream.producers.holds import Holds
+from gvm_stream.sample import is_evaluation
+from gvm_stream.verify.outages.scoring import can_go_down, score
+from gvm_stream.verify.pool import VerifierPool
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
+from gvm_stream.wire import messages as m
+from gvm_stream.wire.payload import pack, sampled_spans
+
+Decode = Callable[[Sequence[int]], str]
+
+
+class Verdicts:
+    def __init__(
+        self,
+        config: Config,
+        pool: VerifierPool,
+        decode: Decode,
+        metrics: Metrics,
+        delivery: Delivery,
+        *,
+        version: Callable[[], int],
+        returned: Callable[[Request, Completion], m.Rollout],
+    ) -> None:
+        """`version` gives the policy version in use, and `returned` the rollout of a response that is released."""
+        self._config, self._pool, self._decode, self._metrics = config, pool, decode, metrics
+        self._delivery, self._version, self._returned = delivery, version, returned
+        self._holds, self._clock, self._closing = Holds(), pool.outages.clock, False
+        self._judge_usage = (0, 0)
+        """Calls and tokens of the judge that rollouts have reported."""
+        self.comparisons = ComparisonWatch(pool)
+        self.pending: dict[tuple[int, int], Ended] = {}
+        """The responses that wait for a verdict, by rollout id and attempt."""
+
+    @property
+    def outage(self) -> m.RewardOutage | None:
+        outages = self._pool.outages
+        return m.RewardOutage(reason=outages.reason, fatal=bool(outages.fatal)) if outages.reason else None
+
+    def time(self) -> m.VerifierTime:
+        if not (self._holds.ids or self._pool.outages.held):
+            self._clock.read_pool(counts=True)
+        workers = self._config.verifier.workers
+        return m.VerifierTime(seconds=self._clock.seconds, verdicts=self._clock.verdicts, workers=workers)
+
+    async def each(self, finished: Sequence[Ended]) -> None:
+        """Judge responses that ended together, and report each as soon as its verdict is known."""
+        started, items = self._begin(finished)
+        plain: list[int] = []
+        async with trio.open_nursery() as nursery:
+            for index, item in enumerate(items):
+                if can_go_down(self._pool.settings, item.kind):
+                    nursery.start_soon(self._score, [finished[index]], [item], (), started)
+                else:
+                    plain.append(index)
+            await self._pool.verify(
+                [items[index] for index in plain],
+                lambda at, verdict: self._end([finished[plain[at]]], [verdict], started),
+            )
+        if self._config.verifier.group == "auto" and not self.outage:
+            await self.comparisons.see(items)
+
+    async def together(self, group: Sequence[Ended], comparing: Sequence[str]) -> None:
+        started, items = self._begin(group)
+        await self._score(group, items, comparing, started)
+
+    def report(self, finished: Sequence[Ended], verdicts: Sequence[Verdict]) -> None:
+        self._delivery.put(*[self._judged(*pair, verdict) for pair, verdict in zip(finished, verdicts, strict=True)])
+
+    def release(self, ids: Iterable[int]) -> None:
+        """Return these responses without a verdict: at once in an outage, and otherwise unless it comes soon."""
+        self._holds.release(ids, 0.0 if self.outage else self._config.stream.silence_s / 2)
+
+    def close(self) -> None:
+        """Release all responses, later ones included."""
+        self._closing = True
+        self.release(self._holds.ids)
+
+    def _begin(self, finished: Sequence[Ended]) -> tuple[float, list[VerifyItem]]:
+        self.pending.update(((pair[0].id, pair[0].attempt), pair) for pair in finished)
+        return trio.current_time(), [self._item(*pair) for pair in finished]
+
+    async def _score(
+        self, finished: Sequence[Ended], items: Sequence[VerifyItem], comparing: Sequence[str], started: float
+    ) -> None:
+        verdicts, ids = None, [request.id for request, _ in finished]
+        with self._holds.hold(ids):
+            if self._closing:
+                self.release(ids)
+            verdicts = await score(self._pool, items, comparing, evaluation=is_evaluation(ids[0]))
+        self._end(finished, verdicts, started)
+
+    def _end(self, finished: Sequence[Ended], verdicts: Sequence[Verdict] | None, started: float) -> None:
+        for request, _ in finished:
+            self.pending.pop((request.id, request.attempt), None)
+            if verdicts:
+                self._metrics.observe("gvm_verify_seconds", self._clock.since(started))
+        if verdicts:
+            self.report(finished, verdicts)
+        else:
+            self._delivery.put(*[self._returned(*pair) for pair in finished])
+
+    def _item(self, request: Request, completion: Completion) -> VerifyItem:
+        return replace(
+            request.judged,
+            response=self._decode(completion.last_turn.tolist()),
+            messages=completion.messages,
+            truncated=completion.finish == "length",
+            tokens=len(completion.tokens),
+            token_ids=completion.tokens.tolist() if request.judged.columns else (),
+        )
+
+    def _judged(self, request: Request, completion: Completion, verdict: Verdict) -> m.Rollout:
+        report_working()
+        seconds = self._clock.since(request.submitted_at)
+        self._metrics.observe("gvm_rollout_seconds", seconds)
+        tokens, truncated = completion.sampled.size, completion.finish == "length"
+        payload = pack(
+            completion.tokens.astype("<i4").tobytes(),
+            completion.logprobs.astype("<f4").tobytes(),
+            completion.spans,
+            truncated=truncated,
+            answers=completion.answers,
+        )
+        extra, (calls, read) = completion.extra_tokens, self._judge_usage
+        self._judge_usage = self._pool.stats.judge_calls, self._pool.stats.judge_tokens
+        usage = self._judge_usage[0] - calls, self._judge_usage[1] - read
+        if not isinstance(verdict, VerdictScored):
+            self._metrics.count("gvm_verdicts", label="unscorable")
+            self._metrics.count("gvm_unscorable", label=verdict.cause)
+            outcome = Unscorable(reason=verdict.reason, tokens=tokens, seconds=seconds)
+            return m.Rollout(
+                work=request.id,
+                attempt=request.attempt,
+                outcome=outcome,
+                payload=payload,
+                extra_tokens=extra,
+                judge_usage=usage,
+            )
+        versions = [version for version, _, _ in sampled_spans(completion.spans)] or [self._version()]
+        self._metrics.observe("gvm_response_tokens", tokens)
+        self._metrics.count("gvm_rollouts_truncated", truncated)
+        self._metrics.count("gvm_verdicts", label="right" if verdict.accepted else "wrong")
+        return m.Rollout(
+            work=request.id,
+            attempt=request.attempt,
+            outcome=Scored(
+                reward=verdict.reward,
+                success=verdict.accepted,
+                tokens=tokens,
+                seconds=seconds,
+                oldest_version=min(versions),
+                newest_version=max(versions),
+                truncated=truncated,
+                grad_sq_norm=grad_sq_norm_proxy(completion.sampled),
+                extra_cost=completion.extra_cost
+                + extra
+                + self._config.verifier.judge.token_cost * verdict.judge_tokens,
+            ),
+            payload=payload,
+            extra_tokens=extra,
+            parts=verdict.parts,
+            guessed=verdict.guessed,
+            explanation=verdict.explanation,
+            judge_usage=usage,
+            rejected="" if verdict.accepted else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],
+        )
