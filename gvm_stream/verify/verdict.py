@@ -71,6 +71,8 @@ class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):
     """The reason that a judge, a function or a service has given."""
     judge_tokens: float = 0.0
     """The response's share of the tokens that a judge has read and written."""
+    skipped: tuple[str, ...] = ()
+    """The functions of a sum that have returned None."""
 
     @property
     def accepted(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
@@ -60,8 +59,7 @@ def failure_in(verdicts: Sequence[Verdict]) -> VerdictUnscorable | None:
 
 
 def _silent_parts(verdicts: Sequence[Verdict]) -> frozenset[str]:
-    parts = (part for one in verdicts if isinstance(one, VerdictScored) for part in one.parts.items())
-    return frozenset(name for name, value in parts if math.isnan(value))
+    return frozenset(name for one in verdicts if isinstance(one, VerdictScored) for name in one.skipped)
 
 
 def _silence(parts: frozenset[str]) -> VerdictUnscorable | None:

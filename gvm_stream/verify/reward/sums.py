@@ -32,5 +32,6 @@ def weighted_sum(summands: Iterable[tuple[str, float, Verdict | None]]) -> Verdi
         next((part.expected for _, _, part in scored if part.expected), ""),
         "; ".join(f"{name} {weight:g} x {part.reward:g} ({part.rule})" for name, weight, part in scored),
         parts=parts | details,
+        skipped=tuple(name for name, value in parts.items() if math.isnan(value)),
         explanation=shortened("; ".join(f"{name}: {one.explanation}" for name, _, one in scored if one.explanation)),
     )

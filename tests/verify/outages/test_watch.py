@@ -5,11 +5,15 @@ import math
 import pytest
 import trio
 
+from gvm_stream.config import VerifierSection
 from gvm_stream.verify.outages.watch import OutageWatch
+from gvm_stream.verify.reward.success import with_success
+from gvm_stream.verify.reward.sums import weighted_sum
 from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import TIMEOUT, VerdictScored, VerdictUnscorable
 
 RIGHT, WRONG, BUG = VerdictScored(1.0), VerdictScored(0.0), VerdictUnscorable("KeyError")
+ONE_IS_NONE = with_success(VerifierSection(), weighted_sum([("format", 0.2, RIGHT), ("graded", 1, None)]))
 
 
 def of_server(fault):
@@ -55,7 +59,7 @@ def reward():
     return Reward()
 
 
-@pytest.mark.parametrize("failure", [BUG, TIMEOUT, of_server("overloaded"), VerdictScored(0.2, parts={"f": math.nan})])
+@pytest.mark.parametrize("failure", [BUG, TIMEOUT, of_server("overloaded"), ONE_IS_NONE])
 async def test_an_outage_loses_nothing_and_is_no_working_time(autojump_clock, reward, failure):
     await reward.score()
     await reward.score(always=WRONG)  # as a malformed response, for which no service is asked
@@ -73,9 +77,7 @@ async def test_a_reward_that_never_worked_fails_at_once(autojump_clock, reward):
     assert (await reward.score(always=BUG), trio.current_time()) == (BUG, 0.1)
 
 
-@pytest.mark.parametrize(
-    "own", [BUG, of_server("overloaded"), of_server("account"), VerdictScored(0.2, parts={"f": math.nan})]
-)
+@pytest.mark.parametrize("own", [BUG, of_server("overloaded"), of_server("account"), ONE_IS_NONE])
 async def test_what_belongs_to_one_response_pauses_nothing(autojump_clock, reward, own):
     await reward.score()
     assert await reward.score(always=own) is own
