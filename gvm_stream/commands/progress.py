@@ -23,7 +23,7 @@ from gvm_stream.commands.watch.prints import RewardPrints
 from gvm_stream.commands.watch.recent import RecentCompletions, completions_table, spread
 from gvm_stream.commands.watch.top_view import TopView, figures, title
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config
-from gvm_stream.errors import ConfigError, GvmStreamError
+from gvm_stream.errors import ConfigError, GvmStreamError, plain
 from gvm_stream.wire.measure import Measure, estimate, measure_of
 from gvm_stream.wire.messages import Status
 from gvm_stream.wire.report import BatchReport, CostsReport, EvaluationReport, RunReport
@@ -137,7 +137,7 @@ class Progress:
         wait = next((one.what for one in status.waits if one.who == "run" and one.what.startswith("the reward")), "")
         if wait and not self._paused:
             limit = f"verifier.outage_s = {self._config.verifier.outage_s:g} s"
-            self.note(f"paused: the run waits up to {limit} for {terminal.plain(wait)}")
+            self.note(f"paused: the run waits up to {limit} for {plain(wait)}")
         elif self._paused and not wait and status.phase != "stopping":
             self.note("the reward works again")
         self._paused = bool(wait)
