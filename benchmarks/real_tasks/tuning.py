@@ -56,6 +56,7 @@ class Sampler(TransformersEngine):
         self._runner.update(recompute=True)
 
     def note_top_tokens(self) -> None:
+        self._budget = 1 << 62  # whole prefills, so that all rows have logits in every step
         logits = self._runner.logits
 
         def noting(count: int) -> torch.Tensor:

@@ -427,7 +427,7 @@ class Broker:
             return
         self._cancel_what_is_over()
         dispatcher.estimate_length(self.seconds(now))
-        for peer, order in dispatcher.dispatch(self.peers.of("producer"), now):
+        for peer, order in dispatcher.dispatch(self._ready_producers(), now):
             self._send(peer.identity, order)
             self.progress_at = now
         if dispatcher.state.evaluation.current:  # newer weights would reach the engines while it runs
@@ -443,6 +443,14 @@ class Broker:
         elif batch is not None:
             self.wanted = None
             self._send(learners[0].identity, dispatcher.hand_out(batch, self.seconds(now)))
+
+    def _ready_producers(self) -> list[Peer]:
+        """Return the producers that may get work. Those of vLLM servers may share one, so an evaluation waits until
+        none of them can still load older weights into it."""
+        producers, evaluation = self.peers.of("producer"), self.dispatcher.state.evaluation.current
+        if evaluation and self.config.producer.engine == "vllm-server":
+            return [] if any(0 <= peer.version < evaluation.version for peer in producers) else producers
+        return producers
 
     def _cancel_abandoned(self) -> None:
         """Take back the rollouts of an evaluation that begins again."""

@@ -24,7 +24,7 @@ from gvm_stream.commands.watch.recent import RecentCompletions, completions_tabl
 from gvm_stream.commands.watch.top_view import TopView, figures, title
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
-from gvm_stream.wire.measure import Measure, estimate, measure_of
+from gvm_stream.wire.measure import Measure, estimate, measure_of, valid_evaluations
 from gvm_stream.wire.messages import Status
 from gvm_stream.wire.report import BatchReport, CostsReport, EvaluationReport, RunReport
 
@@ -185,10 +185,18 @@ def _heldout(report: RunReport) -> Iterator[tuple[str, str]]:
         yield _pass_at_k(report["heldout_pass_at_k"])
     elif errors := report.get("heldout_reward_standard_error"):
         yield "standard error", "{} before, {} after".format(*map(terminal.share, errors))
-    for name, text in _by_set(report["history"]["evaluations"], measure):
+    for name, text in _by_set(valid := valid_evaluations(report), measure):
         yield f"  {name}", text
+    if void := [row for row in report["history"]["evaluations"] if row not in valid]:
+        yield "not counted", "; ".join(map(_why_not_counted, void[:1] + void[1:][-1:])) + f" ({len(void)} in all)"
     if rewards and rewards != values:
         yield "mean reward", "{} before, {} after".format(*map(terminal.share, rewards))
+
+
+def _why_not_counted(row: EvaluationReport) -> str:
+    scored = f"{row['samples']} of {row.get('planned', 0)} samples scored"
+    why = "by an earlier reward or other settings" if row.get("superseded") else scored
+    return f"the evaluation after {row['step']} batches, {why}"
 
 
 def _costs(costs: CostsReport) -> str:
@@ -209,6 +217,7 @@ def _by_set(evaluations: list[EvaluationReport], measure: Measure) -> Iterator[t
     """Yield the name of each held-out set and its result at the first and the last evaluation."""
     for name in evaluations[-1].get("sets", {}) if evaluations else ():
         first, last = (estimate(row["sets"].get(name), measure)[0] for row in (evaluations[0], evaluations[-1]))
+        first = None if evaluations[0]["step"] else first
         yield name, f"{terminal.share(first)} before, {terminal.share(last)} after"
 
 

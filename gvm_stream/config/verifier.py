@@ -158,7 +158,7 @@ class VerifierSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         float,
         Meta(gt=0, le=1, description="Share of unscorable rollouts from which on a prompt is reported as flaky."),
     ] = 0.5
-    quarantine_flaky: Annotated[bool, Meta(description="Do not sample flaky prompts again.")] = False
+    quarantine_flaky: Annotated[bool, Meta(description="Quarantine flaky prompts for 50 batches or more.")] = False
     workers: Annotated[int, Meta(ge=1, description="Number of verifier processes per producer.")] = 1
     timeout_s: Annotated[
         float,

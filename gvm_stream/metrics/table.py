@@ -325,7 +325,7 @@ TABLE: tuple[Spec, ...] = (
         "What `elimination` has planned `gvm_gradient_variance_predicted` to be.",
         start=UNKNOWN,
     ),
-    Spec("allocator", "gauge", "gvm_prompts_quarantined", "Prompts that failed too often and are not sampled again."),
+    Spec("allocator", "gauge", "gvm_prompts_quarantined", "Prompts that failed too often and wait for another try."),
     Spec(
         "allocator",
         "counter",

@@ -128,6 +128,9 @@ class WithExtraRequests(Relay):
         self._shared.clear()  # the engine makes later requests with the new weights
         super().load_weights(path, version, canary)
 
+    def _request_ids(self, rollout_id: int) -> list[int]:
+        return [rollout_id, *(id for answers in self._rollouts[rollout_id].answers for id in answers.ids)]
+
     async def _run(self, rollout: RolloutInFlight, end: trio.MemoryReceiveChannel[Completion]) -> None:
         """Report a rollout once all its extra responses have ended, so that their tokens are reported, too. An aborted
         one waits for a shared response that other rollouts still need."""

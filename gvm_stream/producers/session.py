@@ -341,8 +341,8 @@ class Session:
         return False
 
     def _heartbeat(self) -> m.Heartbeat:
-        generated = self._engine.generated_tokens
-        if generated > self._shown_tokens:
+        generated, advancing = self._engine.generated_tokens, self._engine.advancing()
+        if generated > self._shown_tokens or advancing:
             self._metrics.progress()
         self._metrics.total("gvm_engine_tokens", generated)
         self._shown_tokens = generated
@@ -372,14 +372,15 @@ class Session:
         if waiting:
             self._metrics.count("gvm_producer_wait_seconds", self._config.stream.heartbeat_s, label=reason)
         tokens = self._engine.progress
+        loading_since = self._began_at if waiting == "weights" else self._updates.loading_since
         return m.Heartbeat(
             waiting_for=waiting,
-            busy=waiting == "weights" and trio.current_time() - self._began_at < PATIENCE_S,
+            busy=trio.current_time() - loading_since < PATIENCE_S,
             running={rollout_id: tokens.get(rollout_id, 0) for rollout_id in self._delivery.in_flight},
             engine=self._engine.time,
             comparing=self._verdicts.comparisons.found,
             verifier=self._verdicts.time(),
-            advancing=tuple(self._awaiting_verdicts()),
+            advancing=tuple(advancing | self._awaiting_verdicts()),
             outage=outage,
             version=self._told_version,
             slots=self._told_slots,
@@ -387,7 +388,7 @@ class Session:
 
     def _awaiting_verdicts(self) -> set[int]:
         relayed = self._engine.awaiting_verdicts if isinstance(self._engine, Episodes | WithExtraRequests) else set()
-        return relayed | {rollout_id for rollout_id, _ in (*self._verdicts.pending, *self._groups.held)}
+        return relayed | {rollout_id for rollout_id, _ in self._verdicts.pending}
 
     def _tokens_of(self, rollout_id: int) -> int:
         return min(self._engine.progress.get(rollout_id, 0), self._requests[rollout_id].max_tokens)

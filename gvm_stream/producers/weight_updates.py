@@ -66,6 +66,8 @@ class WeightUpdates:
         self.wanted: m.WeightsInfo | None = None
         self.version = -1
         """Policy version that the engine has loaded and whose canary was right; -1 if there is none."""
+        self.loading_since = -math.inf
+        """When the running update began; -inf if there is none."""
         self._taking_work = self._again = False
 
     def want(self, weights: m.WeightsInfo | None) -> None:
@@ -88,8 +90,9 @@ class WeightUpdates:
             if wanted is None or (wanted.version == self.version and not self._again):
                 await self._wait_for_news()
                 continue
-            self._again = False
+            self._again, self.loading_since = False, trio.current_time()
             problem = await self._load(wanted)
+            self.loading_since = -math.inf
             if not problem:
                 failures = 0
                 await self._take_up(wanted.version)

@@ -71,6 +71,19 @@ def test_a_learner_that_repeats_itself_is_no_progress():
     assert "a producer to join" in stage.broker.failure
 
 
+def test_an_evaluation_on_vllm_servers_waits_until_every_producer_has_its_weights():
+    settings = config(steps=1)
+    servers = replace(settings.producer, engine="vllm-server", servers=("http://127.0.0.1:1",))
+    stage, _, (quick, slow) = ready(replace(settings, producer=servers), quick=8, slow=0)
+    stage.deliver()
+    slow.silent = True
+    stage.play()
+    assert (quick.version, slow.version, stage.broker.dispatcher.state.evaluation.current.left) == (1, 0, 4)
+    slow.silent = False
+    stage.play()
+    assert stage.report()["outcome"] == "finished"
+
+
 def test_expiry_is_logged_with_its_cause(caplog):
     stage, _, _ = after(1, config(progress_s=30))
     stage.wait(32)
