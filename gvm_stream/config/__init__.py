@@ -114,7 +114,7 @@ class RunSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True)
         Meta(description="Methods of your own, as module:Class. Every process imports them (docs/extending.md)."),
     ] = ()
     max_judge_calls: Annotated[
-        float, Meta(ge=0, description="Budget of requests to `verifier.judge`, failed ones included. 0 means none.")
+        float, Meta(ge=0, description="Budget of requests to `verifier.judge`, but for refused ones. 0 means none.")
     ] = 0.0
     max_judge_tokens: Annotated[
         float, Meta(ge=0, description="Budget of the tokens that `verifier.judge` reads and writes. 0 means none.")

@@ -263,15 +263,10 @@ def named_kinds(config: Config) -> set[str]:
 
 
 def _check_judge(config: Config) -> None:
-    judge, patience = config.verifier.judge, config.stream.progress_s
+    judge = config.verifier.judge
     used = "judge" in named_kinds(config) or (config.data.verifier_column and judge.url)
     for key in ("max_judge_calls", "max_judge_tokens"):
         if (limit := getattr(config.run, key)) and not used:
             raise ConfigError(
                 f'run.{key} = {limit:.12g} would never end the run; expected the verifier "judge" with it'
             )
-    if used and judge.total_s >= patience:
-        raise ConfigError(
-            f"verifier.judge.timeout_s = {judge.timeout_s:g} and verifier.judge.retries = {judge.retries} allow "
-            f"{judge.total_s:g} s; expected less than stream.progress_s = {patience:g}, after which its rollout is lost"
-        )

@@ -43,10 +43,16 @@ def live(row: Row, folder: Path) -> None:
         stack.enter_context(Fork(folder / "doctor.log", "doctor", "--config", file)).output()
         with processes(row, file, "first") as forks:
             wait_until((run / "checkpoints" / "step-000003").exists, forks)
+            if row.reward == "outage":
+                (folder / "down").touch()
+                wait_for_pause(forks)
         steps = max(3, batches_in(run / SPOOL)[0]) + 2
         epochs = 4 * steps / len(load_prompt_set(run / "prompts.msgpack").train)
         end = f"--run.epochs={epochs}" if row.extra == "budget" else f"--run.steps={steps}"
         with processes(row, file, "resumed", end) as forks:
+            if row.reward == "outage":
+                wait_for_pause(forks)
+                (folder / "down").unlink()
             wait_until(lambda: all(fork.poll() == 0 for fork in forks), forks)
         logs = "".join(log.read_text() for log in folder.glob("*-*.log"))
         assert not [sign for sign in ("quarantined", " in force: ", "message refused", "are fetched") if sign in logs]
@@ -54,6 +60,7 @@ def live(row: Row, folder: Path) -> None:
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)
         assert content["rollouts_by_fate"]["trained"]
+        assert not (row.reward == "outage" and content["without_verdict"])
         if row.extra == "memory":
             assert (logs.count("the step was repeated"), logs.count("training waits while")) == (1, 2)
             assert content["history"]["steps"][-1]["stats"]["lowered_tokens"]
@@ -148,6 +155,11 @@ def unseen(file: Path) -> list[Path]:
     return (
         [Path(config.run.dir) / "weights", Path(config.producer.weights_cache)] if config.stream.weights_address else []
     )
+
+
+def wait_for_pause(forks: list[Fork]) -> None:
+    log = forks[0].log
+    wait_until(lambda: log.exists() and "waits for its reward" in log.read_text(), forks)
 
 
 def wait_until(condition: Callable[[], bool], forks: list[Fork]) -> None:

@@ -82,6 +82,9 @@ SHAPED = [
     Row("Mistral", ranks=2, policy="dapo", reward="ranks"),
     Row("Gemma-2", "bfloat16", "vllm-server", policy="elimination", reward="model"),
     Row("Qwen2", weights="lora", reward="model"),
+    Row("Gemma-3", "bfloat16", ranks=2, reward="outage"),
+    Row("Qwen3", "bfloat16", "vllm", "lora", policy="seconds", reward="outage"),
+    Row("Mistral", engine="vllm-server", reward="outage"),
 ]
 EXTRA = [
     Row("Gemma-3", "bfloat16", "vllm", "lora", ranks=2, extra="budget"),
@@ -138,6 +141,13 @@ def table() -> tuple[list[Row], list[Row]]:
 
 def parity(response: str) -> float:
     """A reward that random weights earn, too."""
+    return sum(response.encode()) % 2
+
+
+def fickle(response: str) -> float:
+    """`parity`, but down while a file says so."""
+    if Path(__file__).with_name("down").exists():
+        raise RuntimeError("the grader is down")
     return sum(response.encode()) % 2
 
 
@@ -228,6 +238,9 @@ def write_config(row: Row, folder: Path) -> Path:
             (folder / "brevity.py").write_text(inspect.getsource(brevity))
             functions = {f"{folder}/{name}.py:{name}": 1.0 for name in ("parity", "brevity")}
             config["verifier"] = {"functions": functions, "success": "parity"}
+        if row.reward == "outage":
+            (folder / "fickle.py").write_text(f"from pathlib import Path\n{inspect.getsource(fickle)}")
+            config["verifier"]["function"] = f"{folder}/fickle.py:fickle"
         if row.reward == "ranks":
             (folder / "places.py").write_text(inspect.getsource(places))
             config["verifier"]["function"] = f"{folder}/places.py:places"
