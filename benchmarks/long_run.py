@@ -90,6 +90,7 @@ def train(options: argparse.Namespace, address: str, reward_port: int) -> None:
             "producer.engine": "transformers",
             "learner.checkpoint_every": options.eval_every,
             "eval.every_steps": options.eval_every,
+            "eval.prompts": options.eval_prompts,
             "eval.temperature": 0,
             "verifier.http.url": f"http://127.0.0.1:{reward_port}/",
             "stream.address": address,
@@ -105,7 +106,7 @@ class Run:
         self._options, self._reward_port, self._address = options, reward_port, free_address()
         self.step = self.expired = 0
         self.memory: dict[str, dict[int, int]] = defaultdict(dict)
-        """Resident megabytes by kind of process and by the number of committed batches."""
+        """Megabytes of anonymous memory by kind of process and by the number of committed batches."""
         self.cpu_seconds: dict[int, int] = {}
         """CPU time of all processes so far, by the number of committed batches."""
         self._cpu_by_pid: dict[int, float] = {}
@@ -146,7 +147,8 @@ class Run:
         for process in self._processes():
             with suppress(psutil.Error):
                 role = next((word for word in process.cmdline() if word in ROLES), "helpers")
-                resident["train" if process.pid == self._process.pid else role] += process.memory_info().rss
+                memory = process.memory_info()  # the kernel drops the pages of files when it likes
+                resident["train" if process.pid == self._process.pid else role] += memory.rss - memory.shared
                 self._cpu_by_pid[process.pid] = sum(process.cpu_times()[:2])
         self.cpu_seconds[self.step] = round(sum(self._cpu_by_pid.values()))
         for name, size in resident.items():
@@ -259,7 +261,7 @@ def main() -> int:
     arguments.add_argument("--recipe", default="recommended")
     arguments.add_argument("--batches", type=int, default=200)
     arguments.add_argument("--seed", type=int, default=0)
-    arguments.add_argument("--prompts-per-step", type=int, default=4)
+    arguments.add_argument("--prompts-per-step", type=int, default=8)
     arguments.add_argument("--eval-every", type=int, default=40, help="batches between evaluations and checkpoints")
     arguments.add_argument("--eval-prompts", type=int, default=128)
     arguments.add_argument("--outage-s", type=float, default=120.0)
