@@ -20,6 +20,7 @@ from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.joining import check_hello, first_batch
 from gvm_stream.broker.peers import Peer, PeerTable, absent_producer
+from gvm_stream.broker.record import SUPERSEDED
 from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.spool import Saved
 from gvm_stream.broker.status import WaitClock
@@ -68,6 +69,8 @@ class Broker:
         if saved is not None:
             self.dispatcher.restore(saved, prompts, before or config)
         self.dispatcher.read_reward_code(reward_code)
+        if (step := self.dispatcher.state.record.superseded) >= 0:
+            log.warning(SUPERSEDED.format(step))
         if problem := self.dispatcher.judge_groups(prompts.comparing):
             raise ConfigError(problem)
         self.left_out, self.sampled = left_out(prompts, config.eval.prompts), prompts.sampled

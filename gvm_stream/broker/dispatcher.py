@@ -271,9 +271,12 @@ class Dispatcher:
         effects = self.state.apply_lost(entry)
         self._note(entry)
         self._take_effect(effects)
-        level, unstarted = logging.INFO if interrupted else logging.WARNING, sum(not one.tokens for one in leases)
         log.log(
-            level, "%d attempts of %s expired, %d before their first token: %s", len(leases), peer.label, unstarted, why
+            logging.INFO if interrupted else logging.WARNING,
+            "%d attempts of %s expired: %s",
+            len(leases),
+            peer.label,
+            why,
         )
         for lease in leases:
             peer.lose(lease)

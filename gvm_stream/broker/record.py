@@ -41,6 +41,10 @@ MIN_JUDGED = 64
 """Number of responses after which a verifier that has scored hardly any of them is taken for broken."""
 HOPELESS_SHARE = 0.9
 MIN_TIMEOUTS = 8
+SUPERSEDED = (
+    "the evaluations up to batch {} do not compete with later ones, because the reward's code, the settings of "
+    "evaluations or the release has changed since; their best model will be kept as checkpoints/best-N"
+)
 DIAGNOSED = 200
 """Number of first batches, and of last ones, that a diagnosis looks at."""
 
@@ -150,6 +154,8 @@ class Record(msgspec.Struct):
     judge_tokens: int = 0
     groups: int = 0
     """Number of groups in all committed batches."""
+    best_after: int = 0
+    """Only weights that were trained on more batches than this can be the best."""
 
     def __post_init__(self) -> None:
         self.groups = sum(row.stats.groups for row in self.steps)
@@ -161,6 +167,19 @@ class Record(msgspec.Struct):
     def supersede(self) -> None:
         """Note that the evaluations so far cannot be compared with later ones."""
         self.evaluations = [msgspec.structs.replace(row, superseded=True) for row in self.evaluations]
+
+    def doubt_best(self) -> None:
+        """Choose the best weights anew if the learner has trained on during their evaluation, as it did in journals of
+        revision 0. Their score may then be that of later weights."""
+        found = self.best()
+        best = self.accuracy_at(found.best) if found and found.best else None
+        if best and any(row.seconds < best.seconds for row in self.steps[best.step :]):
+            self.best_after = max(row.step for row in self.evaluations if row.step < len(self.steps))
+
+    @property
+    def superseded(self) -> int:
+        """Number of batches of the last evaluation that does not compete with later ones; -1 if there is none."""
+        return max([self.best_after or -1, *(row.step for row in self.evaluations if row.superseded)])
 
     def restarted(self) -> None:
         """Count a restart of the allocator. The verifier may have been repaired meanwhile."""
@@ -286,12 +305,12 @@ class Record(msgspec.Struct):
         def rank(row: EvalRow) -> tuple[float, float, int]:
             return row.mean_reward if by_reward else row.accuracy, row.mean_reward, row.step
 
-        best = max((row for row in reversed(self.valid) if row.step), key=rank, default=None)
+        best = max((row for row in reversed(self.valid) if row.step > self.best_after), key=rank, default=None)
         return Evaluated(
             newest=newest.step,
             best=best.step if best else 0,
             best_version=best.version if best else None,
-            superseded=max((row.step for row in self.evaluations if row.superseded), default=0),
+            superseded=max(self.superseded, 0),
         )
 
     def accuracy_at(self, step: int) -> EvalRow | None:

@@ -189,6 +189,7 @@ class RunState:
                 self._set_trends(True)
             case Upgraded():
                 self._set_revision(entry.revision)
+                self.record.doubt_best()
                 self.allocator.prompts.readmission.left = dict.fromkeys(sorted(self.allocator.prompts.quarantined), 1)
             case GroupsBegan():
                 self.comparing = entry.comparing

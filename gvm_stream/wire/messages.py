@@ -612,6 +612,8 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """Working time of `generation`, `verification` and `training` for a batch."""
     reward: tuple[tuple[int, float], ...] = ()
     """(step, held-out reward) of every evaluation; empty if progress is measured by accuracy."""
+    superseded: str = ""
+    """A sentence about the evaluations that do not compete with later ones; empty if all do."""
 
 
 ToAllocator = (

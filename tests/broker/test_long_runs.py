@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.broker.budgets import Spent
+from gvm_stream.broker.journal import Upgraded
 from gvm_stream.wire import messages as m
 from tests.support.scripted_peers import Learner, Stage, config, ready, rollout_of
 
@@ -49,6 +50,18 @@ def test_scores_from_before_a_change_of_the_reward_are_not_reported_beside_later
     report = stage.report()
     assert [row["superseded"] for row in report["history"]["evaluations"]] == [True, True, False, False]
     assert (report["heldout_before"], report["heldout_after"]) == (None, 0.5)
+    assert "up to batch 2" in stage.broker.status(stage.now).superseded
+
+
+@pytest.mark.parametrize(("late_s", "best"), [(0, 2), (100, 6)])
+def test_the_best_score_of_an_earlier_release_stands_only_if_no_batch_overlapped_with_it(late_s, best):
+    stage, learner, _ = after(3, config(steps=6, every=2))
+    state = stage.broker.dispatcher.state
+    row = state.record.evaluations.pop()
+    state.record.evaluations.append(replace(row, accuracy=1.0, reward=1.0, seconds=row.seconds + late_s))
+    state.apply(Upgraded(1))
+    stage.play()
+    assert learner.last(m.Stop).evaluated.best == best
 
 
 @pytest.mark.parametrize("version", [0, 99])

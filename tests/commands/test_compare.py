@@ -228,6 +228,14 @@ def test_runs_without_a_curve_are_left_out_with_a_sentence(tmp_path: Path, print
     assert "there is no run to compare: running is left out" in printed(*runs, status=2)
 
 
+def test_a_run_whose_measure_has_changed_is_left_out(tmp_path: Path, printed: Compare) -> None:
+    file = run_in(tmp_path / "changed", accuracies=(0.9, 0.3, 0.4)) / "report.json"
+    report = json.loads(file.read_text())
+    report["history"]["evaluations"][0]["superseded"] = True
+    file.write_text(json.dumps(report))
+    assert "changed is left out: its first evaluation" in printed(file.parent, run_in(tmp_path / "good"))
+
+
 def test_what_cannot_be_used_is_one_sentence(tmp_path: Path, printed: Compare) -> None:
     run = run_in(tmp_path / "a")
     (tmp_path / "bad.json").write_text((run / "report.json").read_text().replace('"accuracy": 0.4', '"accuracy": "x"'))

@@ -38,6 +38,7 @@ class CurvePoint(msgspec.Struct, frozen=True):
     reward: Score | None = None
     """Mean reward; None in reports of versions whose accuracy is the mean reward."""
     reward_standard_error: Amount | None = None
+    step: Amount = 0
     planned: Amount = 0
     superseded: bool = False
 
@@ -97,7 +98,9 @@ def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
                 raise
             left_out.append(f"{name} is left out: it has not ended, or was killed, and has no {REPORT} yet.")
             continue
-        if len(run.evaluations) > 1:
+        if run.evaluations[1:] and run.evaluations[0].step:
+            left_out.append(f"{name} is left out: its first evaluation is of another measure, or lacks verdicts.")
+        elif len(run.evaluations) > 1:
             runs.append(run)
         else:
             left_out.append(f"{name} is left out: it has fewer than two evaluations ({run.outcome}).")

@@ -86,13 +86,14 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
 def _tiles(report: RunReport) -> list[tuple[str, str, str]]:
     """Return (label, value, remark) for each of the figures at the top of the page."""
     measure, judge = measure_of(report), report.get("judge", {})
-    values = [value for _, value in heldout_curve(report, measure)]
+    curve = heldout_curve(report, measure)
+    values, since = [value for _, value in curve], f" at batch {curve[0][0]}" if curve and curve[0][0] else ""
     per_second = report["tokens_per_second"]
     return [
         (
             f"held-out {measure}",
             share(values[-1]) if values else "-",
-            f"from {share(values[0])}" if len(values) > 1 else "",
+            f"from {share(values[0])}{since}" if len(values) > 1 else "",
         ),
         (
             "batches",
