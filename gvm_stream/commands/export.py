@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from gvm_stream.commands.arguments import require_access
 from gvm_stream.errors import ConfigError, ModelError, plain
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.learner.best import best_state
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -43,6 +42,8 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 def checkpoint_of(run: Path, *, best: bool = False, averaged: bool = False) -> Path:
     """Return the newest checkpoint of a run, or its best model: as a checkpoint if one with the evaluated
     weights is kept. `averaged` says that checkpoints have an average of the weights."""
+    from gvm_stream.learner.best import best_state  # imports numpy
+
     folder = run / "checkpoints"
     require_access(folder)
     kept = dict(checkpoint_folders(folder))

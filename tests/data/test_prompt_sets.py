@@ -221,7 +221,7 @@ def test_each_heldout_set_has_its_accuracy_and_pass_at_k_with_errors() -> None:
     assert row.accuracy == 0.5
     a, b = row.sets["a"], row.sets["b"]
     assert (a.accuracy, a.samples, a.pass_at_k) == (0.75, 4, {"1": 0.75, "2": 1.0})
-    assert a.standard_error == pytest.approx(math.sqrt(0.75 * 0.25 / 4))
+    assert a.standard_error == pytest.approx(0.25 / math.sqrt(2))  # two prompts, at 1 and 0.5
     assert a.pass_at_k_errors == pytest.approx({"1": 0.25 / math.sqrt(2), "2": 0})
     assert (b.accuracy, b.pass_at_k) == (0.0, {"1": 0.0, "2": 0.0})
     assert evaluated({"heldout-1": [1.0]}).sets == {}
