@@ -28,7 +28,7 @@ def main() -> int:
     parser.add_argument("--faults", nargs="*", choices=FAULTS, help="in place of those that the seed chooses")
     options = parser.parse_args()
     logging.disable()
-    kept = []
+    kept, state = [], []
     for seed in range(options.first, options.first + options.seeds):
         scenario = Scenario.of(seed, options.batches)
         if options.faults is not None:
@@ -39,16 +39,19 @@ def main() -> int:
             print(f"seed {seed}: BROKEN: {error}", *error.__notes__, sep="\n    ", flush=True)
             continue
         kept.append((run.report["steps"], run.events, run.faults.total(), run.state_growth, run.time_growth))
+        if "change_settings" not in scenario.faults:  # a larger lag rightly takes more room
+            state.append(run.state_growth)
         print(
             "seed {}: {} batches, {} events, {} faults; state x{:.2f}, time x{:.2f}".format(seed, *kept[-1]), flush=True
         )
     print(f"{len(kept)} of {options.seeds} runs kept all promises")
     if len(kept) < options.seeds:
         return 1
-    batches, events, faults, state, seconds = zip(*kept, strict=True)
+    batches, events, faults, _, seconds = zip(*kept, strict=True)
     print(f"{sum(batches):,} batches, {sum(events):,} events, {sum(faults):,} faults")
-    print(f"last quarter over second quarter: state at most x{max(state):.2f}, median time x{median(seconds):.2f}")
-    return int(options.batches >= LEVEL_FROM and max(*state, median(seconds)) > MAX_GROWTH)
+    largest = max(state, default=1.0)
+    print(f"last quarter over second quarter: state at most x{largest:.2f}, median time x{median(seconds):.2f}")
+    return int(options.batches >= LEVEL_FROM and max(largest, median(seconds)) > MAX_GROWTH)
 
 
 if __name__ == "__main__":
