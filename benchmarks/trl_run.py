@@ -58,8 +58,9 @@ def train(
     file: Path,
     interval: float,
     options: Callable[[], dict[str, Any]] = dict,
+    clock: Callable[[], float] = time.perf_counter,
 ) -> None:
-    """Train without end. Every `interval` seconds, write the weights to `file`, print the seconds that
+    """Train without end. Every `interval` seconds of the `clock`, write the weights to `file`, print the seconds that
     this took, and wait for a line of input. TRL gets what gvm-stream's learner takes of the machine: huge pages, freed
     memory that is kept, and the faster library for products. `options` returns further arguments of the trainer."""
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
@@ -77,15 +78,15 @@ def train(
     torch.set_num_threads(setting.threads)
 
     class Pause(TrainerCallback):
-        since = time.perf_counter()
+        since = clock()
 
         def on_step_end(self, args: object, state: object, control: object, model: Any, **_: object) -> None:  # noqa: ANN401
-            if (started := time.perf_counter()) - self.since > interval:
+            if (started := clock()) - self.since > interval:
                 whole = model.get_base_model() if hasattr(model, "get_base_model") else model
                 save_file(dict(iter_weights(whole)), file, metadata={"format": "pt"})
-                print(time.perf_counter() - started, flush=True)
+                print(clock() - started, flush=True)
                 input()
-                self.since = time.perf_counter()
+                self.since = clock()
 
     def scored(**columns: Any) -> list[float]:  # noqa: ANN401
         return unless_truncated(reward(**columns), columns["completion_ids"], trainer.generation_config.eos_token_id)

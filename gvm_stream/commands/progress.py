@@ -203,6 +203,8 @@ def _why_not_counted(row: EvaluationReport) -> str:
 def _costs(costs: CostsReport) -> str:
     units = ("prompt_token", "generated_token", "trained_token", "verdict")
     each = ", ".join(f"{unit.replace('_', ' ')} {1e3 * costs[unit]:.3g} ms" for unit in units)  # type: ignore[literal-required]
+    if (share := costs.get("computed_share", 1)) < 0.99:
+        each += f"; {share:.0%} of generated tokens were computed"
     return f"{each}; {max(costs['pace'], key=costs['pace'].__getitem__)} sets the pace"
 
 

@@ -340,6 +340,13 @@ TABLE: tuple[Spec, ...] = (
     Spec("allocator", "gauge", "gvm_spool_waiting", "Turns of the allocator that are not on disk yet."),
     # --- producer ---
     Spec("producer", "counter", "gvm_engine_tokens", "Tokens sampled by the engine.", unit="tokens"),
+    Spec(
+        "producer",
+        "counter",
+        "gvm_engine_computed_tokens",
+        "Response tokens that the engine has computed. They are fewer than those sampled if it decodes groups as trees.",
+        unit="tokens",
+    ),
     Spec("producer", "gauge", "gvm_engine_running", "Rollouts that the engine is generating."),
     Spec("producer", "gauge", "gvm_engine_waiting", "Rollouts in the engine's queue."),
     Spec("producer", "gauge", "gvm_engine_cache_used", "Share of the key-value cache in use."),

@@ -186,12 +186,14 @@ class EngineThread:
 
     def _step(self, engine: Engine) -> list[Completion]:
         started, prefilled, generated = time.monotonic(), _prefilled(engine), engine.generated_tokens
+        shared = _shared(engine)
         ended = engine.step()
         self._timer.step(
             time.monotonic() - started,
             _prefilled(engine) - prefilled,
             engine.generated_tokens - generated,
             prefilling=getattr(engine, "prefilling", False),
+            shared=_shared(engine) - shared,
         )
         return ended
 
@@ -214,6 +216,10 @@ class EngineThread:
 
 def _prefilled(engine: Engine) -> int:
     return getattr(engine, "prefilled_tokens", 0)
+
+
+def _shared(engine: Engine) -> int:
+    return engine.generated_tokens - getattr(engine, "decoded_tokens", engine.generated_tokens)
 
 
 def _submit_all(requests: list[Request], engine: Engine) -> None:

@@ -12,21 +12,24 @@ MEMORY_S = 120.0
 
 class EngineTimer:
     """One step of an engine may compute prompts and generate tokens, so the cost of a prompt token is the slope of a
-    least-squares fit: seconds = a + b x prompt tokens + c x generated tokens. The rest of the time is decoding's."""
+    least-squares fit: seconds = a + b x prompt tokens + c x computed tokens. The rest of the time is decoding's."""
 
     def __init__(self) -> None:
         self._totals = EngineTime()
-        self._steps: list[tuple[float, float, float, float]] = []
+        self._steps: list[np.typing.NDArray[np.float64]] = []
         self._products = np.zeros((3, 4))
-        self._open = (0, 0, 0.0)
-        """Steps, generated tokens and seconds since an unfinished prefill began."""
+        self._open = np.zeros(5)
+        """Steps, prompt tokens, computed tokens, seconds and shared tokens since an unfinished prefill began."""
 
-    def step(self, seconds: float, prefilled: int, generated: int, *, prefilling: bool = False) -> None:
-        """Count a step. The steps of a chunked prefill are one observation, since only the last reports its tokens."""
-        steps, generated, seconds = self._open = self._open[0] + 1, self._open[1] + generated, self._open[2] + seconds
+    def step(
+        self, seconds: float, prefilled: int, generated: int, *, prefilling: bool = False, shared: int = 0
+    ) -> None:
+        """Count a step, of whose `generated` tokens the `shared` ones were not computed. The steps of a chunked prefill
+        are one observation, since only the last reports its tokens."""
+        self._open += (1, prefilled, generated - shared, seconds, shared)
         if prefilled or not prefilling:
-            self._steps.append((steps, prefilled, generated, seconds))
-            self._open = (0, 0, 0.0)
+            self._steps.append(self._open)
+            self._open = np.zeros(5)
 
     def update(self, seconds: float) -> None:
         """Count the time of a weight update."""
@@ -35,14 +38,15 @@ class EngineTimer:
     def totals(self) -> EngineTime:
         if self._steps:
             steps, self._steps = np.array(self._steps), []
-            _, prefilled, generated, seconds = steps.sum(0).tolist()
-            self._products = np.exp(-seconds / MEMORY_S) * self._products + steps[:, :3].T @ steps
+            _, prefilled, computed, seconds, shared = steps.sum(0).tolist()
+            self._products = np.exp(-seconds / MEMORY_S) * self._products + steps[:, :3].T @ steps[:, :4]
             slope = float(np.linalg.lstsq(self._products[:, :3], self._products[:, 3], rcond=None)[0][1])
             prefill = min(max(slope, 0.0) * prefilled, seconds)
             self._totals += EngineTime(
                 prefill_seconds=prefill,
                 prefilled_tokens=round(prefilled),
                 decode_seconds=seconds - prefill,
-                generated_tokens=round(generated),
+                generated_tokens=round(computed + shared),
+                shared_tokens=round(shared),
             )
         return self._totals

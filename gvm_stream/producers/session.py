@@ -346,7 +346,8 @@ class Session:
             self._metrics.progress()
         self._metrics.total("gvm_engine_tokens", generated)
         self._shown_tokens = generated
-        load = self._engine.load
+        load, work = self._engine.load, self._engine.time
+        self._metrics.total("gvm_engine_computed_tokens", work.generated_tokens - work.shared_tokens)
         self._metrics.set("gvm_engine_running", load.running)
         self._metrics.set("gvm_engine_waiting", load.waiting)
         self._metrics.set("gvm_engine_cache_used", load.cache_used)

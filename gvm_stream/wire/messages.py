@@ -67,6 +67,8 @@ class EngineTime(Message, frozen=True, kw_only=True):
     generated_tokens: int = 0
     update_seconds: float = 0.0
     """Time of weight updates."""
+    shared_tokens: int = 0
+    """Number of the generated tokens that were sampled from the forward pass of another rollout."""
 
     def __add__(self, other: EngineTime) -> EngineTime:
         return EngineTime(**{name: getattr(self, name) + getattr(other, name) for name in self.__struct_fields__})

@@ -220,7 +220,9 @@ class CostsReport(TypedDict):
     prompt_token: float
     """Prefill of a token that is not cached."""
     generated_token: float
-    """Decoding of a token."""
+    """Decoding of a token: the mean over computed ones and those that rollouts share."""
+    computed_share: NotRequired[float]
+    """Share of the generated tokens that were computed. It is below 1 with [tree decoding](prefixes.md#tree-decoding)."""
     verdict: float
     """Judging a response."""
     trained_token: float

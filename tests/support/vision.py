@@ -87,6 +87,15 @@ class Seeing:
             output = self.model(input_ids=torch.tensor([[token]]), past_key_values=output.past_key_values)
         return torch.stack(found)
 
+    @torch.no_grad()
+    def next_token(self, prompt: np.ndarray, temperature: float, response: tuple[int, ...]) -> torch.Tensor:
+        """Return the probabilities of the token after the beginning of a response, likewise."""
+        self.model.base_model.rope_deltas = None
+        output = self.model(**self._inputs[prompt.tobytes()], use_cache=True)
+        for token in response:
+            output = self.model(input_ids=torch.tensor([[token]]), past_key_values=output.past_key_values)
+        return (output.logits[0, -1] / temperature).softmax(-1)
+
     def prompts(self) -> list[np.ndarray]:
         """Return equal texts with different images, several images, one of them twice, and no image."""
         one, other, tall, text = picture(0), picture(1), picture(2, (32, 80)), "A long common beginning: "

@@ -43,6 +43,8 @@ class MeasuredCosts(msgspec.Struct, frozen=True, kw_only=True):
     """The costs of each side, divided by its number of engines or workers, times its share of the pace."""
     batch_seconds: dict[str, float] = {}
     """Working time of each side for a batch."""
+    computed_share: float = 1.0
+    """Share of the generated tokens that engines have computed. `generated_token` is the mean over all."""
 
 
 class CostMeter:
@@ -121,7 +123,8 @@ class CostMeter:
     def _costs(self) -> MeasuredCosts:
         sums, busy, pace = self._sums, self._busy, self._pace()
         generated = sums["decode_seconds"] / max(sums["generated_tokens"], 1)
-        prompt = self._prompt_token_cost * generated
+        computed = max(sums["generated_tokens"] - sums["shared_tokens"], 1) / max(sums["generated_tokens"], 1)
+        prompt = self._prompt_token_cost * generated / computed
         if sums["prefilled_tokens"]:
             prompt = sums["prefill_seconds"] / sums["prefilled_tokens"]
         verdict = sums["verify_seconds"] / max(sums["verdicts"], 1)
@@ -144,6 +147,7 @@ class CostMeter:
             pace=pace,
             delays=delays,
             batch_seconds={side: busy[side] / busy["batches"] for side in pace},
+            computed_share=computed,
         )
 
     def _pace(self) -> dict[str, float]:

@@ -101,7 +101,8 @@ class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
 
 class Engine(Protocol):
     """What a producer needs from an inference engine. An engine may also count the prompt tokens that it has computed
-    in `prefilled_tokens`, so that their cost can be told from that of generated tokens.
+    in `prefilled_tokens`, so that their cost can be told from that of generated tokens. One that decodes rollouts
+    together while they agree counts the response tokens that it has computed in `decoded_tokens`.
 
     A slow engine may show that it works without new tokens: by `activity`, a number that grows while it computes and
     that another thread reads, or by `advancing()`, which returns the ids of the requests that have advanced since its

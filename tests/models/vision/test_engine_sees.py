@@ -1,6 +1,7 @@
 """The transformers engine with images, and the checks that notice a wrong one."""
 
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,13 +20,15 @@ from gvm_stream.producers.engines.transformers import cohorts, slots
 from gvm_stream.producers.engines.transformers import engine as engine_module
 from gvm_stream.producers.self_test import self_test
 from gvm_stream.producers.weight_updates import ROUNDINGS
+from tests.support.distributions import assert_distributed, enumerated
 from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import save_family
+from tests.support.tiny_models import run
 from tests.support.vision import Seeing, encoder_calls
 
 
-def started(seeing, images=None, dtype="float32", device="cpu"):
-    keys = {"slots": 6, "max_length": 128, "end_tokens": (), "kv_policy": "recompute", "seed": 0, "device": device}
+def started(seeing, images=None, dtype="float32", device="cpu", slots=6):
+    keys = {"slots": slots, "max_length": 128, "end_tokens": (), "kv_policy": "recompute", "seed": 0, "device": device}
     engine = engine_module.TransformersEngine(seeing.path, dtype=dtype, images=images or seeing.images, **keys)
     engine.load_weights(weights(seeing), 0)
     return engine
@@ -80,6 +83,19 @@ def test_a_slow_engine_encodes_one_tile_a_step_and_none_twice(seeing, way, monke
     engine.step = bounded
     assert_as_transformers(seeing, prompts, generate(engine, prompts, update=weights(seeing)))
     assert len(calls) == (6 if seeing.model.config.model_type == "idefics3" else 2)
+
+
+def test_trees_of_equal_texts_with_different_images_have_their_own_enumerated_probabilities(seeing):
+    engine, temperature = started(seeing, slots=800), 0.05
+    for prompt in seeing.prompts()[:2]:
+        keys = {"prompt_tokens": prompt, "max_tokens": 2, "temperature": temperature, "keep_prompt": True}
+        ended = [one for size in (8, 792) for one in run(engine, [Request(id=i, **keys) for i in range(size)]).values()]
+        exact = enumerated(partial(seeing.next_token, prompt, temperature), 2)
+        assert_distributed([tuple(one.tokens.tolist()) for one in ended], exact)
+        for one in ended:
+            if share := exact.get(tuple(one.tokens.tolist())):
+                assert one.logprobs.sum() == pytest.approx(np.log(share), abs=1e-3)
+    assert engine.decoded_tokens < engine.generated_tokens / 4
 
 
 def test_a_sampled_image_token_is_a_token_like_others(qwen):

@@ -66,7 +66,8 @@ def test_the_next_round_of_a_group_finds_its_prompt_cached(keep, again, versions
     engine = engine_for(versions[0], slots=32)
     for first, prefilled in ((0, len(PREFIX) + 16 * 9), (32, again)):
         before = engine.prefilled_tokens
-        requests = [request(first + i, [*PREFIX, *[i // 2] * 10], 1 + i % 3, keep) for i in range(32)]
+        lengths = [1 + i % 3 + 3 * bool(first) for i in range(32)]  # other ones, for which no draws are cached
+        requests = [request(first + i, [*PREFIX, *[i // 2] * 10], lengths[i], keep) for i in range(32)]
         assert_exact(versions[0], requests, run(engine, requests))
         assert engine.prefilled_tokens - before == prefilled
     assert not len(engine._runner._prefixes.shared_tokens()[0])

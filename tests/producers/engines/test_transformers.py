@@ -144,25 +144,6 @@ def test_recomputation_in_several_passes_is_exact(llama: Path, checkpoints: Call
         assert_logprobs(other, request, completions[request.id], start=1)
 
 
-def test_siblings_share_the_computation_of_their_prompt(llama: Path) -> None:
-    engine = engine_for(llama, slots=8)
-    tokens = random_prompts(1, shortest=20)[0]
-    seen: list[int] = []
-
-    def count(module: torch.nn.Module, arguments: tuple[torch.Tensor, ...]) -> None:
-        if isinstance(module, torch.nn.Embedding):
-            seen.append(arguments[0].numel())
-
-    hook = torch.nn.modules.module.register_module_forward_pre_hook(count)
-    requests = requests_for([tokens] * 8, max_tokens=3)
-    completions = run(engine, requests)
-    hook.remove()
-    assert seen == [19, 8, 8, 8]
-    for request in requests:
-        assert_logprobs(llama, request, completions[request.id])
-    assert len({completion.tokens.tobytes() for completion in completions.values()}) > 1
-
-
 def test_a_freed_slot_is_refilled_in_the_next_step(llama: Path) -> None:
     engine = engine_for(llama, slots=2)
     for request in requests_for(random_prompts(5), max_tokens=3):

@@ -2,7 +2,7 @@
 
 A prefix that many running requests have is held once, and stays for later ones until its room is needed. Other tokens
 are held in the slot of every request that has them, since all requests compute scores with all shared tokens. Either
-way, a token that the cache has for the current weights is not computed again. The prompt of a request that has ended
+way, a token that the cache has for the current weights is not computed again. The tokens of a request that has ended
 can be kept in the room that shared prefixes leave, for the next round of its group.
 """
 
@@ -20,7 +20,7 @@ from gvm_stream.producers.engines.base import Int32
 
 MIN_SHARED = 16
 """Minimum length in tokens at which sharing a prefix is worth a second attention call."""
-MAX_PREFIXES = 128
+MAX_PREFIXES = 256
 _NOWHERE = np.iinfo(np.int64).max
 _NONE = np.zeros(0, np.int64)
 
@@ -85,33 +85,34 @@ class PrefixCache:
         sources = addresses[nodes[first]]
         return Prefill(tree, addresses, missing, (sources[sources != targets], targets[sources != targets]))
 
+    def extend(self, slot: int, tokens: Int32) -> None:
+        """Note tokens that a slot has computed, unless it is forgotten."""
+        if 0 < len(self.slots[slot].tokens) < len(tokens):
+            self.slots[slot].tokens = tokens.copy()
+
     def keep(self, lengths: dict[int, int], gone: Sequence[int]) -> tuple[Int64, Int64]:
-        """Keep the first tokens of some of the slots that are `gone`, unless a remaining slot has them or there is no
-        room. Return the addresses from which and to which tokens must be copied."""
-        if not self._capacity:
+        """Keep the first tokens of some of the slots that are `gone`, each once and as far as there is room. Return the
+        addresses from which and to which tokens must be copied."""
+        new = {slot: self.slots[slot].tokens[:length] for slot, length in lengths.items() if self.slots[slot].finite}
+        new = {slot: tokens for slot, tokens in new.items() if len(tokens) >= MIN_SHARED}
+        if not (self._capacity and new):
             return _NONE, _NONE
-        held = {one.tokens.tobytes() for slot, one in self.slots.items() if slot not in gone}
-        held |= {one.tokens.tobytes() for one in self._prefixes}
-        free, sources, targets = self._free(), [_NONE], [_NONE]
-        new = []
-        for slot, length in lengths.items():
-            cached = self.slots[slot]
-            tokens = cached.tokens[:length]
-            own = self._addresses(slot, cached)[len(cached.shared) : len(tokens)]
-            if (
-                cached.finite
-                and len(tokens) >= MIN_SHARED
-                and 0 < len(own) <= len(free)
-                and tokens.tobytes() not in held
-            ):
-                held.add(tokens.tobytes())
-                sources.append(own)
-                targets.append(free[: len(own)])
-                new.append(Cached(tokens, np.concatenate([cached.shared, targets[-1]])))
-                free = free[len(own) :]
-        self._take(taken := np.concatenate(targets), kept=True)
-        self._remember(new)
-        return np.concatenate(sources), taken
+        tree = PrefixTree.of([*new.values(), *(one.tokens for one in self._prefixes)])
+        paths, found = tree.paths[: len(new)], np.full(len(tree), _NOWHERE)
+        addresses = [self._addresses(slot, self.slots[slot]) for slot in new] + [one.shared for one in self._prefixes]
+        for path, held in zip(tree.paths, addresses, strict=True):
+            found[path] = np.minimum(found[path], held[: len(path)])
+        nodes = np.unique(np.concatenate(paths))
+        own = found[nodes] >= self._capacity
+        targets = self._free(found[nodes[~own]])[: own.sum()]
+        nodes = nodes[own][np.argsort(tree.positions[nodes[own]], kind="stable")][: len(targets)]
+        sources, found[nodes] = found[nodes], targets
+        self._take(targets, kept=True)
+        self._remember(
+            Cached(tokens, found[path][found[path] < self._capacity])
+            for tokens, path in zip(new.values(), paths, strict=True)
+        )
+        return sources, targets
 
     def place_alone(self, slot: int, tokens: Int32) -> Prefill:
         """Take the tokens of a request that shares nothing."""

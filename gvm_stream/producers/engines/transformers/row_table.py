@@ -1,4 +1,4 @@
-"""The running requests as tensors with one row each, so that a step needs no Python loop over them."""
+"""The running sequences as tensors with one row each, so that a step needs no Python loop over them."""
 
 from __future__ import annotations
 
@@ -39,6 +39,12 @@ class RowTable:
         self.length[rows] = self.index([len(request.prompt_tokens) for request in requests])
         self.limit[rows] = self.length[rows] + self.index([request.max_tokens for request in requests])
         self.temperature[rows] = torch.tensor([request.temperature for request in requests], device=self._device)
+
+    def extend(self, row: int, tokens: Sequence[int], logprobs: Sequence[float]) -> None:
+        start = int(self.length[row])
+        self.tokens[row, start : start + len(tokens)] = self.index(tokens)
+        self.logprobs[row, start : start + len(tokens)] = self.logprobs.new_tensor(logprobs)
+        self.length[row] += len(tokens)
 
     def read(self, rows: Sequence[int]) -> list[tuple[Int32, Float32]]:
         """Return (tokens int32, log-probs float32) of each of `rows` on the CPU, both for prompt and response."""

@@ -1,4 +1,4 @@
-"""Sampling of one token per row from softmax(logits / temperature), with its log-prob under the same distribution."""
+"""Sampling of tokens from softmax(logits / temperature), with their log-probs under the same distribution."""
 
 from __future__ import annotations
 
@@ -9,14 +9,22 @@ from torch import Tensor
 def sample_tokens(
     logits: Tensor, temperature: Tensor, generator: torch.Generator, top_p: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
-    """Sample a token from every row of `logits` [n, V] at the row's own `temperature` (float32 [n]). At temperature 0,
-    it is the likeliest token. With `top_p` [n], only the likeliest tokens that together have this probability take
-    part.
+    """Return one token of `draw_tokens` for every row, and its log-prob, [n] each."""
+    tokens, logprobs = draw_tokens(logits, temperature, generator, top_p, 1)
+    return tokens[:, 0], logprobs[:, 0]
 
-    Return the tokens, int64 [n], and their log-probs, float32 [n], which are those at temperature 1 if it is 0. The
-    log-prob is nan in a row whose distribution is undefined.
 
-    The cumulative distribution is inverted at one random number a row. It is float64, so that rare tokens keep their
+def draw_tokens(
+    logits: Tensor, temperature: Tensor, generator: torch.Generator, top_p: Tensor | None, draws: int
+) -> tuple[Tensor, Tensor]:
+    """Sample independent tokens from every row of `logits` [n, V] at the row's own `temperature` (float32 [n]). At
+    temperature 0, they are the likeliest token. With `top_p` [n], only the likeliest tokens that together have this
+    probability take part.
+
+    Return the tokens, int64 [n, draws], and their log-probs in float32, which are those at temperature 1 if it is 0.
+    They are nan in a row whose distribution is undefined.
+
+    The cumulative distribution is inverted at one random number a draw. It is float64, so that rare tokens keep their
     probabilities.
     """
     greedy = temperature == 0
@@ -27,8 +35,8 @@ def sample_tokens(
         beyond = (descending.cumsum(-1) - descending >= top_p[:, None]) & (top_p[:, None] < 1)
         probabilities.masked_fill_(beyond.scatter(1, order, beyond), 0.0)
     sums = probabilities.cumsum(-1, dtype=torch.float64)
-    uniform = torch.rand((len(sums), 1), generator=generator, device=sums.device, dtype=sums.dtype)
+    uniform = torch.rand((len(sums), draws), generator=generator, device=sums.device, dtype=sums.dtype)
     tokens = torch.searchsorted(sums, uniform * sums[:, -1:], right=True).clamp_(max=sums.shape[1] - 1)
     if greedy.any():
         tokens[greedy] = logprobs[greedy].argmax(dim=-1, keepdim=True)
-    return tokens[:, 0], logprobs.gather(1, tokens)[:, 0]
+    return tokens, logprobs.gather(1, tokens)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -103,8 +104,26 @@ class SlotRunner:
         differs = prompt[:length] != previous[:length]
         return prompt[differs.argmax() if differs.any() else length :]
 
+    def fork(self, rows: Sequence[int]) -> None:
+        """Append copies of rows, as the table has. Behind an unfinished prefill, they wait for its end."""
+        slots, first = self._prefixes.slots, len(self._prefixes.slots)
+        slots |= {target: replace(slots[source]) for target, source in enumerate(rows, first)}
+        sources, targets = self._rows.index(rows), self._rows.index(range(first, len(slots)))
+        width = (self._rows.length[sources] - self._shared_lengths[sources, 0]).max()
+        self._cache.copy_rows(sources, targets, int(width))
+        if len(self._has_shared) == first:
+            self._has_shared = torch.cat([self._has_shared, self._has_shared[sources]])
+            self._shared_lengths = torch.cat([self._shared_lengths, self._shared_lengths[sources]])
+
+    def offer(self, lengths: dict[int, int]) -> None:
+        """Let later rows reuse this many tokens of some rows, or all that are computed, instead of the prefill only."""
+        for (row, length), (tokens, _) in zip(lengths.items(), self._rows.read(list(lengths)), strict=True):
+            self._prefixes.extend(row, tokens[:-1][:length])
+
     def keep(self, prompts: dict[int, int], gone: Sequence[int]) -> None:
-        """Keep prompts in the cache, given their lengths by row, before the rows `gone` are removed."""
+        """Keep what a prefill of the first tokens of some rows needs, given their numbers by row, before the rows
+        `gone` are removed."""
+        self.offer(prompts)
         sources, targets = self._prefixes.keep({row: length - 1 for row, length in prompts.items()}, gone)
         if len(sources):
             self._cache.copy(self._tensor(sources), self._tensor(targets))
