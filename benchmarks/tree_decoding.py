@@ -23,7 +23,7 @@ from benchmarks.report import finish, machine, parser, say
 
 
 def serve(folder: str, task: str, checkpoint: str, slots: str) -> None:
-    """Answer each line of the input (first prompt, prompts, group size) with a line of figures. Both releases run it."""
+    """Answer each input line (first prompt, prompts, group size) with a line of figures. Both releases run it."""
     from gvm_stream.unmatched import hide_unmatched
 
     hide_unmatched()

@@ -344,7 +344,7 @@ TABLE: tuple[Spec, ...] = (
         "producer",
         "counter",
         "gvm_engine_computed_tokens",
-        "Response tokens that the engine has computed. They are fewer than those sampled if it decodes groups as trees.",
+        "Response tokens that the engine has computed: fewer than those sampled if it decodes groups as trees.",
         unit="tokens",
     ),
     Spec("producer", "gauge", "gvm_engine_running", "Rollouts that the engine is generating."),

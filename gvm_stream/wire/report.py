@@ -222,7 +222,7 @@ class CostsReport(TypedDict):
     generated_token: float
     """Decoding of a token: the mean over computed ones and those that rollouts share."""
     computed_share: NotRequired[float]
-    """Share of the generated tokens that were computed. It is below 1 with [tree decoding](prefixes.md#tree-decoding)."""
+    """Share of the generated tokens that were computed; below 1 with [tree decoding](prefixes.md#tree-decoding)."""
     verdict: float
     """Judging a response."""
     trained_token: float

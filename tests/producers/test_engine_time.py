@@ -20,6 +20,15 @@ def test_steps_that_do_both_are_divided_by_what_a_prompt_token_adds():
     )
 
 
+def test_tokens_that_new_groups_share_do_not_distort_the_cost_of_their_prompts():
+    timer = EngineTimer()
+    for groups, rows in np.random.default_rng(0).integers(1, 9, (50, 2)).tolist():
+        timer.step(0.04 + 0.002 * 30 * groups + 0.005 * rows, 30 * groups, rows + 7 * groups, shared=7 * groups)
+    totals = timer.totals()
+    assert totals.prefill_seconds / totals.prefilled_tokens == pytest.approx(0.002)
+    assert totals.decode_seconds == pytest.approx(50 * 0.04 + 0.005 * (totals.generated_tokens - totals.shared_tokens))
+
+
 def test_an_engine_that_counts_no_prompt_tokens_spends_all_its_time_decoding():
     timer = EngineTimer()
     timer.step(0.5, 0, 10)

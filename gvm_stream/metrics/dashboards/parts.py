@@ -30,7 +30,11 @@ ENGINES = dashboard(
     {
         "Sampling": [
             graph(
-                "Tokens a second", "Of every producer.", TOKENS_PER_S, rate("gvm_engine_tokens_total", "{{instance}}")
+                "Tokens a second",
+                "Sampled by every producer, and computed. Rollouts that begin alike may share a forward pass.",
+                TOKENS_PER_S,
+                rate("gvm_engine_tokens_total", "{{instance}}"),
+                rate("gvm_engine_computed_tokens_total", "{{instance}} computed"),
             ),
             graph(
                 "Rollouts in the engine",

@@ -39,6 +39,7 @@ from gvm_stream.producers.engines.transformers.branches import Branch, split
 from gvm_stream.producers.engines.transformers.cohorts import FILL_TOKENS as FILL_TOKENS
 from gvm_stream.producers.engines.transformers.cohorts import CohortRunner
 from gvm_stream.producers.engines.transformers.draws import DrawCache, sampling_key
+from gvm_stream.producers.engines.transformers.few_rows import block_linear_layers
 from gvm_stream.producers.engines.transformers.row_table import RowTable
 from gvm_stream.producers.engines.transformers.sampling import draw_tokens
 from gvm_stream.producers.engines.transformers.slots import SlotRunner, attends_to_all
@@ -72,6 +73,7 @@ class TransformersEngine(QueuedEngine):
         super().__init__(slots, max_length, vocabulary, kv_policy, version)
         self._model, self._generator = model, torch.Generator(torch_device).manual_seed(seed)
         hook_images(model, images)
+        block_linear_layers(model)
         self._images, self._vision = images, vision_of(model)
         if self._vision:
             self._vision.encoder.update()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import mmap
+from functools import lru_cache, partial
 
 import torch
 from torch import Tensor
@@ -28,7 +29,10 @@ class SlotCache(Cache):
         self._slots, self._length, self._shared = slots, length, shared
         self._stores: dict[int, tuple[Tensor, Tensor]] = {}
         """Layer -> (keys, values), each [rows, heads, length, head size]."""
-        self._targets = self._sources = self._index(torch.empty(0, dtype=torch.int64))
+        self._sources = torch.empty(0, dtype=torch.int64)
+        self._targets = self._index(self._sources)
+        self._recent_places = lru_cache(4)(partial(_places, length))
+        """All layers ask for those of the same tensors."""
         self._view: tuple[int, int] | None = None
         self._past = 0
         self._updates = 0
@@ -42,7 +46,7 @@ class SlotCache(Cache):
         """Prepare for a pass over one sequence of tokens with the addresses `targets`, which attend to those at `past`
         and to each other. Every such pass but the first ends with `Filled`."""
         self._needed, self._updates = self._needed or self._updates or None, 0
-        self._targets, self._sources = self._index(targets), self._index(past)
+        self._targets, self._sources = self._index(targets), past
         self._view, self._past = None, len(past)
 
     def expect_decode(self, columns: Tensor, width: int) -> None:
@@ -69,20 +73,22 @@ class SlotCache(Cache):
             raise Filled
         if not self._past:
             return key_states, value_states
-        past_keys, past_values = (store[self._sources].transpose(0, 1)[None] for store in (keys, values))
+        past_keys, past_values = (one[None] for one in self.read(self._sources))
         return torch.cat([past_keys, key_states], 2), torch.cat([past_values, value_states], 2)
 
     def read(self, addresses: Tensor) -> tuple[Tensor, Tensor]:
         """Return the keys and values [heads, n, size] at n addresses in the layer that was updated last."""
-        index, (keys, values) = self._index(addresses), self._stores[self.layer]
-        return keys[index].transpose(0, 1), values[index].transpose(0, 1)
+        keys, values = (
+            self._gather(store, addresses).view(store.shape[1], len(addresses), store.shape[3])
+            for store in self._stores[self.layer]
+        )
+        return keys, values
 
     def copy(self, sources: Tensor, targets: Tensor) -> None:
         """Copy the tokens at some addresses to others."""
-        source, target = self._index(sources), self._index(targets)
         for stores in self._stores.values():
             for store in stores:
-                store[target] = store[source]
+                store.flatten(0, 2).index_copy_(0, self._places(store, targets), self._gather(store, sources))
 
     def copy_rows(self, sources: Tensor, targets: Tensor, width: int) -> None:
         """Copy the first `width` columns of the slots `sources` to the slots `targets` (int64 [k] each)."""
@@ -110,6 +116,13 @@ class SlotCache(Cache):
     def _index(self, addresses: Tensor) -> tuple[Tensor, slice, Tensor]:
         return addresses // self._length, slice(None), addresses % self._length
 
+    def _places(self, store: Tensor, addresses: Tensor) -> Tensor:
+        return self._recent_places(store.shape[1], addresses)
+
+    def _gather(self, store: Tensor, addresses: Tensor) -> Tensor:
+        """Return [heads x n, size]. Whole vectors are copied, which is several times as fast as indexing is."""
+        return store.flatten(0, 2).index_select(0, self._places(store, addresses))
+
     def _allocate(self, states: Tensor) -> Tensor:
         """Return zeros. On a CPU they take memory only where they are written to, which is far less if responses are
         short."""
@@ -118,3 +131,9 @@ class SlotCache(Cache):
             return states.new_zeros(shape)
         pages = mmap.mmap(-1, math.prod(shape) * states.itemsize, access=mmap.ACCESS_COPY)
         return torch.frombuffer(pages, dtype=states.dtype).view(shape)
+
+
+def _places(length: int, heads: int, addresses: Tensor) -> Tensor:
+    """Return the numbers of the vectors of n addresses in a store, [heads x n]."""
+    rows = addresses // length * heads + torch.arange(heads, device=addresses.device)[:, None]
+    return (rows * length + addresses % length).flatten()
