@@ -83,6 +83,13 @@ def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:
     return moved | {"run.dir": str(folder)}
 
 
+def kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) -> dict[str, object]:
+    """Return the `stored` keys of evaluations that a resumed run keeps unless its call gives them: those that the call
+    `before` has left open, and always the prompts, since other prompts would supersede all scores so far."""
+    chosen = [key for key in ("eval.samples", "eval.every_steps") if key not in before]
+    return {key: stored[key] for key in ("eval.prompts", *chosen)}
+
+
 def as_overrides(keys: Mapping[str, object]) -> list[str]:
     return [f"{key}={toml_value(value)}" for key, value in keys.items()]
 

@@ -318,7 +318,7 @@ class GrpoTranslation:
             elif (name, strategy) == ("eval", "no") and not interval and not self._own.get("run.target_accuracy"):
                 self._put(key, 0, *fields)
             elif interval or strategy not in ("steps", "no") or (name, strategy) == ("save", "no"):
-                self._findings.ignore(next(filter(self._any, fields)), f"{key} keeps its default number of batches")
+                self._findings.ignore(next(filter(self._any, fields)), f"{key} is set as if it were not given")
         if a.save_total_limit:
             self._put("learner.keep_checkpoints", max(2, a.save_total_limit), "save_total_limit")
 

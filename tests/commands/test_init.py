@@ -217,7 +217,8 @@ def test_a_given_way_to_count_options_is_kept(tmp_path):
 @pytest.mark.parametrize("columns", [("context", "question"), ("instruction", "input"), ("Body", "Question")])
 def test_a_problem_in_two_columns_is_one_prompt(tmp_path, columns):
     draft = drafted(tmp_path, [{columns[0]: "Add.", columns[1]: q, "output": a} for q, a in SUMS])
-    assert (first(draft.config()), draft.notes) == (("Add.\n\n0+0=", "0"), [])
+    assert first(draft.config()) == ("Add.\n\n0+0=", "0")
+    assert all(note.startswith("Evaluations") for note in draft.notes)
 
 
 def test_a_table_without_a_header_keeps_its_first_row(tmp_path, capsys):

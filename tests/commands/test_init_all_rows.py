@@ -36,7 +36,7 @@ def test_the_longest_prompt_of_either_split_sets_the_limit(tmp_path, given):
 
 
 def test_a_prompt_that_takes_most_of_the_context_gets_a_note(tmp_path):
-    (note,) = decide(str(MODEL), written(tmp_path / "rows.jsonl", [*SHORT[:40], long_row(300)])).notes
+    note, *_ = decide(str(MODEL), written(tmp_path / "rows.jsonl", [*SHORT[:40], long_row(300)])).notes
     assert note.startswith("The longest prompt has 302 tokens, which leaves 210 for every response.")
 
 
@@ -88,4 +88,5 @@ def test_the_time_limit_is_that_of_the_task_with_the_most_tests(tmp_path, monkey
 def test_a_given_column_is_found_in_upper_case(tmp_path):
     rows = [{"QUESTION": row["prompt"], "RIGHT": row["answer"]} for row in SHORT[:40]]
     draft = decide(str(MODEL), written(tmp_path / "rows.jsonl", rows), ["data.prompt_column=question"])
-    assert (draft.notes, prepared(draft.config()).bad_rows) == ([], ())
+    assert prepared(draft.config()).bad_rows == ()
+    assert all(note.startswith("Evaluations") for note in draft.notes)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -28,9 +29,11 @@ from gvm_stream.commands.init.code import are_tests, decide_limits
 from gvm_stream.commands.init.columns import ROWS, decide_columns, note_unused_columns
 from gvm_stream.commands.init.dataset import decide_source
 from gvm_stream.commands.init.draft import Draft
+from gvm_stream.commands.init.evaluation import decide_evaluation
 from gvm_stream.commands.init.images import decide_by_keys, note_images
 from gvm_stream.commands.init.survey import MAX_ANSWER_CHARACTERS, Survey
 from gvm_stream.commands.init.training import decide_recipe, decide_training
+from gvm_stream.commands.init.workload import estimate_workload
 from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import BUDGETS, Config, DataSection, ProducerSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
@@ -138,8 +141,20 @@ def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = 
     decide_training(
         draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0, cards=visible_gpus() if gpus else ()
     )
+    config = draft.config()
+    train, heldout = survey.split_sizes(config.data.heldout_share)
+    length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)
+    work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0)
+    decide_evaluation(draft, work, [] if config.environment.id else heldout)
     preflight(draft.config())  # what was given on the command line has to go with the rest
     return draft
+
+
+def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) -> float:
+    """Return the mean length of some of the prompts, without their common beginning, which is computed once."""
+    texts = [prompt.text for prompt in prompts[:: 1 + len(prompts) // 32]]
+    common = len(os.path.commonprefix(texts))  # noqa: RUF071
+    return fmean(len(tokenizer(text[common:], verbose=False)["input_ids"]) for text in texts)
 
 
 def _may_need_groups(verifier: VerifierSection) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import unicodedata
+from array import array
+from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -34,7 +36,7 @@ SPLITS: tuple[Split, ...] = ("train", "heldout")
 
 
 class Survey:
-    """Figures of all usable rows. It keeps two numbers for each prompt, and no text."""
+    """Figures of all usable rows. It keeps a few numbers for each prompt, and no text."""
 
     def __init__(
         self, config: Config, tokenizer: PreTrainedTokenizerBase, limit_for: Callable[[int], int], *, answers: bool
@@ -62,18 +64,28 @@ class Survey:
         """Number of prompts that a set has several times, with gold answers whose texts differ."""
         self.checksums: list[int] = []
         """`checksum` of each distinct training prompt without a conflict."""
+        self._sets: dict[Split, list[array[int]]] = {split: [] for split in SPLITS}
+        """The checksums of each set, with the duplicates that the run keeps."""
         self.categories: list[str] = []
         """The columns of the training rows that look like categories."""
         for split in SPLITS:
             for source in prompt_sources(config.data, split):
                 self._read(source, split)
 
+    def split_sizes(self, heldout_share: float) -> tuple[int, list[int]]:
+        """Return the number of training prompts, and that of each held-out set that has any."""
+        train, heldout = sum(map(len, self._sets["train"])), [*map(len, self._sets["heldout"])]
+        if not heldout:
+            heldout = [sum(one < heldout_share * 2**32 for one in checksums) for checksums in self._sets["train"]]
+            train -= sum(heldout)
+        return train, [size for size in heldout if size]
+
     def _read(self, source: PromptSource, split: Split) -> None:
         verifier, encoder = self._verifier, self._encoder.with_system(source.data.system)
         data = msgspec.structs.replace(source.data, max_prompt_tokens=self._limit_for(1 << 62), solution_column="")
         shortest = encoder.encode([{"role": "user", "content": "1"}])
         answers: dict[int, int | None] = {}  # hash of a prompt with its checksum -> hash of its answer; None: conflict
-        categories = Categories(data)
+        categories, repeats = Categories(data), Counter[int]()
         for row in source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier):
             prompt = read_prompt(data, verifier, encoder if data.images else None, split, row, source.name)
             if (
@@ -97,12 +109,16 @@ class Survey:
             self._measure(prompt, code="code" in kinds)
             key = hash((prompt.text, prompt.columns)) << 32 | checksum(prompt.text)
             answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
+            if key in answers and data.duplicates == "keep":
+                repeats[key] += 1
             if answers.setdefault(key, answer) != answer:
                 answers[key] = None
         self.conflicts += sum(answer is None for answer in answers.values())
         if split == "train":
             self.categories += [name for name in categories.found() if name not in self.categories]
-            self.checksums += (key & 0xFFFFFFFF for key, answer in answers.items() if answer is not None)
+        usable = [key for key, answer in answers.items() if answer is not None]
+        self.checksums += (key & 0xFFFFFFFF for key in usable if split == "train")
+        self._sets[split].append(array("L", (key & 0xFFFFFFFF for key in usable for _ in range(1 + repeats[key]))))
 
     def _measure(self, prompt: Prompt, *, code: bool) -> None:
         self.prompts += 1

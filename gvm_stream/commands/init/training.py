@@ -1,4 +1,4 @@
-"""Decides on the recipe, and on what a recipe leaves open: the size of a batch, the learning rate, the evaluation."""
+"""Decides on the recipe, and on what a recipe leaves open: the held-out share, the batch size, the learning rate."""
 
 from __future__ import annotations
 
@@ -87,12 +87,6 @@ def decide_training(
     if cards:
         fit_to_gpus(draft, cards)
     _decide_rate(draft, size, tiny=tiny)
-    draft.decide(
-        "eval.prompts",
-        300 if gpu else 64,
-        "a random sample of the held-out prompts; more give a smaller standard error",
-    )
-    draft.decide("eval.samples", 1, "of each of them")
 
 
 def _decide_rate(draft: Draft, size: float, *, tiny: bool) -> None:
