@@ -40,7 +40,7 @@ def estimate_workload(config: Config, *, prompts: int, prompt_tokens: float, siz
         run.epochs * prompts / allocation.prompts_per_step,
         run.max_generated_tokens / (rollouts * response),
         run.max_seconds / max(seconds, MIN_BATCH_S),
-        run.max_judge_calls / rollouts,
+        run.max_judge_calls / (allocation.prompts_per_step if config.verifier.judge.mode == "rank" else rollouts),
         run.max_judge_tokens / (rollouts * (prompt_tokens + response)),
     )
     steps = min((end for end in ends if 0 < end < math.inf), default=RunSection().steps)
