@@ -9,18 +9,32 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 
-def published(command: Sequence[str], run: Path, limit: float, interval: float) -> dict[float, Path]:
+
+def cpu_seconds(pid: int) -> float:
+    """Return those of a process and its descendants so far."""
+    total = 0.0
+    for process in (first := psutil.Process(pid), *first.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            total += sum(process.cpu_times()[:4])
+    return total
+
+
+def published(
+    command: Sequence[str], run: Path, limit: float, interval: float, *, cpu: bool = False
+) -> dict[float, Path]:
     """Run `command`, whose run directory is `run`, for `limit` seconds. Return trained weights at least `interval`
-    seconds apart, and the last ones, by the seconds at which they were written."""
+    seconds apart, and the last ones, by the seconds at which they were written. With `cpu`, all are CPU seconds."""
     kept: dict[float, Path] = {}
     started = time.time()
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         while True:
-            over = time.time() - started > limit
+            now = cpu_seconds(process.pid) if cpu else time.time() - started
+            over = now > limit
             with suppress(ValueError, OSError):  # there are none yet, or not any more
                 newest = max((run / "weights").glob("v*.safetensors"))
-                seconds = newest.stat().st_mtime - started
+                seconds = now if cpu else newest.stat().st_mtime - started
                 if int(newest.stem[1:]) and seconds > max(kept, default=0) + (0 if over else interval):
                     os.link(newest, link := run.parent / newest.name)
                     kept[seconds] = link

@@ -58,6 +58,7 @@ def train(folder: Path, output: Path, keys: dict[str, Any]) -> gvm_stream.TrainR
         "learner.lora_rank": RANK,
         "learner.lora_alpha": ALPHA,
         "eval.every_steps": 0,
+        "eval.samples": 1,
         "metrics.port": 0,
     }
     training, heldout = rows(folder)

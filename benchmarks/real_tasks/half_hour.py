@@ -10,14 +10,27 @@ kept in the folder KEEP, and are not made again.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+import os
+import statistics
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
+from benchmarks.published import published
+from benchmarks.real_tasks.judge import Judge
+from benchmarks.real_tasks.race import train_command
+from benchmarks.real_tasks.tasks import TASKS
+from benchmarks.report import finish, machine, parser, say
 from benchmarks.trl_run import TrlSetting, pauses
+from gvm_stream.commands.compare.curves import LearningCurve
+from gvm_stream.commands.compare.intervals import mean_interval
 
 TRL, TRL_SECONDS = TrlSetting(4, 8, 1, 2e-5, threads=1), (900, 1800)
 """The best setting of `race.py`, and the times at which it is judged."""
-JUDGED = 400, 2
+OURS = 300, 100
+"""Seconds of a run, and between the weights that are judged."""
+JUDGED = 200, 4
 """Held-out prompts, and samples of each."""
 
 
@@ -26,3 +39,44 @@ def trl_weights(folder: Path, seed: int, own: Path) -> Iterator[tuple[float, Pat
     arguments = ["benchmarks.real_tasks.with_trl", folder, "slots", seed, json.dumps(TRL), file, TRL_SECONDS[0]]
     for seconds, _ in zip(TRL_SECONDS, pauses(list(map(str, arguments))), strict=False):
         yield seconds, file
+
+
+def our_weights(folder: Path, seed: int, own: Path) -> Iterable[tuple[float, Path]]:
+    command = train_command(folder, "slots", own / "run", {"run.seed": seed, "run.steps": 10_000, "eval.prompts": 1})
+    return published(command, own / "run", *OURS, cpu=True).items()
+
+
+def curve(kept: Path, judge: Judge, weights: Callable[[Path], Iterable[tuple[float, Path]]]) -> list[list[float]]:
+    """Return [seconds, accuracy] of the run that `weights` makes in a folder."""
+    if not kept.exists():
+        with tempfile.TemporaryDirectory() as own:
+            kept.write_text(json.dumps([[round(seconds), judge(file)] for seconds, file in weights(Path(own))]))
+    say(f"{kept.stem}: {kept.read_text()}")
+    return json.loads(kept.read_text())
+
+
+def main() -> None:
+    arguments = parser(__doc__)
+    for name in ("folder", "keep"):
+        arguments.add_argument(name, type=Path)
+    for name in ("--seeds", "--trl-seeds"):
+        arguments.add_argument(name, type=int, nargs="+", default=[0, 1, 2])
+    options = arguments.parse_args()
+    options.keep.mkdir(parents=True, exist_ok=True)
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    judge = Judge(TASKS["slots"], options.folder, *JUDGED)
+    trl, ours = (
+        [curve(options.keep / f"{way}-{seed}.json", judge, partial(weights, options.folder, seed)) for seed in seeds]
+        for way, weights, seeds in (("trl", trl_weights, options.trl_seeds), ("ours", our_weights, options.seeds))
+    )
+    target = statistics.fmean(points[-1][1] for points in trl)
+    ours = [[[0, judge.at_start], *points] for points in ours]
+    seconds = [LearningCurve(*zip(*points, strict=True), [1] * len(points)).cost_to(target) for points in ours]
+    result = {"target": target, "trl": trl, "ours": ours, "seconds": seconds}
+    if all(seconds):
+        result["times_faster"] = mean_interval([TRL_SECONDS[-1] / one for one in seconds])
+    finish({"benchmark": "half_hour", "machine": machine()} | result, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -18,7 +18,8 @@ from benchmarks.real_tasks.tasks import MODEL, WORK
 def main(folder: str, name: str, output_dir: str, keys: str) -> None:
     task = WORK[name]
     rows, heldout = task.rows(Path(folder))
-    config = {"sampling.max_tokens": task.max_tokens, "eval.every_steps": 0, "metrics.port": 0} | json.loads(keys)
+    config = {"sampling.max_tokens": task.max_tokens, "eval.every_steps": 0, "eval.samples": 1, "metrics.port": 0}
+    config |= json.loads(keys)
     model = config.pop("model.path", MODEL)
     rows = rows[: config.pop("rows", None)]
     with suppress(KeyboardInterrupt):  # by which a run without an end is stopped

@@ -71,7 +71,7 @@ def decide_training(
     else:
         draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
     if not gpu:
-        draft.decide("producer.slots", 64, "responses at the same time; more are not faster on a CPU")
+        draft.decide("producer.slots", 64, "responses at the same time; more would delay the first batch on a CPU")
     if not (gpu or tiny) and config.producer.engine == "transformers" and draft.given("allocation.max_lag"):
         draft.decide("producer.kv_policy", "keep", "on a CPU, a recomputed token costs half as much as a new one")
     prompts = int(str(draft.given("allocation.prompts_per_step")))
