@@ -21,6 +21,9 @@ from pathlib import Path
 
 from benchmarks.report import finish, machine, parser, say
 
+SLOTS, TURNS = 256, 3
+"""At most. Further rollouts wait for a slot, as in a busy producer."""
+
 
 def serve(folder: str, task: str, checkpoint: str, slots: str) -> None:
     """Answer each input line (first prompt, prompts, group size) with a line of figures. Both releases run it."""
@@ -79,13 +82,15 @@ def main() -> None:
     arguments = parser(__doc__)
     for name in ("folder", "older", "task", "checkpoint"):
         arguments.add_argument(name)
-    arguments.add_argument("--cases", nargs="+", default=["32x8", "8x8", "64x1"], help="prompts x rollouts at a time")
-    arguments.add_argument("--turns", type=int, default=3)
+    arguments.add_argument(
+        "--cases", nargs="+", default=["96x8", "32x8", "8x8", "32x1"], help="prompts x rollouts at a time"
+    )
+    arguments.add_argument("--prompts", type=int, default=96, help="of a case, at most")
     options, cases = arguments.parse_args(), {}
     for case in options.cases:
         prompts, size = map(int, case.split("x"))
-        given = [options.folder, options.task, options.checkpoint, str(prompts * size)]
-        cases[case] = compare(Path(options.older), given, prompts, size, options.turns)
+        given = [options.folder, options.task, options.checkpoint, str(min(prompts * size, SLOTS))]
+        cases[case] = compare(Path(options.older), given, prompts, size, min(max(options.prompts // prompts, 1), TURNS))
         say(f"{case}: {cases[case]}")
     finish(
         {"benchmark": "tree_decoding", "machine": machine(), "task": options.task, "cases": cases}, as_json=options.json

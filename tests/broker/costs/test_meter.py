@@ -16,12 +16,13 @@ from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 STATS = done(m.Batch(step=0, groups=()), 1).stats
 
 
-def heartbeat(batches, *, verdict=0.001, prefilled=500):
+def heartbeat(batches, *, verdict=0.001, prefilled=500, shared=0):
     engine = m.EngineTime(
         prefill_seconds=0.002 * prefilled * batches,
         prefilled_tokens=prefilled * batches,
         decode_seconds=3.0 * batches,
         generated_tokens=600 * batches,
+        shared_tokens=shared * batches,
     )
     return m.Heartbeat(
         engine=engine, verifier=m.VerifierTime(seconds=verdict * 64 * batches, verdicts=64 * batches, workers=2)
@@ -57,6 +58,11 @@ def test_only_the_side_that_sets_the_pace_delays_the_run_unless_they_take_turns(
     assert measured(training=12).delays.generated_token < 0.02 * 0.005
     assert measured(training=12, overlap=False).delays.generated_token == pytest.approx(0.005)
     assert measured(producers=2).delays.generated_token == pytest.approx(0.005 / 2, rel=0.01)
+
+
+def test_shared_tokens_count_in_the_mean_of_generated_ones_and_make_no_prompt_token_cheaper():
+    costs = measured(prefilled=0, shared=450)
+    assert (costs.computed_share, costs.generated_token, costs.prompt_token) == pytest.approx((0.25, 0.005, 0.1 * 0.02))
 
 
 def test_an_engine_that_counts_no_prompt_tokens_has_the_configured_ratio():

@@ -126,8 +126,10 @@ def test_every_family_attends_to_a_shared_prefix_as_to_its_own(family, tmp_path)
     folder = save_family(family, tmp_path, **window)
     engine, model = engine_for(folder), load_base(str(folder), torch.float32)[0]
     requests = [request(i, [*PREFIX[: 20 + 4 * i], 50 + i], 4) for i in range(4)] + [request(4, [7, 8], 4)]
+    requests += [request(5 + i, PREFIX, 4) for i in range(4)]
     completions = run(engine, requests)
     assert engine._runner.shares
+    assert engine.decoded_tokens < engine.generated_tokens
     for one in requests:
         tokens = torch.tensor([*one.prompt_tokens.tolist(), *completions[one.id].tokens.tolist()])
         with torch.no_grad():

@@ -23,13 +23,29 @@ def with_tables(page: str, lived: dict[Row, bool]) -> str:
         kinds = set((FAMILIES | VISION_FAMILIES)[family].text.get("layer_types", ()))
         return "no: keeps rows" if kinds & {"linear_attention", "conv"} else cell(family, "prefix")
 
+    def decoding(family: str) -> str:
+        if tree(family).startswith("no"):
+            return "no"
+        return (
+            "within its window"
+            if "sliding_window" in (FAMILIES | VISION_FAMILIES)[family].text
+            else cell(family, "transformers")
+        )
+
     columns = {**{f"`{engine}`": engine for engine in FACTORS["engine"]}, "LoRA": "lora", "two ranks": 2}
     families = [
-        [name, family.feature, *(cell(name, value) for value in columns.values()), tree(name), "not tried: needs a GPU"]
+        [
+            name,
+            family.feature,
+            *(cell(name, value) for value in columns.values()),
+            tree(name),
+            decoding(name),
+            "not tried: needs a GPU",
+        ]
         for name, family in (FAMILIES | VISION_FAMILIES).items()
     ]
     tables = {
-        "families": [["family", "tested with", *columns, "prefix tree", "CUDA, NCCL"], *families],
+        "families": [["family", "tested with", *columns, "prefix tree", "tree decoding", "CUDA, NCCL"], *families],
         "rows": [[*Row._fields, "lives"], *([*row, "yes" if good else "**no**"] for row, good in lived.items())],
     }
     for name, (head, *rows) in tables.items():
