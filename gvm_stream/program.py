@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 
 RARELY = 10_000
 """Number of new objects after which Python looks for garbage."""
@@ -24,10 +25,17 @@ def run_program(main: Callable[[], int]) -> int:
     _replace_closed_streams()
     gc.set_threshold(RARELY)
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch takes huge pages, which a new tensor gets faster
+    statuses = _statuses()
+    statuses.append(main())
+    return statuses[-1]
+
+
+@cache
+def _statuses() -> list[int]:
+    """Return the list for the exit status. A fork of the fork server has it already."""
     statuses: list[int] = []
     atexit.register(_end, statuses)  # runs last, because functions that are registered later run earlier
-    statuses.append(main())
-    return statuses[0]
+    return statuses
 
 
 @contextmanager
@@ -57,4 +65,4 @@ def _end(statuses: list[int]) -> None:
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError):  # `main` has written to it before, and its status says what became of that
                 stream.flush()
-        os._exit(statuses[0])
+        os._exit(statuses[-1])

@@ -29,7 +29,7 @@ DOWNWARDS = (
     "estimators",
     "integrations",
     "allocator images",
-    "sample",
+    "sample forks",
     "files logs process program user_code unmatched children installed rewards private_names system attempts cards",
     "errors",
 )

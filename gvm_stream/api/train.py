@@ -35,6 +35,7 @@ from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.attempts import note_releases
 from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.commands.init.decisions import decide
+from gvm_stream.commands.placement import openmp_for
 from gvm_stream.commands.progress import ExtraOutput
 from gvm_stream.commands.run import already_done, check_address, check_run, free_folder, supervise
 from gvm_stream.config import Config
@@ -43,6 +44,7 @@ from gvm_stream.data.checkpoint import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError, plain
 from gvm_stream.files import checkpoint_folders
+from gvm_stream.forks.owner import fork_server
 from gvm_stream.memory_needs import shape_of
 from gvm_stream.program import importing
 from gvm_stream.unmatched import hidden_meanwhile
@@ -138,7 +140,9 @@ def train(
             inputs.take(staging)
         given.keys = in_folder(given.keys, folder)
         extra = extra if show_completions else ExtraOutput(show_prints, given.show_completions)
-        if _run(given, call, match, inputs, extra):
+        with fork_server(openmp_for(_given_threads(given.keys))):  # it imports while the run is decided and checked
+            interrupted = _run(given, call, match, inputs, extra)
+        if interrupted:
             raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True goes on with it")
         result = _result(folder)
         if given.origin:
@@ -176,6 +180,13 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
     finally:
         if not kept:
             inputs.undo()
+
+
+def _given_threads(keys: Mapping[str, object]) -> int:
+    """Return the least number of threads that compute in the run of these keys, which are not checked yet."""
+    values = (keys.get(key) for key in ("learner.threads", "learner.ranks", "producer.threads", "run.producers"))
+    of_rank, ranks, of_producer, producers = (value if isinstance(value, int) else 1 for value in values)
+    return of_rank * (ranks or 1) + of_producer * producers
 
 
 def _result(folder: Path) -> TrainResult:

@@ -30,6 +30,7 @@ from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
 from gvm_stream.files import write_atomically
+from gvm_stream.forks.client import fork_module
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
@@ -200,9 +201,14 @@ def prepare(config: Config, folder: Path) -> PromptSet:
 def _run_preparation(settings: Path, out: Path) -> None:
     """Prepare the prompts in a separate process, because that needs a tokenizer library, which the allocator does
     not."""
-    command = [sys.executable, "-m", "gvm_stream.data.prepare", str(settings), str(out)]
-    done = subprocess.run(command, stderr=subprocess.PIPE, text=True, check=False)
-    if done.returncode:
-        lines = done.stderr.strip().splitlines() or [f"preparing the prompts ended with status {done.returncode}"]
-        error: type[GvmStreamError] = DataError if done.returncode == DataError.exit_status else ModelError
+    module, arguments = "gvm_stream.data.prepare", [str(settings), str(out)]
+    reading, writing = os.pipe()
+    with open(reading, errors="replace") as errors:
+        with open(writing, "wb"):
+            fork = fork_module(module, arguments, (0, 1, writing), os.environ)
+            process = fork or subprocess.Popen([sys.executable, "-m", module, *arguments], stderr=writing)
+        said = errors.read()
+    if status := process.wait():
+        lines = said.strip().splitlines() or [f"preparing the prompts ended with status {status}"]
+        error: type[GvmStreamError] = DataError if status == DataError.exit_status else ModelError
         raise error(lines[-1])

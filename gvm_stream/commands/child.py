@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,6 +14,7 @@ import trio
 
 from gvm_stream.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.errors import ConfigError
+from gvm_stream.forks.client import Started, start_module
 
 MIN_ROOM = 4096
 """Number of free bytes on a disk below which a log may have been truncated."""
@@ -26,7 +26,7 @@ class Child:
     def __init__(self, name: str, arguments: list[str], log_path: Path, environment: Mapping[str, str]) -> None:
         """`environment` are variables that are set for this process alone."""
         self.name, self.arguments, self.log_path, self.environment = name, arguments, log_path, environment
-        self.process: trio.Process | None = None
+        self.process: Started | None = None
         self._attempts: Attempts | None = None
         self._failure: Failure | None = None
         """Why the last start has ended, if it has not ended well."""
@@ -38,26 +38,24 @@ class Child:
     def hopeless(self) -> bool:
         return self._attempts is not None and self._attempts.hopeless
 
-    async def start(self) -> None:
+    def start(self) -> None:
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
-        command = [sys.executable, "-m", "gvm_stream", *self.arguments]
         self._attempts = self._attempts or self._open.enter_context(watch_attempts(self.log_path.parent))
-        with self.log_path.open("ab") as out:
+        reading, writing = os.pipe()
+        self._open.callback(os.close, writing)  # the end of its input tells the process that the supervisor is gone
+        environment = {**os.environ, **self.environment, **self._attempts.environment}
+        with open(reading, "rb"), self.log_path.open("ab") as out:
             self._failure, self._logged = None, out.tell()
             # In a session of its own, the process does not get Ctrl-C. The supervisor does, and stops all in order.
-            self.process = await trio.lowlevel.open_process(
-                command,
-                stdin=subprocess.PIPE,
-                stdout=out,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-                env={**os.environ, **self.environment, **self._attempts.environment},
-            )
+            streams = reading, out.fileno(), out.fileno()
+            self.process = start_module("gvm_stream", self.arguments, streams, environment)
 
     async def wait(self) -> int:
-        assert self.process is not None
-        assert self._attempts is not None
-        status = await self.process.wait()
+        """Return the exit status, or 0 if the process was never started."""
+        if self.process is None or self._attempts is None:
+            return 0
+        unlimited = trio.CapacityLimiter(math.inf)
+        status = await trio.to_thread.run_sync(self.process.wait, abandon_on_cancel=True, limiter=unlimited)
         if status and not self._failure and not self._attempts.worked:
             self._failure = self._attempts.failed(status, self.last_words())
         return status

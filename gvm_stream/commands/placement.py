@@ -117,6 +117,10 @@ def _listed(keys: Keys) -> str:
 def openmp_environment(config: Config) -> dict[str, str]:
     """Return the variable that keeps idle threads from spinning, if the processes have more threads than cores."""
     threads = config.learner.threads * (config.learner.ranks or 1) + config.producer.threads * config.run.producers
+    return openmp_for(threads)
+
+
+def openmp_for(threads: int) -> dict[str, str]:
     crowded = threads > cpu_count() and "OMP_WAIT_POLICY" not in os.environ
     return {"OMP_WAIT_POLICY": "PASSIVE"} if crowded else {}
 

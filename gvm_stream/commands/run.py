@@ -38,6 +38,9 @@ from gvm_stream.config.judges import api_key
 from gvm_stream.config.rules import runs_programs
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
 from gvm_stream.files import INPUTS, write_atomically
+from gvm_stream.forks.client import wait_for_imports
+from gvm_stream.forks.owner import fork_server
+from gvm_stream.forks.request import OFF, VARIABLE
 from gvm_stream.process import leaf_error, set_on_signal
 from gvm_stream.verify.code.protection import protection, require_sandbox
 from gvm_stream.wire.link import open_link
@@ -64,18 +67,28 @@ class Start(NamedTuple):
 
 class Supervisor:
     def __init__(
-        self, config: Config, settings: Path, placements: Mapping[str, Placement], *, resume: bool, progress: Progress
+        self,
+        config: Config,
+        settings: Path,
+        placements: Mapping[str, Placement],
+        *,
+        resume: bool,
+        progress: Progress,
+        server: str = OFF,
     ) -> None:
         """`settings` is the file from which the processes read `config`. `placements` says which GPUs they get, by
-        name."""
+        name. `server` is the folder of the fork server."""
         self._config, self._folder, self._progress = config, Path(config.run.dir), progress
         self._placements, self._gpus = placements, visible_gpus() if placements else []
         given = ["--config", str(settings)]
         resumed = ["--resume"] if resume else []
-        self.allocator = self._child("allocator", ["allocator", *given, "--supervised", *resumed])
-        self._learner = self._child("learner", ["learner", *given, "--run.restarts=0", *resumed])  # restarted here
+        self.allocator = self._child("allocator", ["allocator", *given, "--supervised", *resumed], server)
+        # The learner is restarted here, not by its launcher.
+        self._learner = self._child("learner", ["learner", *given, "--run.restarts=0", *resumed], server)
+        if config.producer.engine == "vllm":  # it sets variables that torch and transformers read at their import
+            server = OFF
         self._producers = [
-            self._child(f"producer-{i}", ["producer", *given, "--name", f"producer-{i}"])
+            self._child(f"producer-{i}", ["producer", *given, "--name", f"producer-{i}"], server)
             for i in range(config.run.producers)
         ]
         self._restarts_left = config.run.restarts
@@ -98,8 +111,7 @@ class Supervisor:
                 interrupted = trio.Event()
                 if threading.current_thread() is threading.main_thread():  # first, so that no process is left behind
                     await nursery.start(set_on_signal, interrupted, nursery.cancel_scope if embedded else None)
-                for child in children:
-                    await child.start()
+                self.allocator.start()  # it needs no torch, so it does not wait for the fork server
                 nursery.start_soon(self._stop_when_told, interrupted)
                 nursery.start_soon(self._watch_learner)
                 for child in self._producers:
@@ -125,25 +137,28 @@ class Supervisor:
             for child in children:
                 child.close()
 
-    def _child(self, name: str, arguments: list[str]) -> Child:
+    def _child(self, name: str, arguments: list[str], server: str) -> Child:
         placement = self._placements.get(name, Placement(()))
         log_path = self._folder / "logs" / f"{name}.log"
-        return Child(
-            name, [*arguments, *placement.overrides], log_path, placement.environment | openmp_environment(self._config)
-        )
+        environment = placement.environment | openmp_environment(self._config) | {VARIABLE: server}
+        return Child(name, [*arguments, *placement.overrides], log_path, environment)
+
+    async def _start_after_imports(self, child: Child) -> None:
+        await trio.to_thread.run_sync(wait_for_imports, child.environment[VARIABLE], abandon_on_cancel=True)
+        if not self._stopping:
+            child.start()
 
     async def _watch_allocator(self) -> int:
         """Wait until the allocator ends for good, restart it if it was killed, and return its last exit status."""
         spool = self._config.stream.spool
         while (status := await self.allocator.wait()) < 0 and spool and self._may_restart(self.allocator, status):
-            await self._restart(self.allocator, resume=True)
-            if self._stopping:  # the stop came while the allocator was being started
-                self.allocator.terminate()
+            self._restart(self.allocator, resume=True)
         if status < 0 and not spool:
             self._fail(f"the allocator ended ({_status(status)}), and with stream.spool = false the run ends with it")
         return status
 
     async def _watch_learner(self) -> None:
+        await self._start_after_imports(self._learner)
         while status := await self._learner.wait():
             if status > 0 and self._stopping:  # a second signal would end the allocator before it has said why
                 with trio.move_on_after(self._config.stream.silence_s):
@@ -151,15 +166,16 @@ class Supervisor:
             if status > 0 or not self._may_restart(self._learner, status):
                 self._fail(f"the learner ended ({_status(status)}): {self._learner.last_words()}", self._learner)
                 return
-            await self._restart(self._learner, resume=True)
+            self._restart(self._learner, resume=True)
 
     async def _watch_producer(self, child: Child) -> None:
+        await self._start_after_imports(child)
         while status := await child.wait():
             if status == ConfigError.exit_status or not self._may_restart(child, status):
                 left = f"{self._restarts_left} restarts left"
                 self._fail(f"{child.name} ended ({_status(status)}), {left}: {child.last_words()}", child)
                 return
-            await self._restart(child)
+            self._restart(child)
 
     def _may_restart(self, child: Child, status: int) -> bool:
         if self._stopping or not self._restarts_left or child.hopeless:
@@ -168,10 +184,10 @@ class Supervisor:
         self._progress.note(f"{child.name} ended ({_status(status)}) and is started again: {child.last_words()}")
         return True
 
-    async def _restart(self, child: Child, *, resume: bool = False) -> None:
+    def _restart(self, child: Child, *, resume: bool = False) -> None:
         if resume and "--resume" not in child.arguments:
             child.arguments.append("--resume")
-        await child.start()
+        child.start()
 
     def _fail(self, problem: str, child: Child | None = None) -> None:
         if not self._stopping:
@@ -221,7 +237,9 @@ def run(
     if resume and (done := already_done(config, resume)):
         sys.stdout.write(f"{done}\n")
         return 0
-    return supervise(config, check_run(config, resume), resume=resume, plain=plain, embedded=embedded, extra=extra)
+    with fork_server(openmp_environment(config)):  # it imports while the run is checked
+        start = check_run(config, resume)
+        return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra)
 
 
 def already_done(config: Config, folder: Path) -> str:
@@ -263,12 +281,17 @@ def supervise(
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
-    with Progress(config, folder, plain=plain, extra=extra) as progress:
+    with (
+        fork_server(openmp_environment(config)) as server,
+        Progress(config, folder, plain=plain, extra=extra) as progress,
+    ):
         for change in changes:
             progress.note(f"changed: {change}")
         for line in described(placements):
             progress.note(line)
-        supervisor = Supervisor(config, settings, placements, resume=resume is not None, progress=progress)
+        supervisor = Supervisor(
+            config, settings, placements, resume=resume is not None, progress=progress, server=server
+        )
         trio.run(supervisor.run, embedded)
     report_path = folder / "report.json"
     if supervisor.interrupted and supervisor.exit_status == -signal.SIGTERM:

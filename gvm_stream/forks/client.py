@@ -1,0 +1,134 @@
+"""Starts a Python program as a fork if a server is ready and can give one, and else in the usual way."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from multiprocessing.connection import wait
+
+import psutil
+
+from gvm_stream.forks.request import NUMBER, OFF, READY, SOCKET, VARIABLE, ForkRequest, circumstances
+
+
+class ForkedProcess:
+    """A child of the fork server, with the methods of `subprocess.Popen`."""
+
+    def __init__(self, connection: socket.socket, pid: int) -> None:
+        self._connection, self.pid = connection, pid
+        self.returncode: int | None = None
+        self._waiting = threading.Lock()
+        self._process: psutil.Process | None = None
+        with suppress(psutil.NoSuchProcess):
+            self._process = psutil.Process(pid)  # which notices if another process gets the id
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self._waiting.acquire(timeout=-1 if timeout is None else timeout):
+            try:
+                if self.returncode is None and wait([self._connection], timeout):
+                    with self._connection:
+                        status = _receive(self._connection)
+                    self.returncode = self._killed_with_server() if status is None else status
+            finally:
+                self._waiting.release()
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0)
+        return self.returncode
+
+    def poll(self) -> int | None:
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self._process and self.returncode is None:
+            with suppress(psutil.NoSuchProcess):
+                self._process.send_signal(number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    def _killed_with_server(self) -> int:
+        self.kill()  # if the kernel has not
+        return -signal.SIGKILL.value
+
+
+Started = ForkedProcess | subprocess.Popen[bytes]
+
+
+def start_module(
+    module: str,
+    arguments: Sequence[str],
+    streams: tuple[int, int, int],
+    environment: Mapping[str, str],
+    folder: str | None = None,
+) -> Started:
+    """Start `python -m MODULE ARGUMENTS` in a session of its own, in `folder`, with these descriptors as its standard
+    streams. The server is the one that `environment` names."""
+    return fork_module(module, arguments, streams, environment, folder) or subprocess.Popen(
+        [sys.executable, "-m", module, *arguments],
+        stdin=streams[0],
+        stdout=streams[1],
+        stderr=streams[2],
+        start_new_session=True,
+        env=environment,
+        cwd=folder,
+    )
+
+
+def fork_module(
+    module: str,
+    arguments: Sequence[str],
+    streams: tuple[int, int, int],
+    environment: Mapping[str, str],
+    folder: str | None = None,
+) -> ForkedProcess | None:
+    """Do as `start_module`, but return None if there is no fork to be had now."""
+    server = environment.get(VARIABLE) or OFF
+    if server == OFF or not os.path.exists(os.path.join(server, READY)):
+        return None
+    with suppress(OSError), ExitStack() as stack:
+        request = ForkRequest(module, [*arguments], {**environment}, os.path.abspath(folder or ""), circumstances())
+        connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+        _connect(connection, server)
+        socket.send_fds(connection, [b"\0"], streams)
+        connection.sendall(json.dumps(request).encode())
+        connection.shutdown(socket.SHUT_WR)
+        if pid := _receive(connection):
+            stack.pop_all()
+            return ForkedProcess(connection, pid)
+    return None
+
+
+def wait_for_imports(server: str) -> None:
+    """Wait until the server in this folder is ready, or has ended."""
+    if server != OFF:
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+            _connect(connection, server)
+            connection.shutdown(socket.SHUT_WR)
+            connection.recv(1)
+
+
+def _connect(connection: socket.socket, server: str) -> None:
+    if os.stat(server).st_uid != os.geteuid():  # a request has the environment, with its secrets
+        raise PermissionError(f"{server} is the folder of another user")
+    connection.settimeout(None)
+    connection.connect(os.path.join(server, SOCKET))
+
+
+def _receive(connection: socket.socket) -> int | None:
+    try:
+        return int(NUMBER.unpack(connection.recv(NUMBER.size, socket.MSG_WAITALL))[0])
+    except (OSError, struct.error):
+        return None

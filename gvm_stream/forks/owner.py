@@ -1,0 +1,77 @@
+"""Starts and ends a fork server, or finds one that runs."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from importlib.machinery import PathFinder
+from tempfile import TemporaryDirectory
+
+from gvm_stream.forks.request import OFF, SOCKET, VARIABLE
+from gvm_stream.unmatched import CHILDREN
+
+MODULES = (
+    *("gvm_stream.cli", "gvm_stream.commands.launch", "gvm_stream.commands.preflight", "gvm_stream.data.prepare"),
+    *("gvm_stream.broker.main", "gvm_stream.learner.main", "gvm_stream.producers.main"),
+    *("gvm_stream.producers.self_test", "gvm_stream.producers.engines.transformers.engine"),
+    "transformers.models.auto.tokenization_auto",
+)
+"""What the processes of a run import. Code of the user is never among it, so every process reads that anew."""
+COMMAND_BYTES = 2048
+"""Length of a fork's command line that `ps` can show."""
+
+_started: ContextVar[tuple[str, Mapping[str, str]] | None] = ContextVar("fork_server", default=None)
+
+
+@contextmanager
+def fork_server(variables: Mapping[str, str] | None = None, modules: Sequence[str] = MODULES) -> Iterator[str]:
+    """Have a server while the block runs, and give its folder, or `OFF` if there can be none. Its imports are not
+    waited for. `variables` are added to its environment. The server of an enclosing block, or the one that `VARIABLE`
+    names, is used if it has them. At the end of its own block, a server is killed with the forks that are left."""
+    variables = variables or {}
+    folder, present = _started.get() or (os.environ.get(VARIABLE, ""), {})
+    with ExitStack() as stack:
+        if not _allowed():
+            folder = OFF
+        elif not folder or present != variables:
+            folder = OFF
+            with suppress(OSError):  # such as a temporary folder whose path is too long for a socket
+                folder = stack.enter_context(_running(variables, modules))
+        stack.callback(_started.reset, _started.set((folder, variables)))
+        yield folder
+
+
+def _allowed() -> bool:
+    """The libraries of macOS do not survive a fork. A sitecustomize.py on PYTHONPATH, as debuggers and profilers put
+    there, expects to run at the start of every process."""
+    paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path not in ("", str(CHILDREN))]
+    hooked = PathFinder.find_spec("sitecustomize", paths)
+    return sys.platform == "linux" and os.environ.get(VARIABLE) != OFF and not hooked
+
+
+@contextmanager
+def _running(variables: Mapping[str, str], modules: Sequence[str]) -> Iterator[str]:
+    with TemporaryDirectory(prefix="gvm-forks-") as folder:  # which only this user can enter
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(os.path.join(folder, SOCKET))
+            listener.listen()
+            arguments = [folder, str(listener.fileno()), " " * COMMAND_BYTES, *modules]
+            process = subprocess.Popen(
+                [sys.executable, "-m", "gvm_stream.forks.server", *arguments],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,  # an import that fails does so again in a process with a log
+                pass_fds=[listener.fileno()],
+                start_new_session=True,
+                env={**os.environ, **variables},
+            )
+        with process:
+            try:
+                yield folder
+            finally:
+                process.kill()
