@@ -18,6 +18,7 @@ from gvm_stream.data.check import Message, Problem
 from gvm_stream.data.checkpoint import end_token_ids as end_token_ids
 from gvm_stream.data.images.marks import MARK, as_parts, split_marks, stored_path
 from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.turns import by_turns
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.tokens import end_of_turn, framing_tokens, read_template
 
@@ -64,6 +65,7 @@ class PromptEncoder:
         self._tools = list(_tool_names(data.chat_template_kwargs.get("tools")))
         added = tokenizer.added_tokens_decoder.values()
         self._special = {*tokenizer.all_special_tokens, *(token.content for token in added if token.special)} - {""}
+        self._any_special = re.compile("|".join(map(re.escape, self._special)))
         self._bos = str(tokenizer.bos_token or "")
         frames = [self._frame(role) for role in ("user", "system")] if has_template else [("", "")]
         self._template_bos = self._bos if frames[0][0].startswith(self._bos) else ""
@@ -73,6 +75,7 @@ class PromptEncoder:
         if reasoning := THINKING.search(self._turn):  # prompts may have been rendered with or without it
             self._turn = self._turn[: reasoning.start()].rstrip()
         turn_end = end_of_turn(tokenizer, self._template_kwargs)
+        self._chat_ids = by_turns(self._ids, tokenizer, turn_end)
         self._end = turn_end if self._chat and turn_end is not None else tokenizer.eos_token_id
         framing = tokenizer.convert_ids_to_tokens(sorted(framing_tokens(tokenizer, [*end_tokens, turn_end])))
         roles = {token for token in self._special if token in frames[0][0] + self._turn}
@@ -112,11 +115,11 @@ class PromptEncoder:
             messages = [{"role": "system", "content": self._system}, *messages]
         try:
             rendered = self._render(messages)
-            if any(token in message["content"] for token in self._special for message in messages):
+            if any(self._holds_special(message["content"]) for message in messages):
                 return self._encode_around(rendered, messages)
         except TEMPLATE_ERRORS as error:
             return Problem("template_refused", f"the chat template says: {error}")
-        return self._ids(rendered)
+        return self._chat_ids(rendered)
 
     def encode_response(self, text: str) -> list[int]:
         """Return the token ids of a response that the model ends itself. They are empty if the text is."""
@@ -163,7 +166,7 @@ class PromptEncoder:
         return sum(map(text.count, self._special))
 
     def _holds_special(self, text: str) -> bool:
-        return any(token in text for token in self._special)
+        return bool(self._special and self._any_special.search(text))
 
     def _holds_control(self, text: str) -> bool:
         return any(token in text for token in self._special - self._tags)
