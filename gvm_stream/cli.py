@@ -131,7 +131,6 @@ def _parser() -> argparse.ArgumentParser:
             verb.add_argument("--parent", type=int, help=argparse.SUPPRESS)
         else:
             verb.add_argument("--resume", action="store_true", help="continue from the newest checkpoint in run.dir")
-        if name == "allocator":
             verb.add_argument("--supervised", action="store_true", help=argparse.SUPPRESS)
         verb.set_defaults(command=command)
 
@@ -244,7 +243,8 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.launch import launch, ranks_to_start
     from gvm_stream.commands.preflight import preflight
 
-    preflight(config, learner_only=True)
+    if not options.supervised:  # or else the supervisor has done it, on this machine
+        preflight(config, learner_only=True)
     if (ranks := ranks_to_start(config)) > 1:
         resume = ["--resume"] * options.resume
         return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])

@@ -44,7 +44,7 @@ from gvm_stream.data.checkpoint import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError, plain
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.forks.owner import fork_server
+from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 from gvm_stream.memory_needs import shape_of
 from gvm_stream.program import importing
 from gvm_stream.unmatched import hidden_meanwhile
@@ -140,7 +140,7 @@ def train(
             inputs.take(staging)
         given.keys = in_folder(given.keys, folder)
         extra = extra if show_completions else ExtraOutput(show_prints, given.show_completions)
-        with fork_server(openmp_for(_given_threads(given.keys))):  # it imports while the run is decided and checked
+        with fork_server(openmp_for(_given_threads(given.keys)), WITH_PROCESSORS):  # it imports during the checks
             interrupted = _run(given, call, match, inputs, extra)
         if interrupted:
             raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True goes on with it")
@@ -164,7 +164,7 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
             sys.stdout.write(f"{done}\n")
             return False
         resume = folder if match else None
-        start = check_run(settings, resume)
+        start = check_run(settings, resume, decided=not match)
         start.changes.extend([CODE] if match and CODE in match.changed else [])
         asked = match.before.output_dir if match and match.before else call.output_dir
         inputs.write(CALL.name, msgspec.json.encode(msgspec.structs.replace(call, output_dir=asked)))

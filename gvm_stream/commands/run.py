@@ -18,6 +18,7 @@ import signal
 import sys
 import threading
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,7 +40,7 @@ from gvm_stream.config.rules import runs_programs
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError
 from gvm_stream.files import INPUTS, write_atomically
 from gvm_stream.forks.client import wait_for_imports
-from gvm_stream.forks.owner import fork_server
+from gvm_stream.forks.owner import MODULES, WITH_PROCESSORS, fork_server
 from gvm_stream.forks.request import OFF, VARIABLE
 from gvm_stream.process import leaf_error, set_on_signal
 from gvm_stream.verify.code.protection import protection, require_sandbox
@@ -84,7 +85,9 @@ class Supervisor:
         resumed = ["--resume"] if resume else []
         self.allocator = self._child("allocator", ["allocator", *given, "--supervised", *resumed], server)
         # The learner is restarted here, not by its launcher.
-        self._learner = self._child("learner", ["learner", *given, "--run.restarts=0", *resumed], server)
+        self._learner = self._child(
+            "learner", ["learner", *given, "--supervised", "--run.restarts=0", *resumed], server
+        )
         if config.producer.engine == "vllm":  # it sets variables that torch and transformers read at their import
             server = OFF
         self._producers = [
@@ -237,9 +240,13 @@ def run(
     if resume and (done := already_done(config, resume)):
         sys.stdout.write(f"{done}\n")
         return 0
-    with fork_server(openmp_environment(config)):  # it imports while the run is checked
+    with _fork_server(config):  # it imports while the run is checked
         start = check_run(config, resume)
         return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra)
+
+
+def _fork_server(config: Config) -> AbstractContextManager[str]:
+    return fork_server(openmp_environment(config), WITH_PROCESSORS if config.data.images else MODULES)
 
 
 def already_done(config: Config, folder: Path) -> str:
@@ -250,10 +257,12 @@ def already_done(config: Config, folder: Path) -> str:
     return nothing_left(config, folder)
 
 
-def check_run(config: Config, resume: Path | None) -> Start:
-    """Raise GvmStreamError if the run is refused. No file changes."""
+def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> Start:
+    """Raise GvmStreamError if the run is refused. No file changes. A configuration that has just been `decided`, as by
+    `init`, has passed `preflight`."""
     changes = check_resume(config, resume) if resume else []
-    preflight(config)
+    if not decided:
+        preflight(config)
     api_key(config.verifier.judge)
     check_address(config.stream)
     if runs_programs(config):
@@ -282,7 +291,7 @@ def supervise(
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
     with (
-        fork_server(openmp_environment(config)) as server,
+        _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
     ):
         for change in changes:

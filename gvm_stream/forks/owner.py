@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from tempfile import TemporaryDirectory
 
 from gvm_stream.forks.request import OFF, SOCKET, VARIABLE
@@ -22,6 +23,9 @@ MODULES = (
     "transformers.models.auto.tokenization_auto",
 )
 """What the processes of a run import. Code of the user is never among it, so every process reads that anew."""
+WITH_PROCESSORS = MODULES + ("transformers.tokenization_mistral_common",) * bool(find_spec("mistral_common"))
+"""With what a processor of images imports where vLLM is installed. That includes OpenCV, which changes variables; a
+server without it would not fit a caller that has loaded a processor meanwhile."""
 COMMAND_BYTES = 2048
 """Length of a fork's command line that `ps` can show."""
 

@@ -9,12 +9,14 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import FrameType
 
 import msgspec
 import torch
+from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Disposition
@@ -22,7 +24,7 @@ from gvm_stream.attempts import report_working
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.file import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
-from gvm_stream.errors import ConfigError, DataError, ModelError, TrainingError, WeightsError
+from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.card import trained_files
 from gvm_stream.learner.checkpoint import (
@@ -91,7 +93,10 @@ def main(config: Config, *, resume: bool) -> None:
             logging.getLogger().setLevel(logging.ERROR)
         shared = SharedFeed(feed, ranks)
         with naming_damage(root / "checkpoints", checkpoints):
-            start, committed = shared.join()
+            alone_and_new = ranks.size == 1 and not checkpoints
+            (start, committed), model = (
+                _join_and_load(config, shared, ranks) if alone_and_new else (shared.join(), None)
+            )
         health.waiting_for = "its model"
         trackers = config.metrics.trackers if ranks.first else ()
         track = stack.enter_context(open_trackers(trackers, Tracked(root, "learner", msgspec.to_builtins(config))))
@@ -100,7 +105,7 @@ def main(config: Config, *, resume: bool) -> None:
             if ranks.first:
                 set_aside(c for c in checkpoints if c.step > start)
             with shared.busy():
-                learner = Learner(config, shared, metrics, track, behind, committed, ranks)
+                learner = Learner(config, shared, metrics, track, behind, committed, ranks, model)
             health.waiting_for = ""
             with closing(learner):
                 learner.run()
@@ -113,6 +118,21 @@ def main(config: Config, *, resume: bool) -> None:
         ) as error:  # the run must not wait for a new learner
             shared.send(Goodbye(reason=str(error), failed=True))
             raise
+
+
+def _join_and_load(config: Config, feed: SharedFeed, ranks: Ranks) -> tuple[tuple[int, int], PreTrainedModel | None]:
+    """Load the model of a new run while the allocator prepares the prompts. There is none if that fails: the error is
+    raised by the next attempt, when the allocator can be told."""
+    model = None
+    with ThreadPoolExecutor(1, "join") as thread:
+        joined = thread.submit(feed.join)
+        with feed.busy(), suppress(GvmStreamError):
+            model = _load(config.model.source, config, ranks)
+    return joined.result(), model
+
+
+def _load(source: str, config: Config, ranks: Ranks) -> PreTrainedModel:
+    return load_and_shard(source, config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
 
 
 def on_own_device(config: Config) -> Config:
@@ -188,17 +208,17 @@ class Learner:
         checkpoints: Sequence[Checkpoint],
         committed: int,
         ranks: Ranks,
+        model: PreTrainedModel | None = None,
     ) -> None:
         """`checkpoints` are those from which the run continues, newest first. `committed` is the number of batches
         whose results the allocator has saved. Batches between the newest checkpoint and `committed` were trained on by
-        a learner that died; training on them again gives the same model."""
+        a learner that died; training on them again gives the same model. `model` may be loaded already."""
         root = Path(config.run.dir)
         self._config, self._feed, self._metrics, self._committed = config, feed, metrics, committed
         self._track, self._ranks = track, ranks
         self._steps = feed.steps or config.run.steps
         checkpoint = checkpoints[0] if checkpoints else None
-        source = str(checkpoint.path) if checkpoint else config.model.source
-        model = load_and_shard(source, config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
+        model = model or _load(str(checkpoint.path) if checkpoint else config.model.source, config, ranks)
         self._trainer = Trainer(config, model, ranks, root)
         sizes = [(parameter.numel(), parameter.requires_grad) for parameter in model.parameters()]
         self._copy_bytes = copy_bytes(config, sum(n for n, _ in sizes), sum(n for n, trained in sizes if trained))

@@ -10,7 +10,6 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import trio
@@ -26,6 +25,7 @@ from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.first_weights import first_weights, with_learners_dtype
+from gvm_stream.producers.head_start import HeadStart
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.producers.tools import run_episodes
@@ -56,10 +56,11 @@ async def produce(config: Config, name: str) -> None:
     metrics, health = Metrics("producer"), Health(config.stream.silence_s)
     shared_config = shared_config_of(config)  # before there are tasks that it could hold up
     health.waiting_for = "the allocator"
+    head_start = HeadStart()
     with metrics.serve(config.metrics, health):
         async with (
             health.turning(),
-            meanwhile(partial(prepare_engine, config, name)) as prepared,
+            meanwhile(partial(_prepare_early, config, name, head_start)) as prepared,
             open_link(
                 config.stream,
                 role="producer",
@@ -70,37 +71,39 @@ async def produce(config: Config, name: str) -> None:
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(link.beat)
+            head_start.has_weights = link.welcome.weights is not None
             health.waiting_for = "its engine"
             leave = trio.Event()
             nursery.start_soon(set_on_signal, leave)
-            make, decode = await prepared()
-            if "model.dtype" in config.by_host:
-                health.waiting_for = "weights"
-                if not await first_weights(link, leave):
-                    await link.send(Goodbye(reason="it ends before the first weights"))
-                    nursery.cancel_scope.cancel()
-                    return
-                config, health.waiting_for = with_learners_dtype(config, link.welcome.weights), "its engine"
-                log.info("the learner computes in %s", config.model.dtype)
-                make, decode = await trio.to_thread.run_sync(prepare_engine, config, name)
-            if config.producer.device != "cpu":
-                from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
-
-                watch_gpu(metrics, config.producer.device)
             verifier = VerifierSection(outage_s=config.verifier.outage_s) if config.environment.id else config.verifier
             prints = f"{config.run.dir}/logs/rewards-{name.replace('/', '-')}.log"
-            async with (
-                weights_source(config, name, partial(_count_fetched, metrics)) as weights,
-                VerifierPool(verifier, prints) as pool,
-                run_engine(make, to_session, _self_test(config)) as engine,
-            ):
-                health.waiting_for = "weights"
-                async with relayed(config, engine, events, pool, decode) as (relay, relayed_events):
-                    session = Session(config, link, relay, relayed_events, pool, weights, decode, metrics, health)
-                    try:
-                        log.info("producer %s ends: %s", name, await session.run(leave))
-                    finally:
-                        stop_fetching()  # or else the engine may not close
+            async with VerifierPool(verifier, prints) as pool:  # it starts while the engine is prepared
+                make, decode = await prepared()
+                if "model.dtype" in config.by_host:
+                    health.waiting_for = "weights"
+                    if not await first_weights(link, leave):
+                        await link.send(Goodbye(reason="it ends before the first weights"))
+                        nursery.cancel_scope.cancel()
+                        return
+                    config, health.waiting_for = with_learners_dtype(config, link.welcome.weights), "its engine"
+                    log.info("the learner computes in %s", config.model.dtype)
+                    make, decode = await trio.to_thread.run_sync(prepare_engine, config, name)
+                if config.producer.device != "cpu":
+                    from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
+
+                    watch_gpu(metrics, config.producer.device)
+                test = partial(head_start.self_test, config) if config.producer.self_test else None
+                async with (
+                    weights_source(config, name, partial(_count_fetched, metrics)) as weights,
+                    run_engine(make, to_session, test) as engine,
+                ):
+                    health.waiting_for = "weights"
+                    async with relayed(config, engine, events, pool, decode) as (relay, relayed_events):
+                        session = Session(config, link, relay, relayed_events, pool, weights, decode, metrics, health)
+                        try:
+                            log.info("producer %s ends: %s", name, await session.run(leave))
+                        finally:
+                            stop_fetching()  # or else the engine may not close
             nursery.cancel_scope.cancel()
 
 
@@ -145,20 +148,11 @@ def _count_fetched(metrics: Metrics, form: str, size: int) -> None:
     metrics.count("gvm_weights_fetched_bytes", size, label=form)
 
 
-def _self_test(config: Config) -> Callable[[Engine, Path], None] | None:
-    if not config.producer.self_test:
-        return None
-    from gvm_stream.producers.self_test import self_test, suspect_of
-
-    return lambda engine, weights: self_test(
-        engine,
-        weights,
-        model_path=config.model.source,
-        dtype=config.model.dtype,
-        max_length=config.max_length,
-        suspect=suspect_of(config.producer),
-        images=run_images(config),
-    )
+def _prepare_early(
+    config: Config, name: str, head_start: HeadStart
+) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
+    make, decode = prepare_engine(config, name)
+    return head_start.take(config, make), decode
 
 
 def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:

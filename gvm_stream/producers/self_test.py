@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,7 +23,7 @@ from gvm_stream.errors import ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.models.loading import model_config
 from gvm_stream.models.vision.processor import PromptImages
-from gvm_stream.producers.engines.base import Completion, Engine, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Float32, Request
 from gvm_stream.producers.reference import reference_logits
 from gvm_stream.weights.canary import canary_tokens
 
@@ -39,6 +40,26 @@ UNEXPLAINED = 0.9
 """Largest share of the mean difference that such a fault may leave."""
 
 
+class EarlySamples(NamedTuple):
+    """Samples that an engine has drawn with the weights in the model's own files."""
+
+    samples: list[tuple[Request, Completion]]
+    fingerprint: Float32
+
+
+def sample_early(engine: Engine, model_path: str, max_length: int, images: PromptImages | None = None) -> EarlySamples:
+    """Draw the samples of the test before the learner has published weights. Its first ones are usually the same."""
+    vocabulary = model_config(model_path).get_text_config().vocab_size
+    samples = sample(engine, vocabulary, max_length, images.tokens(PROBE).tolist() if images else [])
+    return EarlySamples(samples, _fingerprint(engine, samples))
+
+
+def _fingerprint(engine: Engine, samples: Sequence[tuple[Request, Completion]]) -> Float32:
+    """Return log-probs that tell whether the engine's weights have changed."""
+    request, completion = samples[0]
+    return engine.score(np.concatenate([request.prompt_tokens, completion.tokens[:1]]))
+
+
 def self_test(
     engine: Engine,
     weights: Path,
@@ -48,16 +69,21 @@ def self_test(
     max_length: int,
     suspect: str = "",
     images: PromptImages | None = None,
+    early: EarlySamples | None = None,
 ) -> None:
     """Sample at three temperatures and compare the log-probs with those of one forward pass of transformers on the CPU,
     in the model's dtype. With `images`, every prompt has the built-in image.
 
     The engine must have loaded the file `weights`, whose architecture is that of `model_path`, and must have no work.
-    Raise `ModelError` if the log-probs differ or a response fails. Its message ends with the `suspect`.
+    Raise `ModelError` if the log-probs differ or a response fails. Its message ends with the `suspect`. The `early`
+    samples are judged in place of new ones if the engine computes exactly as it did when it drew them.
     """
     config = model_config(model_path).get_text_config()
     image = images.tokens(PROBE).tolist() if images else []
-    samples = sample(engine, config.vocab_size, max_length, image)
+    if early and np.array_equal(early.fingerprint, _fingerprint(engine, early.samples)):
+        samples = early.samples
+    else:
+        samples = sample(engine, config.vocab_size, max_length, image)
     rows = [[*request.prompt_tokens.tolist(), *completion.tokens.tolist()] for request, completion in samples]
     logits, rounding = reference_logits(model_path, weights, dtype, rows, images.kwargs if images else None)
     if images:

@@ -9,13 +9,14 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from transformers import RepetitionPenaltyLogitsProcessor, TemperatureLogitsWarper, TopPLogitsWarper
 
 from gvm_stream.config import ProducerSection
 from gvm_stream.errors import ModelError
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
-from gvm_stream.producers.self_test import TEMPERATURES, judge, self_test, suspect_of
+from gvm_stream.producers.self_test import TEMPERATURES, judge, sample_early, self_test, suspect_of
 from tests.support.tiny_models import full_forward_logprobs, save_tiny_model
 
 MAX_LENGTH = 60
@@ -47,6 +48,26 @@ def test_the_transformers_engine_passes_and_is_as_new_afterwards(model: Path) ->
     engine = engine_for(model)
     check(engine, model)
     assert (engine.has_work(), engine.version) == (False, 0)
+
+
+@pytest.mark.parametrize("factor", [1.0, 1.5])
+def test_early_samples_are_drawn_again_only_if_the_first_weights_differ(
+    model: Path, tmp_path: Path, factor: float
+) -> None:
+    engine, weights = engine_for(model), tmp_path / "first.safetensors"
+    early, before = sample_early(engine, str(model), MAX_LENGTH), engine.generated_tokens
+    save_file({name: factor * one for name, one in load_file(model / "model.safetensors").items()}, weights)
+    engine.load_weights(weights, 0)
+    self_test(engine, weights, model_path=str(model), dtype="float32", max_length=MAX_LENGTH, early=early)
+    assert (engine.generated_tokens > before) == (factor != 1)
+
+
+def test_early_samples_are_judged_by_the_learners_weights(model: Path, tmp_path: Path) -> None:
+    engine, never_loaded = engine_for(model), tmp_path / "first.safetensors"
+    early = sample_early(engine, str(model), MAX_LENGTH)
+    save_file({name: 1.5 * one for name, one in load_file(model / "model.safetensors").items()}, never_loaded)
+    with pytest.raises(ModelError, match="differ from the learner's"):
+        self_test(engine, never_loaded, model_path=str(model), dtype="float32", max_length=MAX_LENGTH, early=early)
 
 
 def test_a_generation_config_that_would_change_the_sampling_does_not(tmp_path: Path) -> None:

@@ -1,0 +1,54 @@
+"""What a producer does while the prompts are prepared and the learner loads its model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from gvm_stream.config import Config
+from gvm_stream.producers.engines.base import Engine
+from gvm_stream.producers.engines.requests import QueuedEngine
+from gvm_stream.wire.images import run_images
+
+if TYPE_CHECKING:
+    from gvm_stream.models.vision.processor import PromptImages
+    from gvm_stream.producers.self_test import EarlySamples
+
+
+class HeadStart:
+    """Loads the transformers engine and draws the samples of the self-test before there are weights. Other engines
+    belong to the thread that has made them, and may begin with any weights."""
+
+    def __init__(self) -> None:
+        self.has_weights = False
+        """Set if the learner has published weights already, so that nothing is gained by sampling without them."""
+        self._early: EarlySamples | None = None
+        self._images: PromptImages | None = None
+
+    def take(self, config: Config, make: Callable[[], Engine]) -> Callable[[], Engine]:
+        """Do what can be done now, and return what stands for `make`."""
+        if config.producer.engine != "transformers" or "model.dtype" in config.by_host:
+            return make
+        engine = make()
+        if config.producer.self_test and not self.has_weights and isinstance(engine, QueuedEngine):
+            from gvm_stream.producers.self_test import sample_early
+
+            self._images = run_images(config)
+            self._early = sample_early(engine, config.model.source, config.max_length, self._images)
+            engine.generated_tokens = 0  # they belong to no rollout, also if the run ends before the test
+        return lambda: engine
+
+    def self_test(self, config: Config, engine: Engine, weights: Path) -> None:
+        from gvm_stream.producers.self_test import self_test, suspect_of
+
+        self_test(
+            engine,
+            weights,
+            model_path=config.model.source,
+            dtype=config.model.dtype,
+            max_length=config.max_length,
+            suspect=suspect_of(config.producer),
+            images=self._images or run_images(config),
+            early=self._early,
+        )
