@@ -60,9 +60,9 @@ def commands(task: str, data: Path, run: Path) -> tuple[list[str], list[str]]:
 
 
 def measure(checkout: Path, arguments: list[str], run: Path) -> dict[str, float]:
-    """Return the seconds at which each phase has ended, and the CPU seconds until the last."""
+    """Return the seconds and CPU seconds at which each phase has ended, and the number of forked processes."""
     found, started, log = dict[str, float](), time.perf_counter(), run / "logs" / "allocator.log"
-    environment = os.environ | {"PYTHONPATH": str(checkout)}
+    environment = os.environ | {"PYTHONPATH": str(checkout), "TQDM_DISABLE": "1"}
     streams: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL}
     with subprocess.Popen([sys.executable, "-m", *arguments], cwd=checkout, env=environment, **streams) as process:
         try:
@@ -71,25 +71,27 @@ def measure(checkout: Path, arguments: list[str], run: Path) -> dict[str, float]
                     raise SystemExit(f"{' '.join(arguments)} has ended with status {process.wait(LOOK_S)}")
                 ended = [phase for phase, file in PHASES.items() if (run / file).exists()]
                 ended += ["first_verdict"] * (log.exists() and "after 0 batches" in log.read_text())
-                for phase in ended:
-                    found.setdefault(phase, time.perf_counter() - started)
+                for phase in (phase for phase in ended if phase not in found):
+                    found[phase], found[f"cpu_{phase}"] = time.perf_counter() - started, cpu_seconds(process.pid)
             family = psutil.Process(process.pid).children()
             found["forks"] = sum(len(one.children()) for one in family if "gvm_stream.forks.server" in one.cmdline())
         finally:
-            found["cpu_seconds"] = kill_all(process.pid) if process.returncode is None else 0
+            for one in family_of(process.pid) if process.returncode is None else ():
+                with suppress(psutil.NoSuchProcess):
+                    one.kill()
     return {name: round(value, 1) for name, value in found.items()}
 
 
-def kill_all(pid: int) -> float:
-    """Kill a process with its descendants, and return their CPU seconds."""
-    family, seconds = [root := psutil.Process(pid), *root.children(recursive=True)], 0.0
-    for process in family:
+def family_of(pid: int) -> list[psutil.Process]:
+    return [root := psutil.Process(pid), *root.children(recursive=True)]
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU seconds of a process and its descendants, with those that have ended."""
+    seconds = 0.0
+    for process in family_of(pid):
         with suppress(psutil.NoSuchProcess):
-            process.suspend()
             seconds += sum(process.cpu_times()[:4])
-    for process in family:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
     return seconds
 
 
@@ -114,7 +116,7 @@ def summary(rounds: list[dict[str, dict[str, float]]]) -> dict[str, Any]:
     ratios = {
         f"{way}_over_{other}": {
             name: round(median(one[way][name] / one[other][name] for one in rounds), 2)
-            for name in ("first_verdict", "seconds", "cpu_seconds")
+            for name in ("first_verdict", "cpu_first_verdict", "seconds", "cpu_seconds")
             if all(name in one[way] and name in one[other] for one in rounds)
         }
         for way, other in RATIOS
