@@ -12,10 +12,14 @@ from pathlib import Path
 import psutil
 
 
+def family_of(pid: int) -> list[psutil.Process]:
+    return [root := psutil.Process(pid), *root.children(recursive=True)]
+
+
 def cpu_seconds(pid: int) -> float:
-    """Return those of a process and its descendants so far."""
+    """Return the CPU seconds of a process and its descendants, with those that have ended."""
     total = 0.0
-    for process in (first := psutil.Process(pid), *first.children(recursive=True)):
+    for process in family_of(pid):
         with suppress(psutil.NoSuchProcess):
             total += sum(process.cpu_times()[:4])
     return total

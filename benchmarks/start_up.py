@@ -26,6 +26,7 @@ from typing import Any
 import psutil
 from huggingface_hub import snapshot_download
 
+from benchmarks.published import cpu_seconds, family_of
 from benchmarks.report import finish, free_address, machine, parser, say
 from gvm_stream.models.files import SMALL
 from gvm_stream.unmatched import hide_unmatched
@@ -80,19 +81,6 @@ def measure(checkout: Path, arguments: list[str], run: Path) -> dict[str, float]
                 with suppress(psutil.NoSuchProcess):
                     one.kill()
     return {name: round(value, 1) for name, value in found.items()}
-
-
-def family_of(pid: int) -> list[psutil.Process]:
-    return [root := psutil.Process(pid), *root.children(recursive=True)]
-
-
-def cpu_seconds(pid: int) -> float:
-    """Return the CPU seconds of a process and its descendants, with those that have ended."""
-    seconds = 0.0
-    for process in family_of(pid):
-        with suppress(psutil.NoSuchProcess):
-            seconds += sum(process.cpu_times()[:4])
-    return seconds
 
 
 def one_round(task: str, data: Path, old: Path, ways: list[str]) -> dict[str, dict[str, float]]:

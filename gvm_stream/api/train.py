@@ -29,6 +29,7 @@ from gvm_stream.api.calls import (
     call_of,
     find_run,
     in_folder,
+    kept_evaluation,
 )
 from gvm_stream.api.inputs import Data, Reward
 from gvm_stream.api.staging import InputFiles, staging_folder
@@ -220,7 +221,7 @@ def _continued(keys: Mapping[str, object], match: Match, inputs: InputFiles) -> 
         named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
         decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
-        _decided({**kept, **keys}, inputs)
+        _decided({**kept, **kept_evaluation(stored, before), **keys}, inputs)
         return load_config(inputs.folder / "run.toml", as_overrides(decided | files))
     usual = {**defaults(), **implied_keys(keys)}
     reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}

@@ -95,6 +95,18 @@ def test_calls_with_resume_get_their_own_run_or_change_nothing(root):
     assert files(root / "runs" / "a") == first
 
 
+def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
+    def train(**keys):
+        config = {"metrics.port": 0, "stream.address": free_address(), "sampling.max_tokens": 60}
+        return gvm_stream.train(
+            EXAMPLE / "model", EXAMPLE / "train.jsonl", output_dir=tmp_path / "run", resume=True, config=config, **keys
+        ).report
+
+    first, second = train(steps=1, prompts_per_step=8), train(steps=2, prompts_per_step=16)
+    assert second["config"]["eval"] == first["config"]["eval"]
+    assert second["heldout_before"] == first["heldout_before"]
+
+
 def test_data_that_the_run_refuses_leave_no_folder(tmp_path):
     (tmp_path / "rows.jsonl").write_text("".join(LINES[:200]))
     with pytest.raises(GvmStreamError, match="no usable training row"):
