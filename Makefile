@@ -13,16 +13,20 @@ WITH_VLLM := .venv/ready-with-vllm
 UV := build/uv/bin/uv
 
 .PHONY: run test test-fast test-most test-vllm test-slow test-simulation test-matrix test-slurm test-gpu-day
-.PHONY: test-newest test-oldest test-newest-python test-conda test-images constraints
-.PHONY: check ops-check ops-tools ops-programs clean
+.PHONY: test-newest test-oldest test-newest-python test-conda test-pinned test-images constraints
+.PHONY: test-verl test-other-releases check ops-check ops-tools ops-files ops-programs clean
 
 run: $(RUNNABLE)
 	$(BIN)/gvm-stream run examples/arithmetic.toml
 
 # Three processes at a time, because many tests wait. Tests with vLLM have one of their own: it changes threads and
-# allocators of the process that it is in.
+# allocators of the process that it is in. The targets of THEN='check ...' begin as these end.
 test: $(WITH_VLLM)
-	$(MAKE) -j 2 test-most test-vllm
+	$(MAKE) -j 2 --keep-going $(addprefix timed-,test-most test-vllm $(THEN))
+
+timed-%:
+	@began=$$(date +%s); $(MAKE) --no-print-directory $*; status=$$?; \
+	echo "== make $*: $$(($$(date +%s) - began)) s, status $$status"; exit $$status
 
 # Two minutes: without whole runs, and without the files of HEAVY in tests/conftest.py.
 test-fast: $(READY)
@@ -31,11 +35,9 @@ test-fast: $(READY)
 test-most: $(WITH_VLLM)
 	$(BIN)/pytest -m "not vllm and not slow and not matrix and not installed" -n 2 --dist worksteal
 
-# Only these files are read, since reading all of them takes longer than many tests. They end before the others; with
-# THEN='check ops-programs', these targets fill the time.
+# Only these files are read, since reading all of them takes longer than many tests.
 test-vllm: $(WITH_VLLM)
 	$(BIN)/pytest -m "vllm and not slow and not matrix" --quiet $(shell grep -rl --include='test_*.py' pytest.mark.vllm tests)
-	$(if $(THEN),$(MAKE) $(THEN))
 
 # A real language model (270 MB come from the Hugging Face hub): minutes.
 test-slow: $(WITH_VLLM)
@@ -75,6 +77,21 @@ test-newest-python: $(UV)
 test-conda: $(UV)
 	$(PYTHON) ops/check_wheel.py $(UV) conda
 
+# As test-conda, with the packages of .venv that the wheel requires in place of the newest ones.
+test-pinned: $(READY) $(UV)
+	$(BIN)/python ops/check_wheel.py $(UV) pinned
+
+# The integration with verl, whose pinned release gets an environment of its own.
+test-verl: $(READY)
+	$(BIN)/python ops/check_verl.py
+
+# vLLM's newest release, as far as a CPU allows, and environments for verifiers 0.3.
+test-other-releases: $(WITH_VLLM) $(UV)
+	$(BIN)/python ops/check_vllm.py
+	$(UV) venv --quiet --clear --python $(BIN)/python build/older
+	$(UV) pip install --quiet --python build/older -e . verifiers==0.3.1 renderers==0.1.10 transformers
+	OLDER=$(CURDIR)/build/older/bin/python $(BIN)/pytest --quiet tests/data/test_tasks.py -k older_environment
+
 # The commands of the Dockerfile and of SkyPilot's set-up, without a GPU. It needs root and micromamba; ten minutes.
 test-images: $(READY)
 	ops/install.sh images
@@ -93,20 +110,19 @@ check: $(WITH_VLLM)
 	$(BIN)/mypy
 
 # Deployment files go through the tools they are for, pages through a browser, figures to the trackers; a real Prometheus
-# scrapes a real run and is asked every query of the dashboards and alerts; vLLM's newest release and verl are tried as
-# far as a CPU allows.
+# scrapes a real run and is asked every query of the dashboards and alerts.
 OPS_TESTS := tests/metrics tests/end_to_end/test_ops.py tests/commands/test_report_page.py
-ops-check: ops-tools ops-programs
+ops-check: ops-files ops-programs
 	GVM_STREAM_OPS_CHECK=1 $(BIN)/pytest --quiet $(OPS_TESTS)
 
 ops-tools:
 	PYTHON=$(PYTHON) ops/install.sh
 
-ops-programs: $(WITH_VLLM) ops-tools
+ops-files: ops-tools
 	ops/check.sh
+
+ops-programs: $(WITH_VLLM) ops-tools
 	$(BIN)/python ops/check_prometheus.py
-	$(BIN)/python ops/check_vllm.py
-	$(BIN)/python ops/check_verl.py
 
 # Python compiles what is imported when it is imported first, a small part of what pip would compile. A pip of 2023 looks
 # for versions that go together for many minutes. An environment keeps its Python until `make clean`.

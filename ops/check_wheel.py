@@ -9,6 +9,7 @@
 | newest-python | conda-forge's newest that has a torch | the newest | the same |
 | oldest-images | this one | the lower bounds of `images` | those of images |
 | conda | conda-forge's 3.12 | the newest | those runs, and restricted systems |
+| pinned | conda-forge's of this version | those of this environment | the same, with two of the families |
 
 The tests are copied without the package, so they can import the wheel only.
 """
@@ -22,6 +23,8 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from importlib import metadata
+from importlib.util import cache_from_source
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -29,6 +32,8 @@ ROOT = Path(__file__).parents[1]
 EXTRAS = ("run", "lora", "images")
 OLDEST = {"oldest": ("run", "lora"), "oldest-images": ("images",)}
 """Extras whose lower bounds are installed together. Images need a later transformers than text."""
+CONDA = {"conda": "3.12", "pinned": f"3.{sys.version_info.minor}", "newest-python": None}
+"""The kinds with a Python of conda-forge, and its version if that is known beforehand."""
 TOOLS = ("hypothesis", "pillow", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist")
 LIVES = ("tests/end_to_end/test_installed_families.py", "tests/test_private_names.py")
 FAMILIES = (
@@ -41,6 +46,8 @@ IMAGES = ("tests/data/test_images.py", "tests/data/test_image_files.py")
 SYSTEMS = (*LIVES, "tests/end_to_end/test_installed_systems.py")
 TESTS = {
     "conda": SYSTEMS,
+    # `make test` has these releases, too: it tries the private names and the other families.
+    "pinned": (*SYSTEMS, "-n0", "-k", "not (test_private_names or gpt-oss or Qwen3-Next or LFM2)"),
     "oldest": (*FAMILIES, "-k", f"({SHORT}) and not image"),
     "oldest-images": (*FAMILIES, *IMAGES, "-k", f"({SHORT}) and image"),
 }
@@ -79,9 +86,35 @@ def newest_python(uv: str) -> str:
     raise SystemExit("no Python of conda-forge has a wheel of torch")
 
 
+def link_installed(wanted: list[str], packages: Path) -> None:
+    """Put the wanted packages of this environment and all that they require into the folder `packages`, with their
+    bytecode. What is there already stays, and its own requirements count."""
+    from packaging.requirements import Requirement  # the other kinds need the standard library only
+
+    waiting, seen = [Requirement(text) for text in wanted], set()
+    while waiting:
+        if (one := waiting.pop()) in seen:
+            continue
+        seen.add(one)
+        there = next(iter(metadata.distributions(name=one.name, path=[str(packages)])), None)
+        found = there or metadata.distribution(one.name)
+        for needed in map(Requirement, found.requires or ()):
+            if not needed.marker or any(needed.marker.evaluate({"extra": extra}) for extra in ("", *one.extras)):
+                waiting.append(needed)
+        for file in () if there else found.files:
+            for name in (file, cache_from_source(file)) if file.suffix == ".py" else (file,):
+                source, target = Path(found.locate_file(name)), packages / name
+                if ".." not in file.parts and source.exists() and not target.exists():
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    try:
+                        target.hardlink_to(source)
+                    except OSError:  # another file system
+                        shutil.copy2(source, target)
+
+
 def main(uv: str, kind: str, *arguments: str) -> int:
     uv = str(Path(uv).absolute())
-    if kind in ("conda", "newest-python") and not shutil.which("micromamba"):
+    if kind in CONDA and not shutil.which("micromamba"):
         raise SystemExit(f"make test-{kind} needs micromamba on the PATH")
     with TemporaryDirectory(prefix="gvm-stream-wheel-") as name:
         folder, python = Path(name), Path(sys.executable)
@@ -92,15 +125,21 @@ def main(uv: str, kind: str, *arguments: str) -> int:
                 shutil.copytree(ROOT / part, place / part, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
             for file in ("pyproject.toml", "README.md"):
                 shutil.copy(ROOT / file, place)
-        if kind in ("conda", "newest-python"):
-            python = conda_python("3.12" if kind == "conda" else newest_python(uv), folder / "conda")
+        if kind in CONDA:
+            python = conda_python(CONDA[kind] or newest_python(uv), folder / "conda")
         subprocess.run([uv, "build", "--quiet", "--wheel", "--python", python, "-o", folder, source], check=True)
         shutil.rmtree(source)
         subprocess.run([uv, "venv", "--quiet", "--python", python, folder / "venv"], cwd=folder, check=True)
         (wheel,), python = folder.glob("*.whl"), folder / "venv" / "bin" / "python"
         extras = OLDEST[kind] if kind == "oldest" else EXTRAS
-        wanted = [f"{wheel}[{','.join(extras)}]", *TOOLS, *(lower_bounds(OLDEST[kind]) if kind in OLDEST else ())]
-        subprocess.run([uv, "pip", "install", "--quiet", "--python", python, *wanted], cwd=folder, check=True)
+        install = [uv, "pip", "install", "--quiet", "--python", python]
+        if kind == "pinned":
+            subprocess.run([*install, "--no-deps", "--compile-bytecode", wheel], cwd=folder, check=True)
+            (packages,) = folder.glob("venv/lib/python*/site-packages")
+            link_installed([f"gvm-stream[{','.join(extras)}]", *TOOLS], packages)
+        else:
+            bounds = lower_bounds(OLDEST[kind]) if kind in OLDEST else ()
+            subprocess.run([*install, f"{wheel}[{','.join(extras)}]", *TOOLS, *bounds], cwd=folder, check=True)
         variables = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
         show = (
             f"import sys, gvm_stream.installed as i; print('== {kind}:', sys.version.split()[0], i.versions({SHOWN}))"

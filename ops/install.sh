@@ -21,10 +21,9 @@ if ((${#missing[@]})); then
     apt-get update -qq
     DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "${missing[@]}" >/dev/null
 fi
-if [[ -z ${1:-} && ! -e $tools/bin/uv ]]; then
+if [[ -z ${1:-} && ! -e $tools/bin/sky ]]; then
     echo "== installing kubernetes-validate, skypilot and uv into $tools"
     "${PYTHON:-python3}" -m venv "$tools"
-    "$tools/bin/pip" install --quiet --upgrade 'pip>=24'
-    "$tools/bin/pip" install --quiet --no-compile kubernetes-validate==1.37.0 skypilot==0.14.1
-    "$tools/bin/pip" install --quiet uv
+    "$tools/bin/pip" install --quiet --disable-pip-version-check uv
+    "$tools/bin/uv" pip install --quiet --python "$tools/bin/python" kubernetes-validate==1.37.0 skypilot==0.14.1
 fi

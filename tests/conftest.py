@@ -3,14 +3,20 @@ examples in every run."""
 
 from __future__ import annotations
 
+import gc
+import os
 import sys
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
 
+from gvm_stream.program import RARELY
 from gvm_stream.unmatched import hide_unmatched
 
+# Tests run side by side, on tiny models: more threads would only spin while they wait for each other.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+gc.set_threshold(RARELY)
 hide_unmatched()
 pytest.register_assert_rewrite("tests.support")
 settings.register_profile("repeatable", deadline=None, derandomize=True)
@@ -50,6 +56,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.heavy)
         if item.get_closest_marker("vllm"):
             item.add_marker(pytest.mark.filterwarnings("ignore"))
+
+
+def pytest_collection_finish() -> None:
+    """A search for garbage among all that is imported takes a second, and pytest and Hypothesis ask for many."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -42,7 +42,7 @@ def test_every_visit_that_ends_says_how() -> None:
     value_of = stage.metrics.registry.get_sample_value
     assert value_of("gvm_exits_total", {"reason": "all_ended"}) == 4
     assert value_of("gvm_visits_total", {"acceptance": "0.3-0.7"}) == 4
-    assert (value_of("gvm_gradient_variance_predicted") or 0) >= 0
+    assert value_of("gvm_gradient_variance_predicted") == stage.broker.dispatcher.state.allocator.variance > 0
 
 
 @pytest.mark.parametrize(("waiting", "share"), [({}, 0.0), ({"p": "verdicts"}, 0.25), ({"p": "work"}, 0.0)])
