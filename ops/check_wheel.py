@@ -9,7 +9,7 @@
 | newest-python | conda-forge's newest that has a torch | the newest | the same |
 | oldest-images | this one | the lower bounds of `images` | those of images |
 | conda | conda-forge's 3.12 | the newest | those runs, and restricted systems |
-| pinned | conda-forge's of this version | those of this environment | the same, with two of the families |
+| pinned | conda-forge's of this version | those of this environment | the same |
 
 The tests are copied without the package, so they can import the wheel only.
 """
@@ -46,8 +46,7 @@ IMAGES = ("tests/data/test_images.py", "tests/data/test_image_files.py")
 SYSTEMS = (*LIVES, "tests/end_to_end/test_installed_systems.py")
 TESTS = {
     "conda": SYSTEMS,
-    # `make test` has these releases, too: it tries the private names and the other families.
-    "pinned": (*SYSTEMS, "-n0", "-k", "not (test_private_names or gpt-oss or Qwen3-Next or LFM2)"),
+    "pinned": (*SYSTEMS, "-n0"),  # beside the other tests of CI
     "oldest": (*FAMILIES, "-k", f"({SHORT}) and not image"),
     "oldest-images": (*FAMILIES, *IMAGES, "-k", f"({SHORT}) and image"),
 }

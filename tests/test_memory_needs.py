@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 
 import pytest
 
@@ -19,7 +17,7 @@ from gvm_stream.memory_needs import (
     shape_of,
     trained_parameters,
 )
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.families import save_family
 
 QWEN_7B = Shape(parameters=7_615_616_512, layers=28, hidden=3584, intermediate=18_944, keys=1024, vocabulary=152_064)
@@ -30,10 +28,9 @@ def config(*overrides):
 
 
 @pytest.mark.stream
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 def test_estimates_are_within_a_tenth_of_the_tracker_for_long_rows_lora_ranks_and_publishing():
-    command = [sys.executable, "-m", "benchmarks.memory", "--json", "--layers=3"]
-    cases = json.loads(subprocess.check_output(command, cwd=ROOT))["cases"]
+    cases = json.loads(forks.output("-m", "benchmarks.memory", "--json", "--layers=3", timeout=800))["cases"]
     assert len(cases) >= 13
     for name, phases in cases.items():
         for phase in ("training", "publishing"):

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import re
-import subprocess
-import sys
 
 import pytest
 import torch
@@ -23,7 +20,7 @@ from gvm_stream.config.file import defaults, nested, parse_config
 from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
 from gvm_stream.config.unused import unused_keys
 from gvm_stream.errors import ConfigError
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 
 MODEL = str(ROOT / "examples" / "arithmetic" / "model")
@@ -112,8 +109,7 @@ print(json.dumps([steps, [*inspect.signature(trl.GRPOTrainer).parameters]]))
 
 @pytest.mark.heavy
 def test_batch_sizes_optimiser_steps_and_arguments_are_those_of_trls_trainer(translated, tmp_path):
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    printed = subprocess.check_output([sys.executable, "-c", ASK_TRAINER], cwd=tmp_path, env=environment)
+    printed = forks.output("-c", ASK_TRAINER, cwd=tmp_path)
     of_trainer, arguments = json.loads(printed.splitlines()[-1])
     assert {*arguments} <= {"model", "args", "peft_config", "tools", *OF_TRAINER, *TRL_NAMES}
     for given, steps in zip(BATCHES, of_trainer, strict=True):
@@ -233,6 +229,7 @@ def test_a_model_object_is_copied_only_if_the_script_has_changed_it(tmp_path):
 
 
 @pytest.mark.stream
+@pytest.mark.usefixtures("quick_start")
 def test_the_arguments_of_a_trainer_train_the_model_object_and_go_on_with_it(tmp_path):
     model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL), AutoTokenizer.from_pretrained(MODEL)
     tokens = tokenizer("1+1=", return_tensors="pt")["input_ids"]

@@ -18,6 +18,7 @@ ROWS = [{"prompt": [{"role": "user", "content": f"{n}?"}], "answer": "!"} for n 
 
 
 @pytest.mark.stream
+@pytest.mark.usefixtures("quick_start")
 def test_a_model_learns_to_call_a_function_of_the_script(tmp_path, capsys):
     def act(way: Literal["well", "badly"]) -> int:
         """Act.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.command_line import PATIENCE_S, error_of, gvm
 from tests.support.doubles import mounted
 from tests.support.stream_processes import free_address
@@ -39,7 +39,7 @@ def processes_about(text: str) -> list[str]:
 def run(folder: Path, *overrides: str) -> subprocess.CompletedProcess[str]:
     """`gvm-stream run` of the example into `folder`, on a free port; an override given here wins."""
     quiet = ["--metrics.port=0", f"--stream.address={free_address()}", f"--run.dir={folder}"]
-    return gvm("run", EXAMPLE, *quiet, *overrides)
+    return forks.run("-m", "gvm_stream", "run", EXAMPLE, *quiet, *overrides)
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_a_wrong_configuration_is_one_sentence(
     tmp_path: Path, verb: str, arguments: tuple[str | Path, ...], parts: list[str]
 ) -> None:
     (tmp_path / "bad.toml").write_text("[run\n")
-    sentence = error_of(gvm(verb, *arguments, cwd=tmp_path), 2)
+    sentence = error_of(forks.run("-m", "gvm_stream", verb, *arguments, cwd=tmp_path), 2)
     for part in parts:
         assert part in sentence
     assert [path.name for path in tmp_path.iterdir()] == ["bad.toml"]
@@ -187,7 +187,15 @@ def test_an_occupied_port_is_one_sentence_and_nothing_is_begun(tmp_path: Path, v
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         file = [EXAMPLE] if verb == "run" else ["--config", EXAMPLE]
-        done = gvm(verb, *file, f"--stream.address={address}", f"--run.dir={tmp_path / 'run'}", "--metrics.port=0")
+        done = forks.run(
+            "-m",
+            "gvm_stream",
+            verb,
+            *file,
+            f"--stream.address={address}",
+            f"--run.dir={tmp_path / 'run'}",
+            "--metrics.port=0",
+        )
     assert f'stream.address = "{address}" is in use' in error_of(done, 1)
     assert list(tmp_path.iterdir()) == []
 

@@ -2,8 +2,6 @@
 
 import json
 import re
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -24,7 +22,7 @@ from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.verify.rejected import RejectedAnswers
-from tests.support import wire_samples
+from tests.support import forks, wire_samples
 from tests.support.stream_processes import ROOT, free_address
 
 MAIN_JOB = ROOT / "examples" / "arithmetic.toml"
@@ -52,7 +50,7 @@ def run(tmp_path_factory) -> Path:
     settings += [f"--stream.address={free_address()}", "--metrics.port=0", "--run.steps=20", "--eval.prompts=4"]
     settings += ["--allocation.prompts_per_step=16", "--allocation.rollouts_per_prompt=3", "--learner.mini_batches=1"]
     settings += ["--allocation.shadow_uniform=0.4"]
-    subprocess.run([sys.executable, "-m", "gvm_stream", "run", MAIN_JOB, "--plain", *settings], check=True, cwd=ROOT)
+    forks.output("-m", "gvm_stream", "run", MAIN_JOB, "--plain", *settings)
     return folder / "run"
 
 

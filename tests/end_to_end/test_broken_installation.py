@@ -24,7 +24,7 @@ TWICE = "has failed twice in the same way before it ever worked"
 )
 def test_a_run_ends_with_cause_releases_and_log_and_no_advice_to_resume(process, how, restarts, cause, tmp_path):
     given = overrides(tmp_path, eval__prompts="4")
-    printed = python(tmp_path, "-m", "gvm_stream", "run", CONFIG, *given, status=1, **broken(process, how))
+    printed = python(tmp_path, "-m", "gvm_stream", "run", CONFIG, *given, status=1, fork=True, **broken(process, how))
     error = printed.splitlines()[-1]
     assert cause in error
     assert f"torch {version('torch')}, transformers {version('transformers')}" in error

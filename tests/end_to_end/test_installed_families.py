@@ -59,7 +59,7 @@ def test_a_family_is_trained_resumed_evaluated_and_exported(family, tmp_path):
     keys |= {"run.recipe": "grpo", "sampling.max_tokens": 40, "eval.prompts": 4, "learner.lr": 1e-3}
     keys |= {"stream.address": free_address(), "metrics.port": 0, **KINDS[family]}
     (tmp_path / "script.py").write_text(SCRIPT)
-    assert "4 scored samples" in python(tmp_path, "script.py", json.dumps(keys))
+    assert "4 scored samples" in python(tmp_path, "script.py", json.dumps(keys), fork=True)
 
     report = json.loads((tmp_path / "run" / "report.json").read_text())
     assert_account_sums(report)
@@ -85,7 +85,7 @@ def test_the_example_is_examined_trained_and_reported(tmp_path):
 
 def test_the_example_with_images_is_trained(tmp_path):
     given = [f"--stream.address={free_address()}", "--metrics.port=0", "--run.steps=2", "--eval.prompts=20"]
-    python(tmp_path, "-m", "gvm_stream", "run", "--example=images", *given)
+    python(tmp_path, "-m", "gvm_stream", "run", "--example=images", *given, fork=True)
     assert json.loads((tmp_path / "runs" / "images" / "report.json").read_text())["rollouts_by_fate"]["trained"]
 
 
@@ -104,7 +104,7 @@ for name in ("rows.xlsx", "rows.parquet"):
     assert main(["init", "--model", MODEL, "--data", name, "--out", f"{name}.toml", "--verifier.kind=math"]) == 0
     assert main(["verify", "check", "--config", f"{name}.toml"]) == 0
 """
-    printed = python(tmp_path, "-c", f"MODEL = {str(ROOT / 'examples/arithmetic/model')!r}{script}")
+    printed = python(tmp_path, "-c", f"MODEL = {str(ROOT / 'examples/arithmetic/model')!r}{script}", fork=True)
     assert printed.count("is written") == 2
 
 

@@ -40,6 +40,7 @@ def folder():
 def as_user(folder, kernel, *arguments, status=0):
     places = {"HOME": str(folder / "home"), "TMPDIR": str(folder / "tmp"), "HF_HUB_OFFLINE": "1"}
     places |= dict.fromkeys(("USER", "LOGNAME"), "")
+    places["PYTHONPATH"] = ""  # with a sitecustomize.py there, a run would not try its fork server
     printed = python(folder, *arguments, wrapper=wrapper(*KERNELS[kernel], user=True), status=status, **places)
     assert "Traceback" not in printed
     assert not any((folder / "home").iterdir())

@@ -54,6 +54,7 @@ def test_no_group_is_judged_in_part_when_a_producer_and_the_allocator_are_killed
     assert (used, content["ledger_conserved"], content["flaky_prompts"]) == (24 * 8 * 6, True, [])
 
 
+@pytest.mark.usefixtures("quick_start")
 def test_a_ranking_judge_trains_to_its_budget_and_its_key_is_in_no_file(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", key := "sk-in-no-file-at-all")
     rows = [{"prompt": f"{a}+{b}*{a}-{b}="} for a in range(11, 21) for b in range(11, 21)]

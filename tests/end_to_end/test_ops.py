@@ -7,8 +7,8 @@ import re
 import shlex
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ from gvm_stream import cli
 from gvm_stream.config import Config, MetricsSection, derived
 from gvm_stream.config.file import load_config
 from gvm_stream.wire.keys import create_keys, load_entries, load_pair
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.stream_processes import TIMEOUT_S, free_address
 
 OPS = ROOT / "ops"
@@ -302,17 +302,13 @@ def test_the_commands_of_compose_make_a_run(tmp_path: Path) -> None:
         "tcp://allocator:5710": address,
     }
     small = ["--metrics.port=0", "--run.steps=2", "--eval.prompts=20", "--eval.samples=1"]
-    processes = []
+    commands = []
     for role in ("allocator", "learner", "producer", "producer"):
         words = services[role]["command"]
         for there, here in filled_in.items():
             words = [word.replace(there, here) for word in words]
-        command = [sys.executable, "-m", "gvm_stream", *words, *small]
-        processes.append(subprocess.Popen(command, env={**os.environ, "OMP_NUM_THREADS": "1"}, cwd=tmp_path))
-    try:
-        assert [process.wait(TIMEOUT_S) for process in processes] == [0, 0, 0, 0]
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
+        commands.append(["-m", "gvm_stream", *words, *small])
+    with (tmp_path / "log").open("a+") as log, ExitStack() as stack:
+        processes = [stack.enter_context(forks.forked(command, log, log, cwd=tmp_path)) for command in commands]
+        assert [process.wait(TIMEOUT_S) for process in processes] == [0, 0, 0, 0], forks.written(log)
     assert (tmp_path / "run" / "report.json").exists()

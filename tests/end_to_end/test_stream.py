@@ -16,6 +16,7 @@ from gvm_stream.learner.checkpoint import complete_checkpoints
 from gvm_stream.wire.link import open_link
 from tests.support import chaos
 from tests.support.stream_processes import (
+    COLD,
     CONFIG,
     TIMEOUT_S,
     assert_account_sums,
@@ -66,7 +67,7 @@ def test_a_run_is_resumed_after_ctrl_c_and_after_kill_9_of_everything(tmp_path: 
         wait_for_status(given, lambda status: status.step >= 4)
         everyone = descendants(supervisor.pid)
         supervisor.send_signal(signal.SIGINT)
-        assert supervisor.wait(30) == 130, output.read_text()
+        assert supervisor.wait(TIMEOUT_S) == 130, output.read_text()
         assert gone_within(everyone, 5) == []
     first = report(tmp_path)
     assert first["outcome"] == "interrupted"
@@ -75,7 +76,7 @@ def test_a_run_is_resumed_after_ctrl_c_and_after_kill_9_of_everything(tmp_path: 
     assert_account_sums(first)
     assert complete_checkpoints(tmp_path / "run" / "checkpoints")[0].step == first["steps"] >= 4
 
-    with started(resume, tmp_path / "again.txt") as supervisor:
+    with started(resume, tmp_path / "again.txt", COLD) as supervisor:
         wait_for_status(given, lambda status: status.step >= first["steps"] + 2)
         everyone = descendants(supervisor.pid)
         for pid in (supervisor.pid, *everyone):
@@ -97,11 +98,11 @@ def test_a_run_is_resumed_after_ctrl_c_and_after_kill_9_of_everything(tmp_path: 
 
 def test_ctrl_c_before_the_run_has_begun_is_no_error(tmp_path: Path) -> None:
     output = tmp_path / "out.txt"
-    with started(["run", str(CONFIG), "--plain", *overrides(tmp_path)], output) as supervisor:
+    with started(["run", str(CONFIG), "--plain", *overrides(tmp_path)], output, COLD) as supervisor:
         wait_for_children(supervisor.pid, 3)
         everyone = descendants(supervisor.pid)
         supervisor.send_signal(signal.SIGINT)
-        assert supervisor.wait(30) == 130, output.read_text()
+        assert supervisor.wait(TIMEOUT_S) == 130, output.read_text()
         assert gone_within(everyone, 5) == []
     assert "error" not in output.read_text()
 

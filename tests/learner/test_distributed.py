@@ -29,6 +29,7 @@ from gvm_stream.learner.publisher import canary_of
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import Canary, TrainGroup
+from tests.support import forks
 from tests.support.families import save_family
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
 from tests.support.stream_processes import (
@@ -192,11 +193,10 @@ def two_ranks(tmp_path_factory: pytest.TempPathFactory) -> Path:
     reference_model().save_pretrained(folder / "start")
     for family in ("Mistral", "gpt-oss", "Qwen3-VL"):
         save_family(family, folder / family)
-    command = torchrun("-m", "tests.learner.test_distributed", "train", str(folder))
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert (folder / f"{ESTIMATORS[-1]}.pt").exists(), done.stderr
-    assert done.returncode == 1
-    (folder / "said").write_text(done.stderr)
+    statuses, said = forks.on_two_ranks("-m", __name__, "train", folder)
+    assert (folder / f"{ESTIMATORS[-1]}.pt").exists(), said
+    assert statuses == [1, -signal.SIGKILL]
+    (folder / "said").write_text(said)
     return folder
 
 
@@ -263,11 +263,10 @@ def test_gradients_are_sent_once_a_step_or_after_every_pass(two_ranks: Path) -> 
 
 
 def test_an_error_of_one_rank_ends_the_others_with_its_reason(tmp_path: Path) -> None:
-    command = torchrun("-m", "tests.learner.test_distributed", "fail", str(tmp_path))
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert done.returncode == 1
-    assert "TrainingError: nothing is left" in done.stderr
-    assert "StreamError: the learner ends because of rank 1: nothing is left" in done.stderr
+    statuses, said = forks.on_two_ranks("-m", __name__, "fail", tmp_path)
+    assert statuses == [1, 1]
+    assert "TrainingError: nothing is left" in said
+    assert "StreamError: the learner ends because of rank 1: nothing is left" in said
 
 
 def test_the_others_say_which_rank_was_killed(two_ranks: Path) -> None:

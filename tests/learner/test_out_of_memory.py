@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from contextlib import closing, contextmanager
 from itertools import count
@@ -14,7 +13,7 @@ from torch.nn.modules.module import register_module_forward_hook
 
 from gvm_stream.errors import TrainingError
 from gvm_stream.learner.ranks import join_ranks
-from tests.support import ROOT
+from tests.support import forks
 from tests.support.families import save_family
 from tests.support.learner_deaths import DIES_AT, EVERY, batches, died, learner
 from tests.support.scripted_feed import ScriptedFeed
@@ -97,8 +96,8 @@ def test_a_resumed_learner_remembers_the_limit_until_the_key_changes(tmp_path, b
 def test_two_ranks_repeat_the_step_if_one_runs_out(tmp_path):
     for family in ("Qwen2", "Qwen3-MoE"):
         save_family(family, tmp_path / family)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    subprocess.run([*torchrun, "--nproc-per-node=2", "-m", __name__, tmp_path], cwd=ROOT, check=True)
+    statuses, said = forks.on_two_ranks("-m", __name__, tmp_path)
+    assert statuses == [0, 0], said
 
 
 if __name__ == "__main__":

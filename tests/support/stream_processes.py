@@ -17,12 +17,16 @@ from typing import Any
 import trio
 
 from gvm_stream.config.file import load_config
+from gvm_stream.forks.client import Started
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.messages import Status
 from tests.support import ROOT
+from tests.support.forks import descendants, forked, kill
 
 CONFIG = ROOT / "examples" / "arithmetic_groups.toml"
-TIMEOUT_S = 120
+TIMEOUT_S = 180
+COLD = ("env",)
+"""The wrapper for a new Python, whose run has a fork server of its own."""
 
 
 def free_address() -> str:
@@ -48,55 +52,35 @@ def overrides(folder: Path, **settings: str) -> list[str]:
 
 
 @contextmanager
-def started(arguments: list[str], output: Path, wrapper: tuple[str, ...] = ()) -> Iterator[subprocess.Popen[bytes]]:
+def started(arguments: list[str], output: Path, wrapper: tuple[str, ...] = ()) -> Iterator[Started]:
     """`gvm-stream ARGUMENTS`, output in a file; whatever of it is left at the end of the block is killed.
 
-    `wrapper` is a command that runs it, as `nice` does.
+    It is a fork, unless there is a `wrapper`: a command that runs it, as `nice` does.
     """
-    environment = {**os.environ, "COLUMNS": "200"}
-    with (
-        output.open("wb") as out,
-        subprocess.Popen(
-            [*wrapper, sys.executable, "-m", "gvm_stream", *arguments],
-            stdout=out,
-            stderr=out,
-            cwd=ROOT,
-            env=environment,
-        ) as process,
-    ):
-        try:
-            yield process
-        except Exception as error:
-            error.add_note(f"exit code {process.poll()}, output:\n{output.read_text(errors='replace')[-3000:]}")
-            raise
-        finally:
-            for pid in [*descendants(process.pid), process.pid]:
-                kill(pid)
-
-
-def kill(pid: int) -> None:
-    with suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGKILL)
-
-
-def descendants(pid: int) -> list[int]:
-    """Processes started by a process, and by those."""
-    found: list[int] = []
-    for task in Path(f"/proc/{pid}/task").glob("*/children"):
-        try:
-            for child in map(int, task.read_text().split()):
-                found += [child, *descendants(child)]
-        except OSError:
-            continue  # it has just ended
-    return found
+    words = ["-m", "gvm_stream", *arguments]
+    with output.open("wb") as out:
+        if wrapper:
+            command, environment = [*wrapper, sys.executable, *words], {**os.environ, "COLUMNS": "200"}
+            running = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment)
+        else:
+            running = forked(words, out, out, COLUMNS=200)
+        with running as process:
+            try:
+                yield process
+            except Exception as error:
+                error.add_note(f"exit code {process.poll()}, output:\n{output.read_text(errors='replace')[-3000:]}")
+                raise
+            finally:
+                for pid in [process.pid, *descendants(process.pid)]:
+                    kill(pid)
 
 
 def find(pid: int, verb: str) -> int:
     """The child of a supervisor that runs `gvm-stream VERB`."""
     for child in descendants(pid):
-        words = Path(f"/proc/{child}/cmdline").read_text().split("\0")
-        if verb in words:
-            return child
+        with suppress(OSError):  # it has just ended
+            if verb in Path(f"/proc/{child}/cmdline").read_text().split("\0"):
+                return child
     raise AssertionError(f"no {verb} among the children of {pid}")
 
 

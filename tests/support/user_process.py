@@ -8,19 +8,30 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support import ROOT
+from tests.support import ROOT, forks
 
 TIMEOUT_S = 280
 
 
-def python(folder: Path, *arguments: object, wrapper: Sequence[object] = (), status: int = 0, **variables: str) -> str:
-    """Run `python ARGUMENTS` through the command `wrapper`, and return all that it has printed."""
+def python(
+    folder: Path,
+    *arguments: object,
+    wrapper: Sequence[object] = (),
+    status: int = 0,
+    fork: bool = False,
+    **variables: str,
+) -> str:
+    """Run `python ARGUMENTS` through the command `wrapper`, or as a fork, and return all that it has printed."""
     noted = folder / "deprecations.txt"
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "COLUMNS": "200", "GVM_STREAM_DEPRECATIONS": str(noted)}
-    environment |= {"PYTHONPATH": str(ROOT / "tests" / "support" / "deprecations"), **variables}
-    command = [*map(str, (*wrapper, sys.executable, *arguments))]
-    options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    done = subprocess.run(command, cwd=folder, env=environment, text=True, timeout=TIMEOUT_S, check=False, **options)
+    given = {"COLUMNS": "200", "GVM_STREAM_DEPRECATIONS": str(noted)}
+    given |= {"PYTHONPATH": str(ROOT / "tests" / "support" / "deprecations"), **variables}
+    if fork:
+        done = forks.run(*arguments, cwd=folder, **given)
+        done.stdout += done.stderr
+    else:
+        command, environment = [*map(str, (*wrapper, sys.executable, *arguments))], os.environ | given
+        options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        done = subprocess.run(command, cwd=folder, env=environment, timeout=TIMEOUT_S, check=False, **options)
     logs = {log.name: log.read_text()[-2000:] for log in folder.glob("**/logs/*.log")} if done.returncode else {}
     assert done.returncode == status, "\n".join([done.stdout, *(f"{name}:\n{text}" for name, text in logs.items())])
     assert not noted.exists(), "\n".join(sorted(set(noted.read_text().splitlines())))

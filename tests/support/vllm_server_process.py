@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -17,15 +15,20 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from gvm_stream.forks.client import Started
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
-from gvm_stream.unmatched import hide_unmatched
 from gvm_stream.weights.causal_lm import expected_shapes
+from tests.support.forks import forked
 from tests.support.stream_processes import free_address
 from tests.support.tiny_models import VOCABULARY
 
-os.environ.setdefault("VLLM_API_KEY", "a secret")
-"""Servers take their key from here, and so do producers."""
 START_S = 170.0
+SERVER = {
+    "VLLM_NO_USAGE_STATS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the model runs in the process of the engine, as it does on one GPU
+}
 FLAGS = (
     "--logprobs-mode=processed_logprobs",
     "--dtype=float32",
@@ -42,7 +45,7 @@ FLAGS = (
 @dataclass(frozen=True)
 class Served:
     url: str
-    process: subprocess.Popen[bytes]
+    process: Started
 
     def kill(self) -> None:
         """It and its children."""
@@ -62,33 +65,21 @@ def vllm_serve(
     flags: Sequence[str] = FLAGS,
     variables: Mapping[str, str] | None = None,
 ) -> Iterator[Served]:
-    hide_unmatched()
     address = free_address().removeprefix("tcp://")
     host, port = address.split(":")
-    environment = {
-        **os.environ,
-        "VLLM_SERVER_DEV_MODE": str(int(dev_mode)),
-        "VLLM_NO_USAGE_STATS": "1",
-        "TORCHDYNAMO_DISABLE": "1",
-        "OMP_NUM_THREADS": "1",
-        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-        **(variables or {}),
-    }
-    # The model runs in the process of the engine, as it does on one GPU.
-    environment["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
-    command = [sys.executable, "-m", module, f"--model={model}", f"--host={host}", f"--port={port}"]
+    environment = {"VLLM_SERVER_DEV_MODE": int(dev_mode), **(variables or {})}
+    command = ["-m", module, f"--model={model}", f"--host={host}", f"--port={port}"]
     command.append(f'--weight-transfer-config={{"backend": "{backend}"}}')
-    with log.open("wb") as out:
-        process = subprocess.Popen([*command, *flags], stdout=out, stderr=out, env=environment, start_new_session=True)
-    served = Served(f"http://{address}", process)
-    try:
-        wait_until_ready(served.url, process, log)
-        yield served
-    finally:
-        served.kill()
+    with log.open("wb") as out, forked([*command, *flags], out, out, vllm=True, **SERVER | environment) as process:
+        served = Served(f"http://{address}", process)
+        try:
+            wait_until_ready(served.url, process, log)
+            yield served
+        finally:
+            served.kill()
 
 
-def wait_until_ready(url: str, process: subprocess.Popen[bytes], log: Path) -> None:
+def wait_until_ready(url: str, process: Started, log: Path) -> None:
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline:
         if process.poll() is not None:

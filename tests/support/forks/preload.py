@@ -1,0 +1,31 @@
+"""What the fork servers of the tests add to that of a run: imports, variables, and a sitecustomize.py for each fork."""
+
+import os
+import runpy
+from importlib import import_module
+from pathlib import Path
+from unittest.mock import patch
+
+from gvm_stream.forks.request import READ_LATE
+from gvm_stream.unmatched import CHILDREN
+
+for module in ("gvm_stream.api.train", "gvm_stream.commands.eval", "peft"):
+    import_module(module)
+READ_LATE.update(
+    ("RANK", "GROUP_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"),
+    ("VLLM_SERVER_DEV_MODE", "VLLM_API_KEY", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "OPENAI_API_KEY"),
+    ("PYTHONPATH", "GVM_STREAM_DEPRECATIONS", "BROKEN_PROCESS", "BROKEN_HOW"),
+)
+
+
+def customized(*arguments, **options):
+    """Run the program of a fork after the sitecustomize.py on its PYTHONPATH, which has no other effect in a fork."""
+    first_program.stop()
+    for folder in map(Path, os.environ.get("PYTHONPATH", "").split(os.pathsep)):
+        if folder != CHILDREN and (file := folder / "sitecustomize.py").exists():
+            exec(compile(file.read_text(), file, "exec"), {"__name__": "sitecustomize"})
+    return runpy.run_module(*arguments, **options)
+
+
+(first_program := patch("runpy.run_module", customized)).start()
+patch("gvm_stream.forks.owner._allowed", lambda: True).start()  # so such a file is no reason against forks

@@ -1,0 +1,14 @@
+"""The tests' own use of the fork server. Without forks they would pass too, only much later."""
+
+import pytest
+
+from tests.support import forks
+
+pytestmark = pytest.mark.stream
+
+
+@pytest.mark.parametrize("package", ["torch", pytest.param("vllm", marks=pytest.mark.vllm)])
+def test_a_program_finds_the_imports_done_and_its_sitecustomize_run(package, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("print('first')")
+    code = "import sys; print(sys.argv[1] in sys.modules)"
+    assert forks.output("-c", code, package, vllm=package == "vllm", PYTHONPATH=tmp_path) == "first\nTrue\n"
