@@ -8,7 +8,6 @@ import os
 import sys
 from collections.abc import Iterator
 from importlib import import_module
-from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
@@ -19,10 +18,11 @@ from gvm_stream.unmatched import hide_unmatched
 # Tests run side by side, on tiny models: more threads would only spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("VLLM_API_KEY", "a secret")  # servers take their key from here, and so do producers
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL reports every trainer
 gc.set_threshold(RARELY)
 hide_unmatched()
 pytest.register_assert_rewrite("tests.support")
-forks = import_module("tests.support.forks")  # now, while the environment is as above
+import_module("tests.support.forks")  # now, while the environment is as above
 settings.register_profile("repeatable", deadline=None, derandomize=True)
 settings.load_profile("repeatable")
 
@@ -65,13 +65,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """A search for garbage among all that is imported takes a second, and pytest and Hypothesis ask for many."""
     gc.freeze()
-
-
-@pytest.fixture
-def quick_start() -> Iterator[None]:
-    """Runs that the test starts in its own process use the shared fork server."""
-    with patch.dict(os.environ, forks.environment() | {"PYTEST_CURRENT_TEST": ""}, clear=True):
-        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

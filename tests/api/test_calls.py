@@ -10,7 +10,7 @@ import pytest
 import gvm_stream
 from gvm_stream.api.calls import CALL
 from gvm_stream.errors import GvmStreamError
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 
 pytestmark = pytest.mark.stream
@@ -26,6 +26,7 @@ def reward_with(marker):
     return correct
 
 
+@forks.quick_start()
 def call(root, **changes):
     config = {"metrics.port": 0, "eval.prompts": 4, "stream.address": free_address()}
     given = {"model": EXAMPLE / "model", "data": root / "rows.jsonl", "reward": reward_with("####"), "recipe": "rloo"}

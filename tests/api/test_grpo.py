@@ -229,7 +229,7 @@ def test_a_model_object_is_copied_only_if_the_script_has_changed_it(tmp_path):
 
 
 @pytest.mark.stream
-@pytest.mark.usefixtures("quick_start")
+@forks.quick_start()
 def test_the_arguments_of_a_trainer_train_the_model_object_and_go_on_with_it(tmp_path):
     model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL), AutoTokenizer.from_pretrained(MODEL)
     tokens = tokenizer("1+1=", return_tensors="pt")["input_ids"]

@@ -10,6 +10,7 @@ import pytest
 import gvm_stream
 from gvm_stream.cli import main
 from gvm_stream.errors import ConfigError
+from tests.support import forks
 from tests.support.stream_processes import free_address
 from tests.support.tool_model import save_seeing_tool_model, save_tool_model
 from tests.support.vision import picture
@@ -18,7 +19,7 @@ ROWS = [{"prompt": [{"role": "user", "content": f"{n}?"}], "answer": "!"} for n 
 
 
 @pytest.mark.stream
-@pytest.mark.usefixtures("quick_start")
+@forks.quick_start()
 def test_a_model_learns_to_call_a_function_of_the_script(tmp_path, capsys):
     def act(way: Literal["well", "badly"]) -> int:
         """Act.

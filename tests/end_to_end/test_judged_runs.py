@@ -1,11 +1,12 @@
 """Whole runs with rewards that see the group, and with a judge."""
 
 import json
+import os
 
 import pytest
 
 import gvm_stream
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.chat_api import chat_api
 from tests.support.stream_processes import (
     find,
@@ -54,9 +55,9 @@ def test_no_group_is_judged_in_part_when_a_producer_and_the_allocator_are_killed
     assert (used, content["ledger_conserved"], content["flaky_prompts"]) == (24 * 8 * 6, True, [])
 
 
-@pytest.mark.usefixtures("quick_start")
-def test_a_ranking_judge_trains_to_its_budget_and_its_key_is_in_no_file(tmp_path, monkeypatch):
-    monkeypatch.setenv("OPENAI_API_KEY", key := "sk-in-no-file-at-all")
+@forks.quick_start()
+def test_a_ranking_judge_trains_to_its_budget_and_its_key_is_in_no_file(tmp_path):
+    os.environ["OPENAI_API_KEY"] = key = "sk-in-no-file-at-all"  # `quick_start` restores the variables
     rows = [{"prompt": f"{a}+{b}*{a}-{b}="} for a in range(11, 21) for b in range(11, 21)]
     with chat_api(delay=0.05) as api:
         result = gvm_stream.train(

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from gvm_stream.integrations import versions
-from tests.support import ROOT
+from tests.support import forks
 
 SCRIPT = """
 from gvm_stream.unmatched import hide_unmatched
@@ -42,16 +40,9 @@ def trainer(folder, steps, reward=right, **options):
 """
 
 
-@pytest.fixture(autouse=True)
-def _no_telemetry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-
-
 def python(code: str) -> str:
     """Run it in a process of its own, because TRL changes the warnings and the threads of its process."""
-    done = subprocess.run([sys.executable, "-c", SCRIPT + code], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-3000:]
-    return done.stdout
+    return forks.output("-c", SCRIPT + code)
 
 
 def test_it_trains_on_the_allocators_advantages_and_goes_on_from_a_checkpoint(tmp_path: Path) -> None:
@@ -100,11 +91,8 @@ except ValueError as error:
 
 @pytest.mark.timeout(600)
 def test_the_options_of_trl_do_what_they_do_without_the_allocator(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "pytest", "-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
-    done = subprocess.run(
-        [*command, "tests/support/trl_options.py"], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout[-6000:]
+    options = ["-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    assert " passed" in forks.output("-m", "pytest", *options, "tests/support/trl_options.py", timeout=580)
 
 
 @pytest.mark.parametrize(
@@ -137,10 +125,8 @@ def test_a_newer_release_is_tried_with_a_warning(monkeypatch: pytest.MonkeyPatch
 
 def test_the_example_prints_a_table(tmp_path: Path) -> None:
     small = ["--seeds=1", "--tokens=3000", "--heldout=100", "--processes=1"]
-    command = [sys.executable, "examples/trl_grpo.py", *small]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-3000:]
-    rows = [line.split("|") for line in done.stdout.splitlines() if line.startswith("| ")][1:]
+    printed = forks.output("examples/trl_grpo.py", *small)
+    rows = [line.split("|") for line in printed.splitlines() if line.startswith("| ")][1:]
     assert len(rows) == 4
     assert all(0.2 < float(row[2]) < 0.6 for row in rows)
-    assert "Before training: 0.3" in done.stdout
+    assert "Before training: 0.3" in printed

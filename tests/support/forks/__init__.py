@@ -56,6 +56,13 @@ def environment(*, vllm: bool = False) -> dict[str, str]:
 
 
 @contextmanager
+def quick_start() -> Iterator[None]:
+    """Runs that this process starts in the block, or in the decorated function, use the shared server."""
+    with patch.dict(os.environ, environment(), clear=True):
+        yield
+
+
+@contextmanager
 def forked(
     arguments: Sequence[object], out: IO, err: IO, *, cwd: Path = ROOT, vllm: bool = False, **variables: object
 ) -> Iterator[Started]:
