@@ -17,6 +17,8 @@ from sysconfig import get_path
 ROOT = Path(__file__).parents[1]
 NEEDED = ("tensordict>=0.8,<=0.10,!=0.9.0", "ray>=2.41", "TransferQueue", "torchdata", "codetiming", "hydra-core",
           "dill", "cachetools", "pylatexenc")  # fmt: skip
+AGENT = "from ray.dashboard import agent, utils; utils.get_all_modules(utils.DashboardAgentModule)"
+"""Ray gives its agent 15 s to start, too few on a busy machine if these imports have no bytecode yet."""
 
 
 def main(version: str = "0.9.1") -> int:
@@ -30,6 +32,7 @@ def main(version: str = "0.9.1") -> int:
         subprocess.run(
             [*install, f"torch=={metadata.version('torch')}", *NEEDED], check=True, stderr=subprocess.DEVNULL
         )
+        subprocess.run([python, "-c", AGENT], check=False)
         print(f"verl {version}", flush=True)
         tests = [
             python,

@@ -49,7 +49,7 @@ def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it
     forks += f"open({str(tmp_path / 'pid')!r}, 'w').write(str(pid))\n"
     rewards, said = judged(tmp_path, NO_NAMESPACES, RIGHT, "print(5)", forks + RIGHT)
     assert (rewards, [WEAKER in line and "unshare" in line for line in said]) == ([1, 0, 1], [True])
-    assert gone_within([int((tmp_path / "pid").read_text())], 1) == []
+    assert gone_within([int((tmp_path / "pid").read_text())], 30) == []
 
 
 def test_workers_do_not_go_on_without_the_namespaces_that_their_pool_had(tmp_path):

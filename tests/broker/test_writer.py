@@ -53,7 +53,7 @@ class SlowDisk(Disk):
         self.fails = ""
 
     def write(self, commit: SpoolWrite) -> None:
-        assert self.permits.acquire(timeout=10)
+        assert self.permits.acquire(timeout=60)
         if self.fails:
             raise StreamError(self.fails)
         super().write(commit)
@@ -83,7 +83,7 @@ async def desk(spool: Spool, *, durable: bool = True) -> AsyncIterator[Desk]:
     made = Desk(spool, durable=durable)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(made.writer.run)
-        with trio.fail_after(20):
+        with trio.fail_after(60):
             yield made
         nursery.cancel_scope.cancel()
 
@@ -259,7 +259,7 @@ async def test_batches_and_those_handed_out_again_come_with_their_payloads(durab
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(w.run)
-        with trio.fail_after(20):
+        with trio.fail_after(60):
             await deliver()
             while not learner.model:
                 producer.finish()

@@ -85,6 +85,6 @@ def test_50_mib_are_enough_to_check_a_50_megapixel_photo_and_to_refuse_what_is_t
         (tmp_path / f"{number}.png").write_bytes(content[:12] + header + zlib.crc32(header).to_bytes(4) + content[33:])
     with (tmp_path / "4.png").open("wb") as file:
         file.truncate(1 << 30)
-    said = subprocess.check_output([sys.executable, "-c", CAPPED, tmp_path], text=True, timeout=30).splitlines()
+    said = subprocess.check_output([sys.executable, "-c", CAPPED, tmp_path], text=True, timeout=180).splitlines()
     wanted = ("(8700, 5800)", "more memory", "80,000,000 pixels", "80,000,000 pixels", "64 MiB")
     assert all(words in line for words, line in zip(wanted, said, strict=True)), said

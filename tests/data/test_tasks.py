@@ -46,7 +46,7 @@ async def test_another_process_plays_the_listed_tasks_or_says_that_it_cannot() -
 
 @pytest.mark.stream
 @pytest.mark.timeout(400)
-@pytest.mark.skipif("OLDER" not in os.environ, reason="OLDER names a Python with verifiers 0.3: docs/environments.md")
+@pytest.mark.skipif("OLDER" not in os.environ, reason="`make test-other-releases` installs verifiers 0.3")
 @pytest.mark.parametrize(("heldout_args", "count"), [("{}", 2), ("{evaluated=4}", 4)])
 async def test_an_older_environment_is_measured_on_its_own_set(heldout_args: str, count: int) -> None:
     given = "id=older_tasks", f"python={os.environ['OLDER']}", "args={evaluated=2}", f"heldout_args={heldout_args}"

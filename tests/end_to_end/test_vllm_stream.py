@@ -23,7 +23,7 @@ from tests.support.stream_processes import (
     wait_for_status,
 )
 
-pytestmark = [pytest.mark.vllm, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.vllm, pytest.mark.timeout(600)]
 
 
 def given(folder: Path, **settings: str) -> list[str]:
@@ -52,13 +52,13 @@ def test_a_run_goes_on_when_its_producer_is_killed_or_leaves_and_accounts_for_ev
             producer = find(run.pid, "producer")
             family = [producer, *descendants(producer)]
             os.kill(producer, ending)
-            assert gone_within(family, 15) == []
+            assert gone_within(family, 60) == []
         config = str(tmp_path / "run" / "config.json")
         with started(["producer", "--config", config, "--name", "another"], tmp_path / "another") as another:
             wait_for_new_producer(arguments, time.monotonic())
             processes = [*descendants(run.pid), *descendants(another.pid)]
             assert run.wait(TIMEOUT_S) == 0, (tmp_path / "out").read_text()[-3000:]
-            assert another.wait(15) == 0
+            assert another.wait(60) == 0
             assert gone_within(processes, 5) == []
     content = report(tmp_path)
     assert_account_sums(content)

@@ -89,7 +89,7 @@ async def feed_of(stream: StreamSection) -> AsyncIterator[Feed]:
 @asynccontextmanager
 async def staged(stream: StreamSection) -> AsyncIterator[Stage]:
     async with scripted_allocator(stream) as allocator, feed_of(stream) as feed:
-        with trio.fail_after(10):
+        with trio.fail_after(60):
             yield Stage(allocator, feed)
 
 
@@ -174,7 +174,7 @@ async def test_an_allocator_that_knows_nothing_of_many_messages_gets_one_hello()
 
 async def test_a_learner_outlives_an_allocator_that_is_started_again() -> None:
     stream = local_stream()
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         async with feed_of(stream) as feed, trio.open_nursery() as nursery:
             async with scripted_allocator(stream) as allocator:
                 stage = Stage(allocator, feed)

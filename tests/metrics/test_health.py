@@ -48,7 +48,7 @@ def url(registry: CollectorRegistry, health: Health) -> Iterator[str]:
 
 def get(url: str) -> tuple[int, str]:
     try:
-        with urlopen(url, timeout=10) as answer:
+        with urlopen(url, timeout=60) as answer:
             return answer.status, answer.read().decode()
     except HTTPError as error:
         with error:

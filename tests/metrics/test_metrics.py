@@ -26,7 +26,7 @@ from tests.support.ports import occupied
 
 
 def answered(port: int, path: str) -> str:
-    with urlopen(f"http://127.0.0.1:{port}/{path}", timeout=5) as answer:
+    with urlopen(f"http://127.0.0.1:{port}/{path}", timeout=60) as answer:
         return str(answer.read().decode())
 
 

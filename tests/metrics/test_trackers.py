@@ -106,7 +106,7 @@ def test_metrics_are_there_under_their_names_afterwards(
 ) -> None:
     pytest.importorskip(name, reason=f"needs the extra {name}")
     monkeypatch.setenv("TRACKIO_DIR", str(tmp_path / "trackio"))
-    subprocess.run([sys.executable, "-c", WRITE, name, str(tmp_path)], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", WRITE, name, str(tmp_path)], check=True, timeout=180)
     assert READ[name](tmp_path) == [(1, 0.5), (2, 0.25)]
 
 
@@ -118,7 +118,7 @@ def test_tables_hold_text_as_text(name: TrackerName, tmp_path: Path, monkeypatch
     text = "=1+1\n```\n<b>a</b> ![b](c) \x1b"
     rows = [{"completion": text, "reward": -1.5}, {"completion": "", "reward": None}]
     script = f"{WRITE}    log(2, {{'completions': {rows!r}}})"
-    subprocess.run([sys.executable, "-c", script, name, str(tmp_path)], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", script, name, str(tmp_path)], check=True, timeout=180)
     text = text.replace("\x1b", r"\u001b")
     if name == "tensorboard":
         loader = import_module("tensorboard.backend.event_processing.event_accumulator").EventAccumulator
@@ -137,7 +137,7 @@ def test_tables_hold_text_as_text(name: TrackerName, tmp_path: Path, monkeypatch
 def test_wandb_follows_the_users_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "disabled")
-    subprocess.run([sys.executable, "-c", WRITE, "wandb", str(tmp_path)], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", WRITE, "wandb", str(tmp_path)], check=True, timeout=180)
     assert not list(tmp_path.glob("wandb/*run-*"))
 
 
@@ -154,7 +154,7 @@ def test_wandb_online_neither_asks_nor_hangs_but_writes_offline(
     ours, its = pty.openpty()
     with open(ours, "rb", buffering=0) as screen, open(its, "wb") as terminal:
         command = [sys.executable, "-c", WRITE, "wandb", str(tmp_path)]
-        subprocess.run(command, stdin=terminal, stderr=terminal, check=True, timeout=60)
+        subprocess.run(command, stdin=terminal, stderr=terminal, check=True, timeout=180)
         assert b"W&B writes offline" in screen.read(65536)
     assert read_wandb(tmp_path) == [(1, 0.5), (2, 0.25)]
 

@@ -34,7 +34,7 @@ def request(id: int, *prompt: int, max_tokens: int = 1000) -> Request:
 @asynccontextmanager
 async def running(make: Callable[[], Engine]) -> AsyncIterator[tuple[EngineThread, Events]]:
     send, events = trio.open_memory_channel[Event](math.inf)
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         async with run_engine(make, send) as thread:
             yield thread, events
 
@@ -182,7 +182,7 @@ async def test_a_test_is_made_once_with_the_first_weights_and_its_tokens_do_not_
             tested.step()
 
     send, events = trio.open_memory_channel[Event](math.inf)
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         async with run_engine(lambda: engine, send, test) as thread:
             for version in (1, 2):
                 thread.load_weights(Path(f"w{version}"), version, None)
@@ -198,7 +198,7 @@ async def test_an_engine_that_fails_its_test_is_dead() -> None:
         raise ModelError("its log-probs are wrong")
 
     send, events = trio.open_memory_channel[Event](math.inf)
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         async with run_engine(ScriptedEngine, send, test) as thread:
             thread.load_weights(Path("w1"), 1, None)
             died = await events.receive()

@@ -7,10 +7,13 @@ import multiprocessing
 import runpy
 
 from vllm.utils import system_utils
+from vllm.v1.engine import utils
+from vllm.v1.executor import multiproc_executor
 
 
 def serve() -> None:
-    system_utils.get_mp_context = lambda: multiprocessing.get_context("fork")
+    for module in (system_utils, utils, multiproc_executor):
+        module.get_mp_context = lambda: multiprocessing.get_context("fork")
     runpy.run_module("vllm.entrypoints.openai.api_server", run_name="__main__")
 
 

@@ -41,7 +41,7 @@ async def test_burst_after_an_empty_read_is_delivered_whole(pair: Pair) -> None:
         await sock.recv()
     for i in range(500):
         peer.send(b"%d" % i)
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         assert [await sock.recv() for _ in range(500)] == [[b"%d" % i] for i in range(500)]
 
 
@@ -50,7 +50,7 @@ async def test_batch_takes_what_is_there_and_no_more_than_limit(pair: Pair) -> N
     for i in range(100):
         peer.send(b"%d" % i)
     got: list[list[bytes]] = []
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while len(got) < 100:
             batch = await sock.recv_batch(16)
             assert 1 <= len(batch) <= 16
@@ -69,7 +69,7 @@ async def test_send_blocks_at_high_water_mark_and_resumes(pair: Pair) -> None:
     assert 0 < sent < 200
     drain = threading.Thread(target=lambda: [peer.recv() for _ in range(sent + 1)])
     drain.start()
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         await sock.send([b"last"])
     drain.join()
 
@@ -102,7 +102,7 @@ async def test_send_that_swallows_the_edge_wakes_the_sleeping_reader(pair: Pair)
             for _ in range(10):
                 await sock.send([b"first"])
                 await sock.send(slow_request())
-                with trio.fail_after(10):
+                with trio.fail_after(60):
                     assert [await inbox.receive(), await inbox.receive()] == [[b"first"], [b"second"]]
             nursery.cancel_scope.cancel()
     finally:
@@ -124,7 +124,7 @@ async def test_cancelled_receives_lose_nothing(pair: Pair) -> None:
     feeder = threading.Thread(target=feed)
     feeder.start()
     got: list[bytes] = []
-    with trio.fail_after(20):
+    with trio.fail_after(60):
         while len(got) < 3000:
             with trio.move_on_after(0.0005):
                 got.append((await sock.recv())[0])

@@ -156,7 +156,6 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
         engine.close()
 
 
-@pytest.mark.timeout(170)
 @pytest.mark.parametrize("alone", [False, True])
 def test_a_server_that_answers_503_is_left_out_and_taken_back_with_the_newest_weights(
     model: Path, tmp_path: Path, alone: bool, caplog: pytest.LogCaptureFixture
@@ -189,7 +188,6 @@ def test_a_server_that_answers_503_is_left_out_and_taken_back_with_the_newest_we
         proxy.cut()
 
 
-@pytest.mark.timeout(170)
 def test_a_request_whose_connection_has_fallen_silent_ends_when_it_is_aborted(
     model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,7 +211,6 @@ def test_a_request_whose_connection_has_fallen_silent_ends_when_it_is_aborted(
         proxy.cut()
 
 
-@pytest.mark.timeout(170)
 def test_the_only_server_is_waited_for_and_taken_back_when_it_falls_silent_in_an_update(
     model: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, chdir, contextmanager, suppress
 from contextvars import Context
 from functools import cache
 from glob import glob
@@ -24,7 +24,7 @@ import psutil
 
 from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.owner import MODULES, fork_server
-from gvm_stream.forks.request import VARIABLE
+from gvm_stream.forks.request import VARIABLE, circumstances
 from gvm_stream.unmatched import hide_unmatched
 from tests.support import ROOT
 
@@ -37,10 +37,11 @@ _servers: list[psutil.Process] = []
 
 
 @cache
-def _server(vllm: bool) -> str:
+def _server(vllm: bool, inherited: str) -> str:
+    """A library may change the limits or cores of this process, which then needs another server."""
     modules = [*[f"{__name__}.with_vllm"] * vllm, *MODULES, f"{__name__}.preload"]
     stack, context = ExitStack(), Context()  # in which runs of this process do not find it unasked
-    with patch("os.environ", _ENVIRONMENT):
+    with patch("os.environ", _ENVIRONMENT), chdir(ROOT):
         before = psutil.Process().children()
         folder = context.run(stack.enter_context, fork_server(modules=modules))
     _servers.extend(child for child in psutil.Process().children() if child not in before)
@@ -52,7 +53,7 @@ def _server(vllm: bool) -> str:
 def environment(*, vllm: bool = False) -> dict[str, str]:
     """Return all variables of a process whose runs use the shared server."""
     with _starting:
-        return _ENVIRONMENT | {VARIABLE: _server(vllm)}
+        return _ENVIRONMENT | {VARIABLE: _server(vllm, circumstances())}
 
 
 @contextmanager

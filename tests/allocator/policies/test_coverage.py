@@ -1,0 +1,37 @@
+"""Over a long run, the selection of the recipe `recommended` forgets no prompt and no task."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from gvm_stream.allocator import OnlineAllocator, Rollouts, Settings
+from gvm_stream.config.recipes import RECIPES
+from tests.support.allocator_host import run_steps, scored
+
+TASKS = {"short": (0.4, 200), "long": (0.4, 2000), "hard": (0.06, 200), "solved": (1.0, 200)}
+"""Pass rate and tokens of a response."""
+PROMPTS = [f"{task}-{number}" for task in TASKS for number in range(25)]
+
+
+def task_of(prompt: str) -> str:
+    return prompt.partition("-")[0]
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("with_shares", "least"), [(False, 0.01), (True, 0.24)])
+def test_the_second_half_of_a_thousand_batches_has_every_prompt_and_task(with_shares: bool, least: float) -> None:
+    keys, random = RECIPES["recommended"].keys, np.random.default_rng(0)
+    recipe = {name: keys[f"allocation.{name}"] for name in ("policy", "options", "coefficient")}
+    allocator = OnlineAllocator(Settings(**recipe, budget=Rollouts(rollouts=4), prompts_per_step=16, max_lag=0), seed=0)
+    for task in TASKS:
+        allocator.add([prompt for prompt in PROMPTS if task_of(prompt) == task], stratum=task * with_shares)
+
+    def outcome(item):
+        rate, tokens = TASKS[task_of(item.prompt)]
+        return scored(float(random.random() < rate), tokens=tokens, version=item.step)
+
+    late = [group.prompt for batch in run_steps(allocator, 1000, outcome)[500:] for group in batch]
+    print(Counter(map(task_of, late)), min(Counter(late).values()))
+    assert set(late) == set(PROMPTS)
+    assert min(Counter(map(task_of, late)).values()) > least * len(late)
