@@ -32,6 +32,5 @@ def test_the_second_half_of_a_thousand_batches_has_every_prompt_and_task(with_sh
         return scored(float(random.random() < rate), tokens=tokens, version=item.step)
 
     late = [group.prompt for batch in run_steps(allocator, 1000, outcome)[500:] for group in batch]
-    print(Counter(map(task_of, late)), min(Counter(late).values()))
     assert set(late) == set(PROMPTS)
     assert min(Counter(map(task_of, late)).values()) > least * len(late)
