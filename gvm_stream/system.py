@@ -18,6 +18,8 @@ from typing import IO
 
 import psutil
 
+PARENT = "GVM_STREAM_PARENT"
+"""Variable that gives a child the process id for `end_with_parent`."""
 _PR_SET_PDEATHSIG = 1
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
 _CGROUP_FILES = {"": ("memory.max", "anon", "shmem"), "memory": ("memory.limit_in_bytes", "total_rss", "total_shmem")}

@@ -35,6 +35,7 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.process import run_process, set_on_signal
+from gvm_stream.system import PARENT
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
@@ -206,7 +207,10 @@ def _run_preparation(settings: Path, out: Path) -> None:
     with open(reading, errors="replace") as errors:
         with open(writing, "wb"):
             fork = fork_module(module, arguments, (0, 1, writing), os.environ)
-            process = fork or subprocess.Popen([sys.executable, "-m", module, *arguments], stderr=writing)
+            variables = os.environ | {PARENT: str(os.getpid())}
+            process = fork or subprocess.Popen(
+                [sys.executable, "-m", module, *arguments], stderr=writing, env=variables
+            )
         said = errors.read()
     if status := process.wait():
         lines = said.strip().splitlines() or [f"preparing the prompts ended with status {status}"]

@@ -7,6 +7,7 @@ to import a tokenizer library.
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
@@ -36,6 +37,7 @@ from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.models.tokens import load_tokenizer as load_tokenizer
 from gvm_stream.program import run_program
+from gvm_stream.system import PARENT, end_with_parent
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.golds import require_settings
 from gvm_stream.verify.parts.comparing import comparing_parts
@@ -261,4 +263,6 @@ if __name__ == "__main__":
     for variable in ("DATASETS_VERBOSITY", "TRANSFORMERS_VERBOSITY"):
         os.environ.setdefault(variable, "critical")
     os.environ["USE_TORCH"] = "0"  # tells `datasets` not to use torch
+    if parent := os.environ.pop(PARENT, ""):
+        end_with_parent(signal.SIGKILL, int(parent))
     sys.exit(run_program(lambda: main(sys.argv[1:])))

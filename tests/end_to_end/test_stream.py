@@ -99,11 +99,11 @@ def test_a_run_is_resumed_after_ctrl_c_and_after_kill_9_of_everything(tmp_path: 
 def test_ctrl_c_before_the_run_has_begun_is_no_error(tmp_path: Path) -> None:
     output = tmp_path / "out.txt"
     with started(["run", str(CONFIG), "--plain", *overrides(tmp_path)], output, COLD) as supervisor:
-        wait_for_children(supervisor.pid, 2)  # the fork server and the allocator
+        wait_for_children(supervisor.pid, 3)  # the fork server, the allocator, and what either has started
         everyone = descendants(supervisor.pid)
         supervisor.send_signal(signal.SIGINT)
         assert supervisor.wait(TIMEOUT_S) == 130, output.read_text()
-        assert gone_within(everyone, 5) == []
+        assert gone_within(everyone, 15) == []  # one that is importing notices it afterwards
     assert "error" not in output.read_text()
 
 
