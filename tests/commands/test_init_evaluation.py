@@ -119,3 +119,11 @@ def test_the_note_counts_the_prompts_that_the_run_evaluates(tmp_path, given):
     prompts = prepared(draft.config())
     used = measured(prompts, draft.config().eval.prompts)
     assert f"random sample of {len(used)} of the {len(prompts.heldout)} held-out prompts" in draft.text()
+
+
+def test_a_target_is_tested_as_often_as_a_tenth_allows_however_far_the_end_is():
+    assert 0.08 < share(chosen("run.steps=100000", "run.target_accuracy=0.5"), 100_000) < 0.12
+
+
+def test_a_given_interval_is_named_if_it_makes_evaluations_dear():
+    assert "eval.every_steps = 1" in drafted("run.steps=100", "eval.every_steps=1").notes[-1]

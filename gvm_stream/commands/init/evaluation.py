@@ -87,8 +87,10 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
 
     if not spaced:
         needed = bool(config.run.target_accuracy) or "eval.curve_samples" in draft
-        plan = replace(plan, every_steps=_interval(plan, needed=needed))
-    reason = "batches; evaluations get about a tenth of the run" if plan.points else "batches, if the run is extended"
+        plan = replace(plan, every_steps=_interval(plan, needed=needed, target=bool(config.run.target_accuracy)))
+    reason = (
+        "batches; evaluations get up to about a tenth of the run" if plan.points else "batches, if the run is extended"
+    )
     draft.decide("eval.every_steps", plan.every_steps, reason)
     _note(draft, plan, counted=bool(sets))
 
@@ -111,11 +113,12 @@ def _prompts(plan: Plan, *, spaced: bool) -> int:
     return max((size for size in SIZES if size < 2 * max(plan.sets) and fits(size)), default=SIZES[0])
 
 
-def _interval(plan: Plan, *, needed: bool) -> int:
+def _interval(plan: Plan, *, needed: bool, target: bool) -> int:
     """Return the interval that spends what the first and the last evaluation leave. It is never 0, since a run keeps
-    it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs."""
+    it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A `target`
+    may be reached long before the end, so it is tested as often as the tenth allows."""
     steps, each = plan.work.steps, plan.cost(plan.curve_samples)
-    points = min(round((plan.budget - 2 * plan.cost(plan.samples)) / each), MAX_POINTS - 1)
+    points = min(round((plan.budget - 2 * plan.cost(plan.samples)) / each), steps if target else MAX_POINTS - 1)
     interval = steps / (points + 1) if points > 0 else steps * max(1, each / plan.budget)
     interval = max(interval, MIN_INTERVAL)
     return math.ceil(min(interval, steps / 2) if needed else interval)
@@ -141,4 +144,9 @@ def _note(draft: Draft, plan: Plan, *, counted: bool) -> None:
         used = f"all held-out prompts ({plan.evaluated:,}); {error}"
     draft.notes.append(f"Evaluations use {used}.")
     if share > 1.5 * SHARE and "eval.prompts" not in draft.fixed and plan.prompts == SIZES[0]:
-        draft.notes.append("Evaluations exceed a tenth of this run, because fewer prompts would say next to nothing.")
+        given = [
+            f" with {key} = {draft.given(key)}" for key in ("eval.every_steps", "eval.samples") if key in draft.fixed
+        ]
+        draft.notes.append(
+            f"Evaluations exceed a tenth of this run{' and'.join(given)}; fewer prompts would say next to nothing."
+        )
