@@ -28,7 +28,7 @@ from gvm_stream.commands.compare.intervals import mean_interval
 
 TRL, TRL_SECONDS = TrlSetting(4, 8, 1, 2e-5, threads=1), (900, 1800)
 """The best setting of `race.py`, and the times at which it is judged."""
-OURS = 300, 100
+OURS = 260, 130
 """Seconds of a run, and between the weights that are judged."""
 JUDGED = 200, 4
 """Held-out prompts, and samples of each."""
