@@ -24,7 +24,7 @@ MAX_POINTS = 50
 
 
 @dataclass(frozen=True)
-class Plan:
+class EvaluationPlan:
     work: Workload
     sets: Sequence[int]
     """Number of prompts in each held-out set."""
@@ -64,7 +64,7 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
     come to. `sets` has the number of prompts in each held-out set, or nothing if an environment will make them."""
     config, spaced = draft.config(), "eval.every_steps" in draft
     least = MIN_GROUP if _compares_responses(config) else 1
-    plan = Plan(
+    plan = EvaluationPlan(
         work,
         sets or [max(SIZES[-1], config.eval.prompts)],
         config.eval.prompts,
@@ -100,7 +100,7 @@ def _compares_responses(config: Config) -> bool:
     return ("judge" in kinds and verifier.judge.mode == "rank") or ("python" in kinds and verifier.group is True)
 
 
-def _prompts(plan: Plan, *, spaced: bool) -> int:
+def _prompts(plan: EvaluationPlan, *, spaced: bool) -> int:
     """Return the largest size that the run can afford. Unless the interval is given, room is left for a curve: size
     and number of the evaluations both grow with the root of the run's length, from five for 6,400 rollouts."""
     points = 0 if spaced else max(0, 5 * math.sqrt(plan.training / 6400) - 2)
@@ -113,7 +113,7 @@ def _prompts(plan: Plan, *, spaced: bool) -> int:
     return max((size for size in SIZES if size < 2 * max(plan.sets) and fits(size)), default=SIZES[0])
 
 
-def _interval(plan: Plan, *, needed: bool, target: bool) -> int:
+def _interval(plan: EvaluationPlan, *, needed: bool, target: bool) -> int:
     """Return the interval that spends what the first and the last evaluation leave. It is never 0, since a run keeps
     it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A `target`
     may be reached long before the end, so it is tested as often as the tenth allows."""
@@ -124,7 +124,7 @@ def _interval(plan: Plan, *, needed: bool, target: bool) -> int:
     return math.ceil(min(interval, steps / 2) if needed else interval)
 
 
-def _note(draft: Draft, plan: Plan, *, counted: bool) -> None:
+def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
     steps, share = plan.work.steps, plan.total / (plan.total + plan.training)
     length = f"{'an estimated ' * (steps != draft.given('run.steps'))}{steps:,} batch{'es' * (steps > 1)}"
     during = f"every {plan.every_steps:,} batches" if plan.every_steps > 1 else "after every batch"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from gvm_stream.producers.engines.base import Request
-from gvm_stream.producers.engines.transformers.draws import SPARE_DRAWS, DrawCache, Node
+from gvm_stream.producers.engines.transformers.draws import SPARE_DRAWS, DrawCache, DrawNode
 
 
 @dataclass(eq=False)
@@ -21,9 +21,9 @@ class Branch:
     """Those that have not ended."""
     versions: list[tuple[int, int]]
     """Tuples (policy version, index of the first response token sampled with it)."""
-    root: Node | None = None
+    root: DrawNode | None = None
     """Its prompt in the `DrawCache`."""
-    node: Node | None = None
+    node: DrawNode | None = None
     """Its tokens in the `DrawCache`, if they are there."""
     cached: int = 0
     """Number of response tokens after which it was last there."""

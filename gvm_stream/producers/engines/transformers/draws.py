@@ -27,14 +27,14 @@ _NO_TOKENS, _NO_LOGPROBS = np.zeros(0, np.int32), np.zeros(0, np.float32)
 
 
 @dataclass(eq=False, slots=True)
-class Node:
+class DrawNode:
     """A prompt and the beginning of a response, with unused draws of the next token."""
 
     logprob: float
     """Log-prob of that beginning."""
     tokens: Int32
     logprobs: Float32
-    children: dict[int, Node] = field(default_factory=dict)
+    children: dict[int, DrawNode] = field(default_factory=dict)
     requests: int = 0
     """Of a root: number of requests that have had its prompt."""
 
@@ -49,35 +49,37 @@ class DrawCache:
     """The prefix trees of responses under one policy version."""
 
     def __init__(self) -> None:
-        self._roots: dict[Hashable, Node] = {}
+        self._roots: dict[Hashable, DrawNode] = {}
         self._size = 0
 
     @property
     def full(self) -> bool:
         return self._size >= MAX_NODES
 
-    def root(self, request: Request) -> Node:
+    def root(self, request: Request) -> DrawNode:
         if (key := sampling_key(request)) not in self._roots:
-            self._roots[key] = Node(0.0, _NO_TOKENS, _NO_LOGPROBS)
+            self._roots[key] = DrawNode(0.0, _NO_TOKENS, _NO_LOGPROBS)
             self._size += 1 + len(request.prompt_tokens) // PROMPT_TOKENS
         self._roots[key].requests += 1
         return self._roots[key]
 
-    def child(self, node: Node | None, token: int, logprob: float) -> Node | None:
+    def child(self, node: DrawNode | None, token: int, logprob: float) -> DrawNode | None:
         """Return the node after a token, or None if it is not cached."""
         if node is None:
             return None
         if token not in node.children and node.logprob + logprob >= MIN_LOGPROB and not self.full:
-            node.children[token] = Node(node.logprob + logprob, _NO_TOKENS, _NO_LOGPROBS)
+            node.children[token] = DrawNode(node.logprob + logprob, _NO_TOKENS, _NO_LOGPROBS)
             self._size += 1
         return node.children.get(token)
 
-    def draw(self, root: Node, ended: Callable[[list[int]], object]) -> tuple[list[int], list[float], Node | None]:
+    def draw(
+        self, root: DrawNode, ended: Callable[[list[int]], object]
+    ) -> tuple[list[int], list[float], DrawNode | None]:
         """Sample a response until it has `ended` or no draw is left. Return its tokens, their log-probs and its node.
         The tokens must be used: to sample again only where the cache does not suffice would favour cached responses."""
         tokens: list[int] = []
         logprobs: list[float] = []
-        node: Node | None = root
+        node: DrawNode | None = root
         while node and len(node.tokens) and not ended(tokens):
             tokens.append(int(node.tokens[0]))
             logprobs.append(float(node.logprobs[0]))
