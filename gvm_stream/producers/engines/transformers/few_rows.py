@@ -24,10 +24,10 @@ def block_linear_layers(model: nn.Module) -> None:
     """Let the large float32 layers of a model multiply in blocks, if MKL does that with AVX-512, where it was measured.
     Their weights must then be updated in place."""
     if (
-        not torch.backends.mkl.is_available()
+        not torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
         or torch.backends.cpu.get_cpu_capability() != "AVX512"
         or onednn_is_exact()
-    ):  # type: ignore[no-untyped-call]
+    ):
         return
     for layer in model.modules():
         if type(layer) is nn.Linear and _divisible(layer.weight):
