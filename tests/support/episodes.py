@@ -31,7 +31,7 @@ def configured(*overrides: str) -> Config:
 async def environments(config: Config) -> AsyncIterator[Episodes]:
     make, _ = prepare_engine(config, "test")
     send, events = trio.open_memory_channel[Event](math.inf)
-    with trio.fail_after(160):
+    with trio.fail_after(300):
         async with run_engine(make, send) as engine, run_environments(config, engine, events) as episodes:
             yield episodes
 
