@@ -63,7 +63,7 @@ def with_question(prompt: str, response: str, level: int) -> float:
 
 async def test_a_reward_function_gets_the_question_and_the_columns_of_its_order(tmp_path: Path) -> None:
     verifier = VerifierSection(kind="python", function=f"{__name__}:with_question")
-    async with staged(tmp_path, verifier=verifier) as stage:
+    async with staged(tmp_path, verifier=verifier, limit_s=180) as stage:
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
         asked = msgspec.structs.replace(order(1, "42"), question="What?", columns='{"level": 3}', answer="any")
