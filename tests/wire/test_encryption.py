@@ -88,9 +88,13 @@ class Peer:
 
     async def say(self, text: bytes) -> Frames:
         """The answer. Raises StreamError if there is a reason for none."""
-        await self._socket.send([text])
+
+        async def exchange() -> Frames:
+            await self._socket.send([text])  # which blocks if the refusal has come first
+            return await self._socket.recv()
+
         with trio.fail_after(DEADLINE_S):
-            return await self._watch.unless_refused(self._socket.recv)
+            return await self._watch.unless_refused(exchange)
 
     async def say_in_vain(self, text: bytes) -> None:
         await self._socket.send([text])
