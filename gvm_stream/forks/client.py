@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import selectors
 import signal
 import socket
 import struct
@@ -12,7 +13,6 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from multiprocessing.connection import wait
 
 import psutil
 
@@ -33,7 +33,7 @@ class ForkedProcess:
     def wait(self, timeout: float | None = None) -> int:
         if self._waiting.acquire(timeout=-1 if timeout is None else timeout):
             try:
-                if self.returncode is None and wait([self._connection], timeout):
+                if self.returncode is None and _readable(self._connection, timeout):
                     with self._connection:
                         status = _receive(self._connection)
                     self.returncode = self._killed_with_server() if status is None else status
@@ -125,6 +125,12 @@ def _connect(connection: socket.socket, server: str) -> None:
         raise PermissionError(f"{server} is the folder of another user")
     connection.settimeout(None)
     connection.connect(os.path.join(server, SOCKET))
+
+
+def _readable(connection: socket.socket, timeout: float | None) -> bool:
+    with selectors.PollSelector() as selector:
+        selector.register(connection, selectors.EVENT_READ)
+        return bool(selector.select(timeout))
 
 
 def _receive(connection: socket.socket) -> int | None:
