@@ -35,6 +35,8 @@ class Failure(msgspec.Struct, frozen=True):
     """Top-level modules through which the error has come."""
     of_peer: bool = False
     """True if another process was silent or has refused this one."""
+    origin: str = ""
+    """The error that has caused all others. It is the same at whichever point of its start a process meets it."""
 
     @property
     def releases(self) -> str:
@@ -68,7 +70,7 @@ class Attempts:
             os.truncate(self._file, 0)
         except (OSError, msgspec.DecodeError):
             failure = Failure(_signalled(-status) if status < 0 else last_words or f"exit status {status}")
-        self._causes.append(f"{status} " + re.sub(r"\w*\d\w*|/\S+", "", failure.cause))
+        self._causes.append(f"{status} " + re.sub(r"\w*\d\w*|/\S+", "", failure.origin or failure.cause))
         return failure
 
 
@@ -126,7 +128,12 @@ def failure_of(error: BaseException) -> Failure:
     if isinstance(first, ImportError) and str(first) not in cause:  # transformers reports a lazy import in its place
         cause += f" ({type(first).__name__}: {first})"
     cause = " ".join(cause.split()).encode(errors="replace").decode()
-    return Failure(cause, tuple(sorted(modules)), isinstance(error, StreamError))
+    return Failure(cause, tuple(sorted(modules)), isinstance(error, StreamError), ascii(_origin(error)))
+
+
+def _origin(error: BaseException) -> BaseException:
+    """Return the first error of a chain. `run_process` raises one without a cause from its group."""
+    return [one for one in (error, *_causes(error)) if not isinstance(one, BaseExceptionGroup)][-1]
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:

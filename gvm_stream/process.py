@@ -24,7 +24,7 @@ def run_process(main: Callable[[], Awaitable[T]]) -> T:
         ours = leaf_error(group)
         if ours is None:
             raise
-        raise ours from group
+        raise ours from ours.__cause__ or group
 
 
 def leaf_error(group: BaseExceptionGroup[BaseException]) -> GvmStreamError | None:

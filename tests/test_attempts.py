@@ -9,6 +9,7 @@ import zmq
 from gvm_stream import attempts as module
 from gvm_stream.attempts import failure_of, report_failure, report_working, watch_attempts
 from gvm_stream.errors import ModelError, StreamError
+from gvm_stream.process import run_process
 
 
 @pytest.fixture
@@ -30,6 +31,19 @@ def test_two_errors_that_differ_in_numbers_and_paths_only_are_the_same(attempts)
     fail(attempts, RuntimeError("object at 0x7f3a, process 17, in /tmp/abc"))
     assert not attempts.hopeless
     fail(attempts, RuntimeError("object at 0x7fb1, process 2210, in /tmp/xyz"))
+    assert attempts.hopeless
+
+
+def test_an_error_is_the_same_whether_or_not_another_reports_it(attempts):
+    async def with_a_dead_engine():
+        reported = ModelError("the engine died: no attribute")
+        reported.__cause__ = AttributeError("no attribute")
+        raise ExceptionGroup("of a nursery", [reported])
+
+    fail(attempts, ExceptionGroup("of a nursery", [AttributeError("no attribute")]))
+    with pytest.raises(ModelError) as raised:
+        run_process(with_a_dead_engine)
+    assert fail(attempts, raised.value).cause == "the engine died: no attribute"
     assert attempts.hopeless
 
 
