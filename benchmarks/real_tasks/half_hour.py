@@ -26,17 +26,20 @@ from benchmarks.trl_run import TrlSetting, pauses
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.commands.compare.intervals import mean_interval
 
-TRL, TRL_SECONDS = TrlSetting(4, 8, 1, 2e-5, threads=1), (900, 1800)
-"""The best setting of `race.py`, and the times at which it is judged."""
-OURS = 260, 130
+TRL = TrlSetting(4, 8, 1, 2e-5, threads=1), TrlSetting(4, 32, 1, 2e-5, threads=1)
+"""The best setting of the short runs of `race.py`, and one with the rollouts of an optimiser step of `train`. The first
+seed chooses between them."""
+TRL_SECONDS = 900, 1800
+"""The times at which TRL is judged."""
+OURS = 480, 130
 """Seconds of a run, and between the weights that are judged."""
 JUDGED = 200, 4
 """Held-out prompts, and samples of each."""
 
 
-def trl_weights(folder: Path, seed: int, own: Path) -> Iterator[tuple[float, Path]]:
+def trl_weights(folder: Path, setting: TrlSetting, seed: int, own: Path) -> Iterator[tuple[float, Path]]:
     file = own / "weights.safetensors"
-    arguments = ["benchmarks.real_tasks.with_trl", folder, "slots", seed, json.dumps(TRL), file, TRL_SECONDS[0]]
+    arguments = ["benchmarks.real_tasks.with_trl", folder, "slots", seed, json.dumps(setting), file, TRL_SECONDS[0]]
     for seconds, _ in zip(TRL_SECONDS, pauses(list(map(str, arguments))), strict=False):
         yield seconds, file
 
@@ -65,14 +68,21 @@ def main() -> None:
     options.keep.mkdir(parents=True, exist_ok=True)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     judge = Judge(TASKS["slots"], options.folder, *JUDGED)
-    trl, ours = (
-        [curve(options.keep / f"{way}-{seed}.json", judge, partial(weights, options.folder, seed)) for seed in seeds]
-        for way, weights, seeds in (("trl", trl_weights, options.trl_seeds), ("ours", our_weights, options.seeds))
-    )
+
+    def of_trl(setting: TrlSetting, seed: int) -> list[list[float]]:
+        kept = options.keep / f"trl-{setting.rows}-{seed}.json"
+        return curve(kept, judge, partial(trl_weights, options.folder, setting, seed))
+
+    tried = {setting: of_trl(setting, options.trl_seeds[0])[-1][1] for setting in TRL}
+    trl = [of_trl(max(tried, key=tried.__getitem__), seed) for seed in options.trl_seeds]
+    ours = [
+        curve(options.keep / f"ours-{seed}.json", judge, partial(our_weights, options.folder, seed))
+        for seed in options.seeds
+    ]
     target = statistics.fmean(points[-1][1] for points in trl)
     ours = [[[0, judge.at_start], *points] for points in ours]
     seconds = [LearningCurve(*zip(*points, strict=True), [1] * len(points)).cost_to(target) for points in ours]
-    result = {"target": target, "trl": trl, "ours": ours, "seconds": seconds}
+    result = {"target": target, "tuning": [*tried.items()], "trl": trl, "ours": ours, "seconds": seconds}
     if all(seconds):
         result["times_faster"] = mean_interval([TRL_SECONDS[-1] / one for one in seconds])
     finish({"benchmark": "half_hour", "machine": machine()} | result, as_json=options.json)
