@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.report import machine
-from gvm_stream.commands.gpus.timing import sampling_seconds, training_seconds
-from gvm_stream.commands.placement import described, place, visible_gpus
-from gvm_stream.config.file import load_config, own_keys, values_of
+from gvm_stream.config.dotted_keys import own_keys, values_of
+from gvm_stream.config.file import load_config
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.memory_needs import learner_memory, reduces_once, shape_of
+from gvm_stream.runner.gpus.placement import described, place, visible_gpus
+from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
 from gvm_stream.system import total_memory
 from gvm_stream.unmatched import hide_unmatched
 

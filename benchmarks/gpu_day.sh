@@ -75,7 +75,7 @@ short+=(--run.producers=1 --learner.ranks=1)
 # shellcheck disable=SC2317 # step calls it
 with_server() {
     local port server status dtype=bfloat16
-    [[ $device == cpu ]] || dtype=$("$python" -c 'from gvm_stream.cards import *; print(automatic_dtype("cuda"))')
+    [[ $device == cpu ]] || dtype=$("$python" -c 'from gvm_stream.gpu_info import *; print(automatic_dtype("cuda"))')
     port=$(free_port)
     VLLM_SERVER_DEV_MODE=1 "${serve[@]}" "$model" --host 127.0.0.1 --port "$port" --dtype "$dtype" --enable-scale-out \
         --kv-cache-memory-bytes $((1 << 30)) --logprobs-mode processed_logprobs \

@@ -20,8 +20,8 @@ from typing import Any
 
 from benchmarks.pretrained import MODEL, score
 from benchmarks.report import finish, free_address, machine, parser, say
+from gvm_stream.commands.arguments import example_file
 from gvm_stream.commands.compare.intervals import mean_interval
-from gvm_stream.commands.run import example_file
 from gvm_stream.config.file import load_config
 from gvm_stream.data.store import load_prompt_set
 from tests.support.stream_processes import descendants, gone_within, kill

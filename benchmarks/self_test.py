@@ -31,7 +31,7 @@ from transformers import Qwen2Config
 from vllm import SamplingParams
 
 from benchmarks.report import finish, machine, parser, say
-from gvm_stream.commands.run import example_file
+from gvm_stream.commands.arguments import example_file
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ModelError
 from gvm_stream.learner.distributed import weights_of

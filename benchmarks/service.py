@@ -35,7 +35,8 @@ from benchmarks.report import finish, free_address, machine, parser, say
 from gvm_stream.allocator.types import Cancelled, Scored
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import Config
-from gvm_stream.config.file import load_config, shared_config_of
+from gvm_stream.config.file import load_config
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of

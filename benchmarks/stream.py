@@ -36,7 +36,7 @@ from benchmarks.report import finish, free_address, machine, parser, say
 from gvm_stream.commands.eval import generate
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
-from gvm_stream.data.encode import end_token_ids
+from gvm_stream.data.chat_template import end_token_ids
 from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.producers.main import prepare_engine

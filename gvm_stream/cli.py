@@ -15,21 +15,22 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from gvm_stream.commands.arguments import add_config_argument, config_path, require_access
+from gvm_stream.commands.arguments import add_config_argument, config_path
 from gvm_stream.commands.compare.commands import add_command as add_compare_command
 from gvm_stream.commands.config import add_command as add_config_command
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
 from gvm_stream.commands.export import add_command as add_export_command
-from gvm_stream.commands.export import checkpoint_of, learner_folder
-from gvm_stream.commands.init.commands import add_command as add_init_command
+from gvm_stream.commands.init import add_command as add_init_command
 from gvm_stream.commands.keys import add_commands as add_keys_commands
 from gvm_stream.commands.prompts import add_command as add_prompts_command
-from gvm_stream.commands.report.commands import add_command as add_report_command
+from gvm_stream.commands.report import add_command as add_report_command
 from gvm_stream.commands.rollouts import add_command as add_rollouts_command
 from gvm_stream.commands.simulate.commands import add_command as add_simulate_command
 from gvm_stream.commands.verify.commands import add_commands as add_verify_commands
 from gvm_stream.commands.watch.commands import add_status_command, add_top_command
 from gvm_stream.errors import ConfigError, GvmStreamError
+from gvm_stream.files import require_access
+from gvm_stream.runner.export import checkpoint_of, learner_folder
 from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
@@ -208,8 +209,9 @@ def _logging(name: str, role: str, config: Config) -> None:
 
 
 def _run(options: argparse.Namespace, overrides: list[str]) -> int:
-    from gvm_stream.commands.progress import ExtraOutput
-    from gvm_stream.commands.run import example_file, run
+    from gvm_stream.commands.arguments import example_file
+    from gvm_stream.display.progress import ExtraOutput
+    from gvm_stream.runner.run import run
 
     if [options.file, options.example, options.resume].count(None) != 2:
         raise ConfigError(
@@ -240,8 +242,8 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _load(config_path(options), overrides)
     require_access(Path(config.run.dir) / "checkpoints")
     _logging("learner", "learner", config)
-    from gvm_stream.commands.launch import launch, ranks_to_start
-    from gvm_stream.commands.preflight import preflight
+    from gvm_stream.runner.launch import launch, ranks_to_start
+    from gvm_stream.runner.preflight import preflight
 
     if not options.supervised:  # or else the supervisor has done it, on this machine
         preflight(config, learner_only=True)
@@ -264,7 +266,7 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
     if options.restarts < 0:
         raise ConfigError(f"--restarts {options.restarts}: expected 0 or more")
     if options.restarts:
-        from gvm_stream.commands.launch import keep_running
+        from gvm_stream.runner.launch import keep_running
 
         given = [f"--config={config_path(options)}", f"--name={options.name}", f"--parent={os.getpid()}", *overrides]
         return keep_running(["producer", *given], options.restarts)

@@ -51,3 +51,14 @@ def checkpoint_folders(root: Path) -> list[tuple[int, Path]]:
         return []
     names = ((path.name.removeprefix("step-"), path) for path in root.glob("step-*"))
     return sorted((int(step), path) for step, path in names if step.isdecimal())
+
+
+def require_access(folder: Path, *, write: bool = False) -> None:
+    """Raise ConfigError for the first file of a folder that may not be read, or written. Libraries would report it as
+    missing or damaged. A folder that does not exist passes."""
+    for parent, folders, files in os.walk(folder) if os.access(folder, os.R_OK) else [(str(folder), [], [])]:
+        folders[:] = [name for name in folders if not name.startswith(".")]
+        for path in (parent, *(os.path.join(parent, name) for name in (*folders, *files))):
+            mode = os.R_OK | (os.W_OK if write else 0) | (os.X_OK if os.path.isdir(path) else 0)
+            if os.path.exists(path) and not os.access(path, mode):
+                raise ConfigError(f"{path} cannot be {'changed' if write else 'read'}: permission denied")

@@ -109,3 +109,11 @@ def end_with_parent(number: signal.Signals, parent: int | None = None) -> None:
     prctl = getattr(ctypes.CDLL(None), "prctl", None)
     if prctl is None or prctl(_PR_SET_PDEATHSIG, number) != 0 or os.getppid() != parent:
         threading.Thread(target=watch, name="parent", daemon=True).start()
+
+
+def usable_cpus() -> float:
+    """Return the number of CPUs that this process may use, given its affinity and the quota of its container."""
+    affinity = cpu_count()
+    quota = Path("/sys/fs/cgroup/cpu.max")
+    limit, period = quota.read_text().split() if quota.exists() else ("max", "1")
+    return affinity if limit == "max" else min(affinity, int(limit) / int(period))

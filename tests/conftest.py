@@ -28,14 +28,14 @@ settings.load_profile("repeatable")
 
 HEAVY = (
     *("end_to_end/", "environments/", "integrations/", "learner/test_distributed", "producers/test_episodes"),
-    *("commands/test_cli", "commands/test_doctor", "commands/test_report_page", "commands/test_verify"),
+    *("commands/test_cli", "commands/test_doctor", "display/test_report_page", "commands/test_verify"),
     *("data/test_tasks", "data/test_prompt_estimates", "metrics/test_trackers", "models/test_adapters"),
     *("verify/test_code.", "verify/test_constants", "verify/test_pool", "verify/test_reward_functions"),
     *("allocator/policies/test_cochran", "allocator/policies/test_elimination", "allocator/test_properties"),
     *(
         "broker/test_simulation",
-        "commands/test_launch",
-        "commands/gpus/",
+        "runner/test_launch",
+        "runner/gpus/",
         "learner/test_on_a_gpu",
         "commands/test_trial",
         "models/test_small",

@@ -5,7 +5,7 @@ import pytest
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.record import Record
+from gvm_stream.broker.history.record import Record
 from gvm_stream.config import EvalSection
 from gvm_stream.diagnosis import DIVERGED, MIN_RESPONSES, SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.wire.messages import StepDone

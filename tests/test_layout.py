@@ -13,10 +13,12 @@ SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 TREES = {path: ast.parse(text) for path, text in SOURCES.items()}
 DOWNWARDS = (
     "compat",
-    "cli api vllm_plugin",
-    "commands",
+    "cli vllm_plugin",
+    "commands api",
+    "runner",
+    "display",
     "producers learner broker",
-    "diagnosis memory_needs",
+    "diagnosis memory_needs compat.replay",
     "weights",
     "wire",
     "metrics",
@@ -30,11 +32,14 @@ DOWNWARDS = (
     "integrations",
     "allocator images",
     "sample forks",
-    "files logs process program user_code unmatched children installed rewards private_names system attempts cards",
+    "files logs process program user_code unmatched children installed rewards private_names system attempts"
+    " gpu_info wording",
     "errors",
 )
 """The folders and modules of docs/architecture.md, each above those that it may import."""
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
+APART = ("commands", "api", "producers", "learner", "broker")
+"""These import nothing of their own level either."""
 
 
 def folder_of(path: Path) -> str:
@@ -53,20 +58,21 @@ def imported(tree: ast.AST) -> set[str]:
     return found
 
 
-def test_imports_go_downwards_only_and_no_process_imports_another():
+def layer_of(name: str) -> str:
+    """The entry of `DOWNWARDS` for a dotted name within the package."""
+    first, *rest = name.removeprefix("gvm_stream.").split(".")
+    inner = ".".join([first, *rest[:1]])
+    return inner if inner in LEVEL else {"__main__": "cli", "__init__": "compat"}.get(first, first)
+
+
+def test_imports_go_downwards_only_and_no_entry_point_or_process_imports_another():
     wrong = []
     for path, tree in TREES.items():
-        own = (
-            "cli"
-            if path == PACKAGE / "__main__.py"
-            else "compat"
-            if path == PACKAGE / "__init__.py"
-            else folder_of(path)
-        )
+        own = layer_of(".".join(path.relative_to(PACKAGE).with_suffix("").parts))
         if own == "methods":  # they are handed a `Config`, and name its type
             tree = ast.Module([node for node in tree.body if not isinstance(node, ast.If)], [])
-        others = {name.split(".")[1] for name in imported(tree) if name.startswith("gvm_stream.")} - {own}
-        upwards = [name for name in others if LEVEL[name] < LEVEL[own] + (own in ("producers", "learner", "broker"))]
+        others = {layer_of(name) for name in imported(tree) if name.startswith("gvm_stream.")} - {own}
+        upwards = [name for name in others if LEVEL[name] < LEVEL[own] + (own in APART)]
         wrong += [f"{path.relative_to(PACKAGE)} imports {name}" for name in upwards]
     assert wrong == []
 

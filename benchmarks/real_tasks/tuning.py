@@ -28,7 +28,8 @@ from gvm_stream.allocator import ClosedGroup, Costs, Disposition, Features, Onli
 from gvm_stream.broker.costs.meter import SHARPNESS  # noqa: E402
 from gvm_stream.broker.costs.prefixes import unshared_tokens  # noqa: E402
 from gvm_stream.config.allocator_settings import allocator_settings  # noqa: E402
-from gvm_stream.config.file import nested, parse_config  # noqa: E402
+from gvm_stream.config.dotted_keys import nested  # noqa: E402
+from gvm_stream.config.file import parse_config  # noqa: E402
 from gvm_stream.data.prompts import Prompt  # noqa: E402
 from gvm_stream.learner.model import load_and_shard  # noqa: E402
 from gvm_stream.learner.ranks import Ranks  # noqa: E402

@@ -21,8 +21,10 @@ from gvm_stream.api.lora import lora_keys
 from gvm_stream.api.tools import saved_tools
 from gvm_stream.broker.rollout_log import EACH
 from gvm_stream.config import Config
-from gvm_stream.config.file import REFUSED, SYNONYMS, bad_values, nested, unknown_keys
-from gvm_stream.config.images import takes_images
+from gvm_stream.config.checks.images import takes_images
+from gvm_stream.config.dotted_keys import nested
+from gvm_stream.config.error_messages import bad_values, unknown_keys
+from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import max_positions, text_settings, with_revision

@@ -16,7 +16,9 @@ from gvm_stream.api.staging import STAGING
 from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.data import prompt_sources
-from gvm_stream.config.file import load_config, toml_value, values_of
+from gvm_stream.config.dotted_keys import values_of
+from gvm_stream.config.file import load_config
+from gvm_stream.config.printing import toml_value
 from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gvm_stream.commands.init.columns import any_rows
 from gvm_stream.config import DataSection
 from gvm_stream.data.images.content import file_content, is_base64
 from gvm_stream.data.images.features import has_image_features
@@ -17,6 +16,7 @@ from gvm_stream.data.images.marks import stored_path
 from gvm_stream.errors import DataError
 from gvm_stream.images.store import ImageStore
 from gvm_stream.models.vision.processor import load_processor
+from gvm_stream.runner.setup.columns import any_rows
 
 
 def decodes_images(rows: Any) -> bool:  # noqa: ANN401

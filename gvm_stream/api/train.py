@@ -35,19 +35,20 @@ from gvm_stream.api.inputs import Data, Reward
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.attempts import note_releases
 from gvm_stream.broker.resuming import FIXED, SPOOL
-from gvm_stream.commands.init.decisions import decide
-from gvm_stream.commands.placement import openmp_for
-from gvm_stream.commands.progress import ExtraOutput
-from gvm_stream.commands.run import already_done, check_address, check_run, free_folder, supervise
 from gvm_stream.config import Config
-from gvm_stream.config.file import defaults, implied_keys, load_config, values_of
-from gvm_stream.data.checkpoint import forget_models
+from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
+from gvm_stream.config.file import load_config
+from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
+from gvm_stream.display.progress import ExtraOutput
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError, plain
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 from gvm_stream.memory_needs import shape_of
 from gvm_stream.program import importing
+from gvm_stream.runner.gpus.placement import openmp_for
+from gvm_stream.runner.run import already_done, check_address, check_run, free_folder, supervise
+from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.unmatched import hidden_meanwhile
 from gvm_stream.verify.reward_function import forget_functions
 from gvm_stream.wire.report import rows_by_reason
@@ -80,7 +81,7 @@ class TrainResult:
     def save_model(self, output_dir: str | PathLike[str] | None = None) -> Path:
         """Export the last model, or its adapter if it has one, over what a folder holds, and return the folder. By
         default, and in the place of a run directory, which has a config.json of its own, it is `run_dir/model`."""
-        from gvm_stream.commands.export import export
+        from gvm_stream.runner.export import export
 
         folder, config = Path(output_dir or self.run_dir).absolute(), load_config(self.run_dir)
         if (folder / "report.json").is_file():

@@ -18,9 +18,9 @@ from collections import Counter, deque
 from gvm_stream.broker import status
 from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.broker.dispatcher import Dispatcher
+from gvm_stream.broker.history.record import SUPERSEDED
 from gvm_stream.broker.joining import check_hello, first_batch
 from gvm_stream.broker.peers import Peer, PeerTable, absent_producer
-from gvm_stream.broker.record import SUPERSEDED
 from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.spool import Saved
 from gvm_stream.broker.status import WaitClock

@@ -6,7 +6,6 @@ Payloads (tokens and log-probs) are not part of the state and go to the spool se
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import math
 from collections import deque
@@ -16,7 +15,6 @@ import msgspec
 import numpy as np
 import xxhash
 
-from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.outcome_check import grad_sq_norm_problem
 from gvm_stream.allocator.policies.selection import Dapo
 from gvm_stream.allocator.types import (
@@ -30,7 +28,7 @@ from gvm_stream.allocator.types import (
     WorkItem,
 )
 from gvm_stream.broker.costs.meter import CostMeter, trained_work
-from gvm_stream.broker.costs.prefixes import unshared_tokens
+from gvm_stream.broker.history.missing_verdicts import MissingVerdicts
 from gvm_stream.broker.journal import (
     REVISION,
     Asked,
@@ -51,15 +49,14 @@ from gvm_stream.broker.journal import (
     WeightsPublished,
     encode_entry,
 )
-from gvm_stream.broker.missing_verdicts import MissingVerdicts
 from gvm_stream.broker.peers import Lease, Peer
-from gvm_stream.broker.run_state import Effects, RunState, recover
+from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.broker.run_state import Effects
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.broker.tally import Tally
 from gvm_stream.config import BUDGETS, Config
-from gvm_stream.config.groups import group_problem, in_words
-from gvm_stream.data.features import features_of
-from gvm_stream.data.prompts import Prompt, PromptSet, measured, set_of
+from gvm_stream.config.checks.groups import group_problem, in_words
+from gvm_stream.data.prompts import Prompt, PromptSet, set_of
 from gvm_stream.diagnosis import has_diverged
 from gvm_stream.metrics import Metrics
 from gvm_stream.sample import Int32, is_evaluation
@@ -505,25 +502,3 @@ def _entropy(payload: Payload, sampled: int) -> float | None:
     """Return the mean of -log pi over the tokens that a policy has sampled; the log-probs of all others are 0."""
     total = float(np.add.reduce(np.frombuffer(payload.logprobs, _FLOAT32)))
     return max(-total / sampled, 0.0) if sampled else None
-
-
-def initial_state(config: Config, prompts: PromptSet) -> RunState:
-    """Return the state of a run in which nothing has happened."""
-    lengths = (len(prompt.tokens) // 4 for prompt in prompts.train)
-    heldout = [prompt.id for prompt in measured(prompts, config.eval.prompts)]
-    state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths, prompts)
-    unshared = unshared_tokens(prompts.train, config.allocation.prompts_per_step)
-    state.allocator.set_prompt_tokens([prompt.id for prompt in prompts.train], unshared)
-    if state.allocator.settings.learns:
-        for ids, features in features_of(prompts, config.data):
-            state.allocator.describe(ids, _each_image_once(features) if config.data.images else features)
-    return state
-
-
-def _each_image_once(features: Features) -> Features:
-    """Count an image as one token, but in the length. Hundreds of equal ids would drown the text in the prior."""
-    if features.tokens is None:
-        return features
-    prompts = [np.asarray(tokens) for tokens in features.tokens]
-    once = [np.concatenate([np.unique(tokens[tokens < 0]), tokens[tokens >= 0]]) for tokens in prompts]
-    return dataclasses.replace(features, tokens=once, length=[len(tokens) for tokens in prompts])

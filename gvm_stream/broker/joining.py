@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config.file import MODEL, OPEN_DTYPE
+from gvm_stream.config.shared import MODEL, OPEN_DTYPE
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello

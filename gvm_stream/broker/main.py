@@ -24,8 +24,9 @@ from gvm_stream.broker.spool import MemorySpool, Spool
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import Config
-from gvm_stream.config.file import shared_config_of, written
-from gvm_stream.config.rules import check_user_classes
+from gvm_stream.config.checks.before_start import check_user_classes
+from gvm_stream.config.file import written
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError

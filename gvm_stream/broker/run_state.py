@@ -20,7 +20,6 @@ import msgspec
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import JUDGED
-from gvm_stream.allocator.policies.selection import Dapo
 from gvm_stream.allocator.types import (
     ClosedGroup,
     Disposition,
@@ -33,8 +32,11 @@ from gvm_stream.allocator.types import (
 from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
-from gvm_stream.broker.entropy import ADVICE, MEANING
 from gvm_stream.broker.evaluation import EvalRound, Evaluation
+from gvm_stream.broker.history.entropy import ADVICE, MEANING
+from gvm_stream.broker.history.flaky import FlakyPrompts
+from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.history.rejected import RejectedAnswers
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
@@ -53,20 +55,16 @@ from gvm_stream.broker.journal import (
     TrendsBegan,
     Upgraded,
     WeightsPublished,
-    decode_entry,
 )
-from gvm_stream.broker.record import EvalRow, Record
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.config.data import visit_frequencies
-from gvm_stream.config.groups import MIN_GROUP
+from gvm_stream.config.checks.groups import MIN_GROUP
 from gvm_stream.data.features import outcomes_by_labels
+from gvm_stream.data.mixing import visit_frequencies
 from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.errors import StreamError
 from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
-from gvm_stream.verify.flaky import FlakyPrompts
-from gvm_stream.verify.rejected import RejectedAnswers
 from gvm_stream.verify.reward.history import PartMeans
 
 log = logging.getLogger(__name__)
@@ -580,29 +578,3 @@ class RunState:
             self.evaluation.schedule(step, version, max(least, self._config.eval_samples()))
         elif evaluate.every_steps and step % evaluate.every_steps == 0:
             self.evaluation.schedule(step, version, max(least, self._config.eval_samples(curve=True)))
-
-
-def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -> None:
-    """Load the snapshot, then apply the journal entries after it. Raise StreamError if they do not fit this run."""
-    saved: dict[str, Any] = {}
-    if snapshot is not None:
-        try:
-            saved = msgspec.msgpack.decode(snapshot, type=dict[str, Any], strict=False)
-        except msgspec.MsgspecError as error:
-            raise StreamError(f"the saved state of the allocator cannot be read: {error}") from error
-        state.load_state_dict(saved)
-    planner = state.allocator.planner
-    policy = planner.policy
-    if isinstance(policy, Dapo) and "length" not in saved:  # up to 569f97a, it compared rewards
-        planner.policy = msgspec.structs.replace(policy, metric="reward")
-    for number, data in enumerate(journal, 1):
-        try:
-            state.apply(decode_entry(data))
-        except msgspec.MsgspecError as error:
-            raise StreamError(f"entry {number} of the journal cannot be read: {error}") from error
-        except ValueError as error:
-            raise StreamError(f"entry {number} of the journal does not fit the state: {error}") from error
-    planner.policy = policy
-    log.info(
-        "continuing after batch %d, %d entries of the journal repeated", state.allocator.committed_steps, len(journal)
-    )

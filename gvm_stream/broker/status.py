@@ -13,7 +13,7 @@ from gvm_stream.allocator.monitoring.census import Census, counted
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.record import SUPERSEDED, build_report, environment
+from gvm_stream.broker.history.record import SUPERSEDED, build_report, environment
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, by_acceptance

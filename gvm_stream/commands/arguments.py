@@ -1,12 +1,14 @@
-"""What the commands share: the argument that names a configuration, and the check that its files may be used."""
+"""What the commands share: the arguments that name a configuration file, a run or an example."""
 
 from __future__ import annotations
 
 import argparse
-import os
 from pathlib import Path
 
 from gvm_stream.errors import ConfigError
+
+EXAMPLES = Path(__file__).with_name("examples")
+"""In a checkout, a link to its folder of that name; an installed package has copies."""
 
 
 def add_config_argument(parser: argparse.ArgumentParser) -> None:
@@ -22,12 +24,9 @@ def config_path(options: argparse.Namespace) -> Path:
     return path
 
 
-def require_access(folder: Path, *, write: bool = False) -> None:
-    """Raise ConfigError for the first file of a folder that may not be read, or written. Libraries would report it as
-    missing or damaged. A folder that does not exist passes."""
-    for parent, folders, files in os.walk(folder) if os.access(folder, os.R_OK) else [(str(folder), [], [])]:
-        folders[:] = [name for name in folders if not name.startswith(".")]
-        for path in (parent, *(os.path.join(parent, name) for name in (*folders, *files))):
-            mode = os.R_OK | (os.W_OK if write else 0) | (os.X_OK if os.path.isdir(path) else 0)
-            if os.path.exists(path) and not os.access(path, mode):
-                raise ConfigError(f"{path} cannot be {'changed' if write else 'read'}: permission denied")
+def example_file(name: str) -> Path:
+    """Return the configuration file of an example, whose data and model are beside it."""
+    files = {path.stem: path for path in sorted(EXAMPLES.glob("*.toml"))}
+    if name not in files:
+        raise ConfigError(f"there is no example {name!r}; there are {', '.join(files)}")
+    return files[name]

@@ -26,9 +26,11 @@ def add_command(config: argparse.ArgumentParser) -> None:
 def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
-    from gvm_stream.commands.preflight import preflight
     from gvm_stream.config import derived
-    from gvm_stream.config.file import documented, load_config, nested
+    from gvm_stream.config.dotted_keys import nested
+    from gvm_stream.config.file import load_config
+    from gvm_stream.config.printing import documented
+    from gvm_stream.runner.preflight import preflight
 
     path = options.file or options.config
     if path is None:
@@ -56,7 +58,7 @@ def _differences(config: Config) -> tuple[dict[str, Any], list[str]]:
     import msgspec
 
     from gvm_stream.config import Config
-    from gvm_stream.config.file import defaults, own_keys, values_of
+    from gvm_stream.config.dotted_keys import defaults, own_keys, values_of
     from gvm_stream.config.recipes import recipe_keys
 
     values = values_of(config)
@@ -70,7 +72,7 @@ def _differences(config: Config) -> tuple[dict[str, Any], list[str]]:
 
 def _as_toml(values: Mapping[str, Any], from_recipe: Collection[str]) -> str:
     """The keys of the recipe are comments, so that the text still works with another recipe."""
-    from gvm_stream.config.file import toml_value
+    from gvm_stream.config.printing import toml_value
 
     sections: dict[str, str] = {}
     for key, value in values.items():

@@ -20,16 +20,16 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.record import set_row
+from gvm_stream.broker.history.record import set_row
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
-from gvm_stream.commands.report.file import report_file
 from gvm_stream.config import Config
+from gvm_stream.config.checks.before_start import check_template
+from gvm_stream.config.checks.groups import MIN_GROUP
 from gvm_stream.config.data import prompt_sources
-from gvm_stream.config.groups import MIN_GROUP
-from gvm_stream.config.rules import check_template
 from gvm_stream.data.prompts import Prompt, measured
 from gvm_stream.data.store import left_out, samples_heldout
 from gvm_stream.diagnosis import lost_rewards
+from gvm_stream.display.report.file import report_file
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ModelError, plain
@@ -69,7 +69,7 @@ def _evaluate(
 ) -> str:
     """`config` names the model to evaluate, and `run` is the configuration as it was given, by the run in `folder`
     if there is one."""
-    from gvm_stream.data.checkpoint import end_token_ids, require_room
+    from gvm_stream.data.context_window import end_token_ids, require_room
     from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
     from gvm_stream.data.tasks import prepare_tasks
 

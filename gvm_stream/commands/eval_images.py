@@ -7,7 +7,7 @@ from pathlib import Path
 from gvm_stream.broker.resuming import fixed_changes, read_config
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.rows.source import SourceRows

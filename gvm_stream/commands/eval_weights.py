@@ -10,11 +10,11 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from gvm_stream.commands.export import WEIGHTS, write_model
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.models.files import is_adapter
 from gvm_stream.producers.engines.base import Engine
+from gvm_stream.runner.export import WEIGHTS, write_model
 
 
 @contextmanager

@@ -9,9 +9,8 @@ import numpy as np
 
 from gvm_stream.allocator.monitoring.census import states_of
 from gvm_stream.allocator.policies.elimination import STATES
-from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.resuming import SPOOL, read_config
-from gvm_stream.broker.run_state import recover
 from gvm_stream.broker.sqlite_spool import read_copy
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import DataError

@@ -6,17 +6,11 @@ from __future__ import annotations
 import argparse
 import math
 import sys
-from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from gvm_stream.broker.completions.text import RolloutReader, ShownRollout, as_text
+from gvm_stream.broker.completions.text import as_text, decoded
 from gvm_stream.broker.completions.text import lines as lines
 from gvm_stream.errors import ConfigError, DataError, plain
-
-if TYPE_CHECKING:
-    from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound
-    from gvm_stream.config import Config
 
 SHOWN = 10
 
@@ -56,16 +50,3 @@ def _rollouts(options: argparse.Namespace, overrides: list[str]) -> int:
     else:
         sys.stdout.write("\n".join(map(as_text, rollouts)) or "No such rollout has been kept.\n")
     return 0
-
-
-def decoded(run: Path, config: Config, samples: Sequence[tuple[LoggedRound, LoggedRollout]]) -> list[ShownRollout]:
-    """Return samples with their texts. Raise DataError or ModelError if the prompts of the run or the tokenizer of its
-    model cannot be read."""
-    if not samples:
-        return []
-    from gvm_stream.data.store import load_prompt_set
-    from gvm_stream.images.store import IMAGES, ImageStore
-
-    prompt_set = load_prompt_set(run / "prompts.msgpack")
-    reader = RolloutReader(config.model.source, prompt_set.train + prompt_set.heldout, ImageStore(run / IMAGES))
-    return [reader.read(kept, sample) for kept, sample in samples]

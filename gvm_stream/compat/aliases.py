@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def _folder(old: str, new: str, names: str) -> dict[str, str]:
-    """Modules that have changed their folder and kept their names."""
+    """Modules that have changed their folder, or names that have changed their module."""
     return {f"{old}{name}": f"{new}.{name}" for name in names.split()}
 
 
@@ -14,12 +14,13 @@ MOVED = {
     "allocator.gain": "allocator.monitoring.gain",
     "allocator.learning": "allocator.closing",
     "allocator.roster": "allocator.prompts",
-    **_folder("allocator.", "broker", "broker dispatcher evaluation joining journal main payload_files peers record"),
+    **_folder("allocator.", "broker", "broker dispatcher evaluation joining journal main payload_files peers"),
+    "allocator.record": "broker.history.record",
     **_folder("allocator.", "broker", "run_state service spool sqlite_spool tally tuning writer"),
     "allocator.picture": "broker.status",
     "allocator.recovery": "broker.run_state",
     "allocator.waits": "broker.status",
-    "environment": "broker.record",
+    "environment": "broker.history.record",
     "allocator.from_config": "config.allocator_settings",
     "config_allocation": "config.allocation",
     "config_file": "config.file",
@@ -47,16 +48,19 @@ MOVED = {
     **_folder("producers.", "producers.engines.transformers", "row_table sampling slot_cache"),
     "vllm": "producers.engines.vllm",
     **_folder("vllm.", "producers.engines.vllm", "engine environment server_client server_engine"),
-    **_folder("", "commands", "doctor progress report run simulate terminal"),
+    **_folder("", "commands", "doctor report simulate"),
+    **_folder("", "display", "progress terminal top_view"),
+    "run": "runner.run",
     **_folder("doctor.", "commands.doctor", "commands content engines finding machine network"),
-    **_folder("report.", "commands.report", "charts commands objective page verdicts"),
+    **_folder("report.", "display.report", "charts objective page verdicts"),
+    "report.commands": "commands.report",
     **_folder("simulate.", "commands.simulate", "commands drive experiment measure plot report world"),
     **_folder("verify.", "commands.verify", "case_tables cases commands dataset"),
     **_folder(
         "verify.math.", "verify.math.formulas", "claims exact formula intervals meaning node operands tokens values"
     ),
     **_folder("verify.math.", "verify.extraction", "boxes characters extract normalise prose response units"),
-    **_folder("", "commands.watch", "status top top_view"),
+    **_folder("", "commands.watch", "status top"),
     "evaluate": "commands.eval",
     "keys_command": "commands.keys",
     "watching": "commands.watch.commands",
@@ -102,6 +106,29 @@ MOVED = {
     "allocator.selection.signal": "allocator.monitoring.signal",
     "allocator.selection.census": "allocator.monitoring.census",
     "allocator.explain": "allocator.monitoring.explain",
+    **_folder("commands.", "runner", "child launch preflight run"),
+    **_folder("commands.", "display", "progress terminal"),
+    **_folder("commands.gpus.", "runner.gpus", "assignment fitting timing"),
+    **_folder("commands.init.", "runner.setup", "answers code columns dataset decisions draft images survey training"),
+    **_folder("commands.report.", "display.report", "census charts file objective page template thumbnails verdicts"),
+    **_folder("broker.", "broker.history", "entropy record"),
+    **_folder("verify.", "broker.history", "flaky rejected"),
+    **_folder("config.", "config.checks", "groups images unused"),
+    "commands.gpus": "runner.gpus",
+    "commands.placement": "runner.gpus.placement",
+    "commands.init.card": "runner.setup.gpu_settings",
+    "commands.init.commands": "commands.init",
+    "commands.report.commands": "commands.report",
+    "commands.watch.top_view": "display.top_view",
+    "commands.watch.prints": "display.reward_prints",
+    "commands.watch.recent": "display.completions",
+    "config.rules": "config.checks.before_start",
+    "cards": "gpu_info",
+    "learner.card": "learner.model_card",
+    "data.checkpoint": "data.context_window",
+    "data.encode": "data.chat_template",
+    "data.template": "data.column_template",
+    "data.sampling": "data.row_sample",
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -194,23 +221,23 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "broker.spool": {"Commit": "SpoolWrite"},
     "broker.writer": {"Turn": "WriteTurn"},
-    "commands.init.dataset": {"Form": "commands.init.answers.AnswerForm"},
-    "commands.placement": {"Place": "Placement"},
-    "commands.report.charts": {"Bin": "ChartBin"},
-    "commands.report.verdicts": {"Verdict": "Conclusion"},
-    "commands.rollouts": {"Rollout": "ShownRollout"},
+    "runner.setup.dataset": {"Form": "runner.setup.answers.AnswerForm"},
+    "runner.gpus.placement": {"Place": "Placement"},
+    "display.report.charts": {"Bin": "ChartBin"},
+    "display.report.verdicts": {"Verdict": "Conclusion"},
+    "commands.rollouts": dict.fromkeys(("Rollout", "ShownRollout"), "broker.completions.text.ShownRollout"),
     "commands.simulate.drive": {"Step": "SimulatedStep"},
     "commands.simulate.experiment": {"Result": "ExperimentResult"},
     "commands.simulate.measure": {"Measured": "Measurement"},
     "commands.simulate.report": {"Report": "SimulationReport"},
     "commands.simulate.world": {"Rollout": "SimulatedRollout"},
-    "commands.terminal": {"fates_of": "dispositions_of"},
+    "display.terminal": {"fates_of": "dispositions_of"},
     "commands.verify.cases": {"Report": "CaseReport"},
     "commands.verify.dataset": {"Seen": "KnownPrompts"},
-    "commands.watch.top_view": {"View": "TopView"},
+    "display.top_view": {"View": "TopView"},
     "config": {"Config.most_cost": "compat.removed.most_cost", "Config.extra_answers": "compat.removed.extra_answers"},
     "config.file": {"agreed_values": "shared_config_of", "AGREED": "SHARED_KEYS"},
-    "config.rules": {"check_tokens": "methods.distillation.check_tokens"},
+    "config.checks.before_start": {"check_tokens": "methods.distillation.check_tokens"},
     "data.prepare": {"read_prompt": "data.rows.prompt.read_prompt"},
     "environments.messages": {
         "Ended": "EpisodeEnded",
@@ -269,12 +296,33 @@ RENAMED: dict[str, dict[str, str]] = {
     "wire.handshake": {"Explanation": "HandshakeFailure"},
     "wire.messages": {"Rollouts": "RolloutReport", "Settled": "StepAck"},
     "wire.payload": {"works_of": "rollout_ids_of"},
+    "commands.arguments": {"require_access": "files.require_access"},
+    "runner.run": {
+        **_folder("", "commands.arguments", "EXAMPLES example_file"),
+        **_folder("", "runner.supervisor", "STATUS_INTERVAL_S MEASURED_BATCHES STOP_GRACE_S"),
+    },
+    "commands.export": _folder("", "runner.export", "WEIGHTS DTYPES checkpoint_of learner_folder write_model export"),
+    "commands.watch.status": _folder(
+        "", "display.status_view", "show_status picture spool not_spent calibration against_target"
+    ),
+    "config.data": {"visit_frequencies": "data.mixing.visit_frequencies"},
+    "broker.run_state": {"recover": "broker.recovery.recover"},
+    "broker.dispatcher": {"initial_state": "broker.recovery.initial_state"},
 }
 """Module -> old name -> what stands for it: a name in the same module, or a path within gvm_stream. `Class.name` is a
 member, for which the new one is in the same class."""
 
-SPLIT = {"verify.pool": ("verify.scheduler", "verify.stats", "verify.verdict", "config.verifier")}
-"""Module -> the modules whose names it once had, and which it imports."""
+SPLIT = {
+    "verify.pool": ("verify.scheduler", "verify.stats", "verify.verdict", "config.verifier"),
+    "config.file": tuple(
+        f"config.{name}"
+        for name in ("dotted_keys", "error_messages", "limits", "overrides", "printing", "shared", "synonyms")
+    ),
+}
+"""Module -> the modules whose names it once had. None of them imports it."""
+
+FORMER_PACKAGES = ("commands.init", "commands.report")
+"""Modules that were packages, and below which `MOVED` has paths."""
 
 PARAMETERS: dict[str, dict[str, str]] = {
     "OnlineAllocator.add": {"group_costs": "visit_costs"},

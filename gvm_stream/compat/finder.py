@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from inspect import Parameter, signature
 from types import CodeType, ModuleType
 
-from gvm_stream.compat.aliases import MOVED, PARAMETERS, RENAMED, SPLIT
+from gvm_stream.compat.aliases import FORMER_PACKAGES, MOVED, PARAMETERS, RENAMED, SPLIT
 
 PACKAGE = "gvm_stream."
 
@@ -27,7 +27,7 @@ class OldNames(MetaPathFinder, Loader):
         if name in MOVED:
             found = find_spec(PACKAGE + MOVED[name])
             return ModuleSpec(fullname, self, is_package=bool(found and found.submodule_search_locations is not None))
-        spec = PathFinder.find_spec(fullname, path) if name in RENAMED else None
+        spec = PathFinder.find_spec(fullname, path) if name in RENAMED or name in FORMER_PACKAGES else None
         if spec and spec.loader:
             execute = spec.loader.exec_module
 
@@ -35,7 +35,9 @@ class OldNames(MetaPathFinder, Loader):
                 execute(module)
                 for part in SPLIT.get(name, ()):
                     vars(module).update(vars(import_module(PACKAGE + part)) | vars(module))
-                _add_names(module, RENAMED[name])
+                if name in FORMER_PACKAGES:
+                    module.__path__ = []
+                _add_names(module, RENAMED.get(name, {}))
 
             spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from gvm_stream.cards import automatic_dtype
 from gvm_stream.config.allocation import AllocationSection as AllocationSection
 from gvm_stream.config.data import DataSection as DataSection
 from gvm_stream.config.data import HeldoutSet as HeldoutSet
@@ -33,6 +32,7 @@ from gvm_stream.config.verifier import VerifierKind as VerifierKind
 from gvm_stream.config.verifier import VerifierSection as VerifierSection
 from gvm_stream.config.verifier import reward_problem, used_kinds, verifier_problem
 from gvm_stream.errors import ConfigError
+from gvm_stream.gpu_info import automatic_dtype
 from gvm_stream.models.files import with_revision
 
 if TYPE_CHECKING:

@@ -389,13 +389,3 @@ def _layout_problem(data: DataSection) -> str:
                 if found:
                     return f"{section}.{key} = {msgspec.json.encode(getattr(own, key)).decode()[:200]} {problem}"
     return ""
-
-
-def visit_frequencies(data: DataSection, prompts: Mapping[str, int]) -> dict[str, float]:
-    """Return how often a prompt of each set of training prompts is sampled, compared with the mean of all prompts.
-    `prompts` has the number of prompts in each set, by its name."""
-    total = sum(own.share for own in data.train_sets.values())
-    if not total:
-        return dict.fromkeys(prompts, 1.0)
-    everything = sum(prompts.values())
-    return {name: data.train_sets[name].share / total * everything / count for name, count in prompts.items()}

@@ -13,13 +13,13 @@ import numpy as np
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.config.verifier import ANSWER_KINDS, VERIFIER_KINDS, used_kinds
 from gvm_stream.data.choices import read_choices
+from gvm_stream.data.column_template import fill_template, shows_options
 from gvm_stream.data.columns import as_text, nearest
 from gvm_stream.data.files import WrittenNumber
 from gvm_stream.data.floats import before_widening
 from gvm_stream.data.images.layout import image_parts
 from gvm_stream.data.limits import MAX_TEXT_CHARACTERS, max_prompt_characters
 from gvm_stream.data.sources import RawRow
-from gvm_stream.data.template import fill_template, shows_options
 from gvm_stream.verify.golds import JSON_KINDS, any_of, gold_problem, require_settings
 from gvm_stream.verify.reward_function import needs_gold
 

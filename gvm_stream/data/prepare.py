@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gvm_stream.config import Config, DataSection, VerifierSection
+from gvm_stream.config.checks.groups import group_problem
 from gvm_stream.config.data import PromptSource, prompt_sources
-from gvm_stream.config.groups import group_problem
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import MAX_CATEGORIES
-from gvm_stream.data.checkpoint import end_token_ids, require_embeddings, require_room
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.chat_template import PromptEncoder
+from gvm_stream.data.context_window import end_token_ids, require_embeddings, require_room
 from gvm_stream.data.features import require_features, with_categories, with_estimates
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of

@@ -23,6 +23,7 @@ from gvm_stream.config.data import Split as Split
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.arrow import check_files, holds_bytes, spare_address_space
 from gvm_stream.data.choices import MEANINGS, answers_read
+from gvm_stream.data.column_template import template_columns
 from gvm_stream.data.columns import cell, column_names, listed, nearest, other_spellings
 from gvm_stream.data.files import Row, Rows, encoding_of, json_rows
 from gvm_stream.data.floats import dataset_rows, parquet_rows
@@ -33,9 +34,8 @@ from gvm_stream.data.limits import (
     pieces_of,
     row_size,
 )
-from gvm_stream.data.sampling import RowSample
+from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.tables import Header, csv_rows, sheet_names, sheet_rows
-from gvm_stream.data.template import template_columns
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.installed import install_advice
 from gvm_stream.verify.reward_function import needs_gold

@@ -11,8 +11,8 @@ import numpy as np
 
 from gvm_stream.config import Config, DataSection
 from gvm_stream.config.data import LAYOUT_KEYS
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem, length_problem, shown_text
-from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import with_estimates
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet
 from gvm_stream.data.sources import Split

@@ -17,7 +17,7 @@ from gvm_stream.forks.request import OFF, SOCKET, VARIABLE
 from gvm_stream.unmatched import CHILDREN
 
 MODULES = (
-    *("gvm_stream.cli", "gvm_stream.commands.launch", "gvm_stream.commands.preflight", "gvm_stream.data.prepare"),
+    *("gvm_stream.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight", "gvm_stream.data.prepare"),
     *("gvm_stream.broker.main", "gvm_stream.learner.main", "gvm_stream.producers.main"),
     *("gvm_stream.producers.self_test", "gvm_stream.producers.engines.transformers.engine"),
     "transformers.models.auto.tokenization_auto",

@@ -33,9 +33,9 @@ from transformers import GenerationConfig, PreTrainedModel
 
 from gvm_stream.errors import ModelError, StreamError
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.learner.card import README
 from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
+from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.description import Files, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of

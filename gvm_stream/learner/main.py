@@ -22,11 +22,10 @@ from transformers.utils.logging import disable_progress_bar
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.attempts import report_working
 from gvm_stream.config import Config, EvalSection
-from gvm_stream.config.file import shared_config_of
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
-from gvm_stream.learner.card import trained_files
 from gvm_stream.learner.checkpoint import (
     Checkpoint,
     Saver,
@@ -38,6 +37,7 @@ from gvm_stream.learner.checkpoint import (
 from gvm_stream.learner.distributed import SharedFeed
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.model import load_and_shard
+from gvm_stream.learner.model_card import trained_files
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import StepResult, Trainer

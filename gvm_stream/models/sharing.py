@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
 
-from gvm_stream.cards import BFLOAT16
+from gvm_stream.gpu_info import BFLOAT16
 from gvm_stream.models.loading import text_model
 from gvm_stream.models.precision import fast_attention
 from gvm_stream.private_names import attention_kernel

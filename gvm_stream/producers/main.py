@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from gvm_stream.config import Config, VerifierSection
-from gvm_stream.config.file import shared_config_of
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health

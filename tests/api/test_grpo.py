@@ -16,9 +16,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import gvm_stream
 from gvm_stream.api.arguments import OF_TRAINER, Arguments, translate
 from gvm_stream.api.model_objects import origin_of
-from gvm_stream.config.file import defaults, nested, parse_config
+from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.config.dotted_keys import defaults, nested
+from gvm_stream.config.file import parse_config
 from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
-from gvm_stream.config.unused import unused_keys
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.run_state import RunState, recover
+from gvm_stream.broker.recovery import recover
+from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.payload import rollout_ids_of

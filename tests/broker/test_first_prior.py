@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import Scored
-from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.journal import AttemptResult, Reported, TrendsBegan, WeightsPublished
+from gvm_stream.broker.recovery import initial_state
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import load_tokenizer, prepare_prompts
 from tests.support import ROOT

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator import OnlineAllocator
 from gvm_stream.allocator.estimates.features import encode
-from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.recovery import initial_state
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prompts import Prompt
 from tests.support import ROOT

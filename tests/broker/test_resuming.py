@@ -10,7 +10,8 @@ from gvm_stream.broker.main import SPOOL
 from gvm_stream.broker.resuming import check_resume, nothing_left, way_on
 from gvm_stream.broker.spool import Changes
 from gvm_stream.broker.sqlite_spool import SqliteSpool
-from gvm_stream.config.file import apply_override, parse_config, written
+from gvm_stream.config.file import parse_config, written
+from gvm_stream.config.overrides import apply_override
 from gvm_stream.errors import ConfigError, StreamError
 from tests.support.spools import commit
 

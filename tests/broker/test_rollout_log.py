@@ -15,12 +15,12 @@ from gvm_stream.broker.completions.tracking import CompletionTables
 from gvm_stream.broker.main import keep_samples
 from gvm_stream.broker.rollout_log import EACH, LoggedRollout, LoggedRound, RolloutLog, read_samples
 from gvm_stream.commands.rollouts import add_command
-from gvm_stream.commands.terminal import PlainConsole
-from gvm_stream.commands.watch.recent import RecentCompletions, completions_table
 from gvm_stream.config import Config, DataSection, ModelSection
 from gvm_stream.config.file import load_config, written
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import load_prompt_set, save_prompt_set
+from gvm_stream.display.completions import RecentCompletions, completions_table
+from gvm_stream.display.terminal import PlainConsole
 from gvm_stream.errors import DataError
 from gvm_stream.wire import messages as m
 from tests.support import ROOT

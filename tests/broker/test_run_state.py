@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.dispatcher import initial_state
 from gvm_stream.broker.journal import Trained, WeightsPublished, decode_entry
-from gvm_stream.broker.run_state import RunState, recover
+from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.messages import StepDone, ToAllocator

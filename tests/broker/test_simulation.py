@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.run_state import RunState
 from tests.support.simulation.scenario import FAULTS, METHODS, Scenario
 from tests.support.simulation.world import simulate

@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from gvm_stream.broker.record import MAX_REASONS, OTHER_REASONS, Record
+from gvm_stream.broker.history.record import MAX_REASONS, OTHER_REASONS, Record
 from gvm_stream.broker.status import Reason
-from gvm_stream.commands.terminal import gain
+from gvm_stream.display.terminal import gain
 from gvm_stream.wire import messages as m
 from tests.support.scripted_peers import Learner, Producer, Stage, config, ready, weights
 

@@ -6,10 +6,9 @@ from collections import defaultdict
 import pytest
 from msgspec.structs import replace
 
-from gvm_stream.broker.dispatcher import initial_state
-from gvm_stream.broker.run_state import recover
+from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.config.checks.groups import group_problem
 from gvm_stream.config.file import parse_config
-from gvm_stream.config.groups import group_problem
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import prompt_set, rollout_of
 

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.cli import main
 from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval, t_quantile
-from gvm_stream.config.file import dotted, nested
+from gvm_stream.config.dotted_keys import dotted, nested
 from tests.support.browser import check_looks
 from tests.support.report_samples import CONFIG, report
 

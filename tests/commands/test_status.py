@@ -15,11 +15,12 @@ import pytest
 import trio
 
 from gvm_stream.cli import main
-from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.commands import stream_of
-from gvm_stream.commands.watch.status import ask, observer, picture
+from gvm_stream.commands.watch.status import ask, observer
 from gvm_stream.config import StreamSection
 from gvm_stream.config.file import written
+from gvm_stream.display import terminal
+from gvm_stream.display.status_view import picture
 from gvm_stream.errors import ConfigError
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.messages import Hello, Refused, Status, StatusRequest, ToPeer, Wait, Welcome

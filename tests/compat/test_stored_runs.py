@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from gvm_stream.allocator.types import Scored
-from gvm_stream.broker.run_state import RunState, recover
+from gvm_stream.broker.recovery import recover
+from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
 from gvm_stream.config import (
     AllocationSection,

@@ -12,7 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, ReasoningGymSection, derived
-from gvm_stream.config.file import SHARED_KEYS, SYNONYMS, documented, load_config, parse_config, shared_config_of
+from gvm_stream.config.file import load_config, parse_config
+from gvm_stream.config.printing import documented
+from gvm_stream.config.shared import SHARED_KEYS, shared_config_of
+from gvm_stream.config.synonyms import SYNONYMS
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
 

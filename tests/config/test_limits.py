@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.config.file import MAX_BYTES, MAX_DEPTH, load_config
+from gvm_stream.config.file import load_config
+from gvm_stream.config.limits import MAX_BYTES, MAX_DEPTH
 from gvm_stream.errors import ConfigError
 
 VALID = '[model]\npath = "m"\n[data]\ntrain = "t"\nsystem = """ä\nb"""\n'

@@ -11,9 +11,10 @@ from gvm_stream.allocator import OnlineAllocator, Scored
 from gvm_stream.cli import main
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.config.file import load_config, parse_config, values_of, written
+from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.config.dotted_keys import values_of
+from gvm_stream.config.file import load_config, parse_config, written
 from gvm_stream.config.recipes import RECIPES
-from gvm_stream.config.unused import unused_keys
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
 from tests.support.matrix.short_life import train

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.recovery import initial_state
 from gvm_stream.config import DataSection
 from gvm_stream.config.file import load_config
 from gvm_stream.data.categories import Categories

@@ -25,8 +25,8 @@ from gvm_stream.config import (
     SamplingSection,
     VerifierSection,
 )
+from gvm_stream.data.chat_template import PromptEncoder, end_token_ids
 from gvm_stream.data.check import Problem, read_answer
-from gvm_stream.data.encode import PromptEncoder, end_token_ids
 from gvm_stream.data.prepare import ANY_TEXT, is_held_out, main, prepare_prompts
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.sources import read_rows

@@ -20,12 +20,11 @@ from pyarrow import parquet
 import gvm_stream
 from gvm_stream.api.arguments import Arguments, translate
 from gvm_stream.api.inputs import data_source
-from gvm_stream.commands.init.decisions import decide
 from gvm_stream.config import DataSection, VerifierSection
+from gvm_stream.config.checks.before_start import check_models
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import parse_config
-from gvm_stream.config.rules import check_models
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.images.marks import mark
 from gvm_stream.data.images.tokens import ImageTokens
 from gvm_stream.data.prepare import ANY_TEXT, load_tokenizer, prepare_prompts
@@ -36,6 +35,7 @@ from gvm_stream.images.ids import image_ids
 from gvm_stream.images.lazy import LazyImage
 from gvm_stream.images.store import ImageStore
 from gvm_stream.models.vision.processor import PromptImages, load_processor
+from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.verify.reward_function import call
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.families import TOKENIZER, VISION_FAMILIES, save_family
@@ -276,7 +276,7 @@ def test_keys_that_cannot_work_are_refused(keys, words):
 
 
 def test_init_finds_images_and_counts_their_tokens(seeing, write, tmp_path, monkeypatch):
-    monkeypatch.setattr("gvm_stream.commands.init.images.MANY_TOKENS", 40)
+    monkeypatch.setattr("gvm_stream.runner.setup.images.MANY_TOKENS", 40)
     path = write([*digits(tmp_path, "scan"), {"scan": ["a.png"] * 4}, {"scan": "gone.png"}])
     draft = decide(seeing.path, path)
     data = draft.config().data

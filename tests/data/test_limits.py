@@ -11,7 +11,7 @@ import pytest
 from datasets import Dataset
 
 from gvm_stream.config import DataSection
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.limits import MAX_DEPTH, MAX_VALUES
 from gvm_stream.data.prepare import ANY_TEXT
 from gvm_stream.data.rows.prompt import read_prompt

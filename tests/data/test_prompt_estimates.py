@@ -12,16 +12,16 @@ from rich.console import Console
 from examples.arithmetic.model import build_tokenizer
 from gvm_stream import cli
 from gvm_stream.allocator.monitoring.census import Census
-from gvm_stream.broker.dispatcher import initial_state
+from gvm_stream.broker.history.rejected import RejectedAnswers
+from gvm_stream.broker.recovery import initial_state
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.commands.doctor import content
-from gvm_stream.commands.report.verdicts import allocation_helps
-from gvm_stream.commands.watch import top_view
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import prepare_prompts
+from gvm_stream.display import top_view
+from gvm_stream.display.report.verdicts import allocation_helps
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.verify.rejected import RejectedAnswers
 from tests.support import forks, wire_samples
 from tests.support.stream_processes import ROOT, free_address
 

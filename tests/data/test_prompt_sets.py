@@ -17,13 +17,13 @@ from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.types import Scored
 from gvm_stream.broker.evaluation import Evaluation
-from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.commands.report.page import render
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.data.prompts import PromptSet, measured, set_of
+from gvm_stream.display.report.page import render
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.metrics import Metrics
 from tests.support.characters import SYSTEM, character_tokenizer, characters, ids

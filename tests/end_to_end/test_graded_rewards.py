@@ -13,7 +13,7 @@ from gvm_stream.allocator.coefficients import class_conditional
 from gvm_stream.allocator.policies import POLICIES
 from gvm_stream.allocator.stopping import Rule
 from gvm_stream.broker.evaluation import EvalRound
-from gvm_stream.broker.record import EvalRow, Record
+from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.config import LearnerSection
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.learner.trainer import Trainer

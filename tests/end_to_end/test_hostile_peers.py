@@ -18,7 +18,7 @@ import trio
 import zmq
 
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.config.file import shared_config_of
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of, open_link

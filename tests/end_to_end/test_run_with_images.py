@@ -15,8 +15,9 @@ from gvm_stream.broker.main import prepare
 from gvm_stream.broker.resuming import check_resume
 from gvm_stream.cli import main
 from gvm_stream.commands.doctor.trial import trial
-from gvm_stream.commands.report.page import render
-from gvm_stream.config.file import load_config, nested
+from gvm_stream.config.dotted_keys import nested
+from gvm_stream.config.file import load_config
+from gvm_stream.display.report.page import render
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.wire.keys import create_keys
 from tests.support.families import save_family

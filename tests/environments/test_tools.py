@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from gvm_stream.commands.preflight import preflight
-from gvm_stream.config.unused import unused_keys
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError
+from gvm_stream.runner.preflight import preflight
 from tests.support import ROOT
 from tests.support.characters import character_tokenizer
 from tests.support.tool_model import TEMPLATE, TOOLS, save_tool_model, tool_config

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.broker.record import Record
-from gvm_stream.commands.export import checkpoint_of
+from gvm_stream.broker.history.record import Record
 from gvm_stream.config import EvalSection
 from gvm_stream.learner.best import BestModel
+from gvm_stream.runner.export import checkpoint_of
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.wire.messages import Evaluated
 from tests.support.report_samples import eval_row

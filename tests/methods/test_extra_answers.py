@@ -17,7 +17,8 @@ from transformers import AutoTokenizer
 
 from gvm_stream.allocator.types import Cancelled, Failed, Scored
 from gvm_stream.config import Config, DataSection, EnvironmentSection, LearnerSection, ModelSection, VerifierSection
-from gvm_stream.config.file import load_config, shared_config_of
+from gvm_stream.config.file import load_config
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.config.verifier import OverlongSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Group

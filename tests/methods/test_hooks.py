@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from gvm_stream.broker.joining import check_hello
 from gvm_stream.config import LearnerSection, RunSection
-from gvm_stream.config.file import load_config, shared_config_of
+from gvm_stream.config.file import load_config
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import LearnerMethod, PromptMethod, load_methods

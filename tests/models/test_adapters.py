@@ -13,7 +13,6 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from gvm_stream import cli
-from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.checkpoint import read_trainer_state
@@ -24,6 +23,7 @@ from gvm_stream.learner.publisher import canary_of
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models import adapters
+from gvm_stream.runner.preflight import preflight
 from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from tests.support.families import TOKENIZER, VOCABULARY, save_family
 from tests.support.matrix.rows import Row

@@ -9,7 +9,6 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig
 
-from gvm_stream.commands.preflight import TESTED, preflight
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.learner.model import load_model
 from gvm_stream.methods.distillation import UNKNOWN_LOGPROB
@@ -22,6 +21,7 @@ from gvm_stream.models.precision import _Float32Products
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.engines.transformers.slots import attends_to_all
 from gvm_stream.producers.self_test import learner_logprobs
+from gvm_stream.runner.preflight import TESTED, preflight
 from tests.support.families import FAMILIES, TEXT, save_family
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_life import live_shortly, short_config

@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch._dynamo.utils import counters
 
-from gvm_stream.commands.preflight import preflight
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.model import load_and_shard
@@ -16,6 +15,7 @@ from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.kernels import set_attention
 from gvm_stream.models.loading import load_skeleton
 from gvm_stream.models.packing import micro_batch
+from gvm_stream.runner.preflight import preflight
 from tests.support.families import save_family
 from tests.support.samples import sample
 from tests.support.stream_processes import CONFIG

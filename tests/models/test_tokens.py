@@ -9,16 +9,16 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 
 from gvm_stream import cli
-from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import DataSection, HeldoutSet
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import load_config
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.sources import source_rows
 from gvm_stream.environments.start import setup_of
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, read_template, response_decoder
 from gvm_stream.producers.engines.vllm.arguments import model_arguments
+from gvm_stream.runner.preflight import preflight
 from gvm_stream.verify.answers import answer_text
 from tests.support.families import save_family
 from tests.support.matrix.rows import Row

@@ -14,7 +14,8 @@ from contextlib import closing
 from pathlib import Path
 
 from gvm_stream.config import Config
-from gvm_stream.config.file import load_config, shared_config_of
+from gvm_stream.config.file import load_config
+from gvm_stream.config.shared import shared_config_of
 from gvm_stream.files import write_atomically
 from gvm_stream.learner.feed import Feed
 from gvm_stream.logs import set_up_logging

@@ -10,13 +10,13 @@ import re
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
-from gvm_stream.cards import Gpu
-from gvm_stream.commands import placement
-from gvm_stream.commands.init import card
-from gvm_stream.commands.init.draft import Draft
-from gvm_stream.commands.init.training import decide_training
 from gvm_stream.errors import ConfigError
+from gvm_stream.gpu_info import Gpu
 from gvm_stream.memory_needs import Shape
+from gvm_stream.runner.gpus import placement
+from gvm_stream.runner.setup import gpu_settings
+from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.runner.setup.training import decide_training
 from tests.support import ROOT
 
 CARDS = {
@@ -50,7 +50,7 @@ def machine(name, count, size, gib=0):
     """Yield the GPUs of a machine on which every model has the shape of that size."""
     gpu, each = CARDS[name]
     with ExitStack() as stack:
-        for module in (placement, card):
+        for module in (placement, gpu_settings):
             known = {"shape_of": lambda path: QWEN[size], "total_memory": lambda: (gib or each * count) << 30}
             stack.enter_context(patch.multiple(module, **known))
         yield [gpu._replace(number=str(number)) for number in range(count)]

@@ -9,7 +9,8 @@ import torch
 from transformers import Idefics3Config, Idefics3ForConditionalGeneration, LlamaConfig, LlamaForCausalLM
 
 from gvm_stream.config import Config
-from gvm_stream.config.file import nested, parse_config
+from gvm_stream.config.dotted_keys import nested
+from gvm_stream.config.file import parse_config
 from tests.support import ROOT
 from tests.support.characters import BOS, END, character_tokenizer
 from tests.support.families import VISION_FAMILIES

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -13,6 +13,7 @@ from gvm_stream.errors import DataError, plain
 
 if TYPE_CHECKING:
     from gvm_stream.broker.rollout_log import LoggedRollout, LoggedRound
+    from gvm_stream.config import Config
     from gvm_stream.data.prompts import Prompt
     from gvm_stream.images.store import ImageStore
 
@@ -149,3 +150,16 @@ def lines(text: str) -> list[str]:
 def shortened(text: str, limit: int = MAX_CHARACTERS) -> str:
     left_out, half = len(text) - limit, limit // 2
     return text if left_out <= 0 else f"{text[:half]}\n... {left_out:,} characters ...\n{text[-half:]}"
+
+
+def decoded(run: Path, config: Config, samples: Sequence[tuple[LoggedRound, LoggedRollout]]) -> list[ShownRollout]:
+    """Return samples with their texts. Raise DataError or ModelError if the prompts of the run or the tokenizer of its
+    model cannot be read."""
+    if not samples:
+        return []
+    from gvm_stream.data.store import load_prompt_set
+    from gvm_stream.images.store import IMAGES, ImageStore
+
+    prompt_set = load_prompt_set(run / "prompts.msgpack")
+    reader = RolloutReader(config.model.source, prompt_set.train + prompt_set.heldout, ImageStore(run / IMAGES))
+    return [reader.read(kept, sample) for kept, sample in samples]

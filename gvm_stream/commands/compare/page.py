@@ -9,9 +9,9 @@ from gvm_stream.commands.compare import tables
 from gvm_stream.commands.compare.comparison import RunComparison
 from gvm_stream.commands.compare.intervals import MeanInterval
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.commands.report.charts import Chart, Series, curves_chart, line_chart, unmeasured
-from gvm_stream.commands.report.template import fill
-from gvm_stream.commands.terminal import count, duration, share
+from gvm_stream.display.report.charts import Chart, Series, curves_chart, line_chart, unmeasured
+from gvm_stream.display.report.template import fill
+from gvm_stream.display.terminal import count, duration, share
 
 
 def render(comparison: RunComparison) -> str:

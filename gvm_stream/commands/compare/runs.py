@@ -13,8 +13,8 @@ import msgspec
 from msgspec import Meta
 
 from gvm_stream.commands.compare.curves import LearningCurve
-from gvm_stream.commands.report.file import REPORT, RunNotEnded, load_report, report_file
-from gvm_stream.config.file import defaults, dotted
+from gvm_stream.config.dotted_keys import defaults, dotted
+from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
 from gvm_stream.wire.measure import is_complete, success_guessed

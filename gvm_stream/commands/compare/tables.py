@@ -9,8 +9,8 @@ from typing import NamedTuple
 from gvm_stream.commands.compare.comparison import ArmResult, CostToTarget, RunComparison
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.commands.report.verdicts import Conclusion
-from gvm_stream.commands.terminal import UNKNOWN, count, duration, share
+from gvm_stream.display.report.verdicts import Conclusion
+from gvm_stream.display.terminal import UNKNOWN, count, duration, share
 
 MAX_CHARACTERS = 200
 """Length of a key's value above which its middle is left out."""

@@ -8,7 +8,7 @@ from rich.text import Text
 
 from gvm_stream.commands.compare import tables
 from gvm_stream.commands.compare.comparison import RunComparison
-from gvm_stream.commands.terminal import PlainConsole
+from gvm_stream.display.terminal import PlainConsole
 
 WIDTH, NAME_WIDTH = 120, 36
 

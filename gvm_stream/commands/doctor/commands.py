@@ -38,7 +38,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
     from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward, trial
-    from gvm_stream.config.rules import models_of, runs_programs
+    from gvm_stream.config.checks.before_start import models_of, runs_programs
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
@@ -115,8 +115,8 @@ def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
     from gvm_stream.commands.verify.commands import escape_foreign_characters
+    from gvm_stream.config.checks.before_start import check_settings
     from gvm_stream.config.file import load_config
-    from gvm_stream.config.rules import check_settings
 
     escape_foreign_characters()
     config = load_config(config_path(options), overrides) if options.file or options.config else None

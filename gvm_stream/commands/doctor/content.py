@@ -7,13 +7,12 @@ from pathlib import Path
 from typing import Literal
 
 from gvm_stream.commands.doctor.finding import Finding
-from gvm_stream.commands.preflight import preflight
 from gvm_stream.commands.verify.dataset import check_rows
 from gvm_stream.config import Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.verifier import used_kinds
-from gvm_stream.data.checkpoint import context_window, end_token_ids, require_embeddings, require_room
-from gvm_stream.data.encode import PromptEncoder
+from gvm_stream.data.chat_template import PromptEncoder
+from gvm_stream.data.context_window import context_window, end_token_ids, require_embeddings, require_room
 from gvm_stream.data.prepare import load_tokenizer
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.rows.prompt import read_prompt
@@ -26,6 +25,7 @@ from gvm_stream.images.store import ImageStore
 from gvm_stream.memory_needs import DTYPE_BYTES, shape_of
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import base_of, split_revision, text_settings
+from gvm_stream.runner.preflight import preflight
 
 OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""

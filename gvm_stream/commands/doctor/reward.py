@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
-from gvm_stream.config.groups import group_problem, in_words
+from gvm_stream.config.checks.groups import group_problem, in_words
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.images.store import ImageStore
 from gvm_stream.verify.blocking import BlockingVerifier

@@ -20,9 +20,9 @@ import psutil
 from msgspec.structs import replace
 
 from gvm_stream.attempts import Attempts, watch_attempts
+from gvm_stream.commands.arguments import example_file
 from gvm_stream.commands.doctor.content import parameters, weights_place
 from gvm_stream.commands.doctor.finding import Finding
-from gvm_stream.commands.run import example_file
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.installed import TESTED_ADVICE

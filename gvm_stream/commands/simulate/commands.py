@@ -218,7 +218,7 @@ def _configured(overrides: list[str], name: str, defaults: dict[str, Any], fixed
     import msgspec
 
     from gvm_stream.allocator.settings import Settings
-    from gvm_stream.config.file import apply_override
+    from gvm_stream.config.overrides import apply_override
 
     raw: dict[str, Any] = {"allocation": defaults}
     for override in overrides:

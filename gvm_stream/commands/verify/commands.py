@@ -21,7 +21,7 @@ from gvm_stream.errors import ConfigError, ModelError, plain
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config, VerifierSection
-    from gvm_stream.data.encode import PromptEncoder
+    from gvm_stream.data.chat_template import PromptEncoder
     from gvm_stream.verify.verdict import Verdict, VerifyItem
 
 NO_MODEL = "none"
@@ -97,7 +97,8 @@ def _object(argument: str) -> str:
 
 def _config(file: Path | None, overrides: Sequence[str], standard: Sequence[str] = ()) -> Config:
     """Return the configuration in `file`, or without one that of the `standard` values and the overrides."""
-    from gvm_stream.config.file import apply_override, load_config, parse_config
+    from gvm_stream.config.file import load_config, parse_config
+    from gvm_stream.config.overrides import apply_override
 
     if file is not None:
         config = load_config(file, overrides)
@@ -156,8 +157,8 @@ def _check(options: argparse.Namespace, overrides: list[str]) -> int:
 
 def _encoder(config: Config) -> PromptEncoder | None:
     """Return the prompt encoder, or None if the model's tokenizer is not on this machine."""
-    from gvm_stream.config.rules import check_template
-    from gvm_stream.data.encode import PromptEncoder
+    from gvm_stream.config.checks.before_start import check_template
+    from gvm_stream.data.chat_template import PromptEncoder
     from gvm_stream.data.prepare import load_tokenizer, without_torch
     from gvm_stream.environments.tools.functions import data_with_tools
 

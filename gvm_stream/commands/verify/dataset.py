@@ -6,8 +6,8 @@ import msgspec
 
 from gvm_stream.config import Config
 from gvm_stream.config.data import Split, prompt_sources
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
-from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import require_features, with_estimates
 from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.rows.source import SourceRows

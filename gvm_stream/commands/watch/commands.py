@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gvm_stream.commands.report.file import REPORT, SETTINGS
+from gvm_stream.display.report.file import REPORT, SETTINGS
 from gvm_stream.errors import ConfigError, StreamError, plain
 
 if TYPE_CHECKING:
@@ -42,7 +42,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 def _status(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.watch.directory import has_ended
-    from gvm_stream.commands.watch.status import fetch_status, show_status
+    from gvm_stream.commands.watch.status import fetch_status
+    from gvm_stream.display.status_view import show_status
 
     folder = _folder(options)
     if folder and has_ended(folder):
@@ -102,8 +103,8 @@ def _allocator_of(options: argparse.Namespace, folder: Path | None, overrides: l
 
 
 def _show_result(folder: Path, *, as_json: bool) -> int:
-    from gvm_stream.commands.terminal import PlainConsole
     from gvm_stream.commands.watch.directory import picture, result_of
+    from gvm_stream.display.terminal import PlainConsole
 
     if as_json:
         _write_json(result_of(folder))
@@ -121,7 +122,8 @@ def _write_json(content: object) -> None:
 def stream_of(config: Path | None, address: str | None, overrides: list[str]) -> StreamSection:
     """Return the [stream] settings with which the allocator can be reached. Raise ConfigError if the options do not fit
     together."""
-    from gvm_stream.config.file import apply_override, load_config, parse_config
+    from gvm_stream.config.file import load_config, parse_config
+    from gvm_stream.config.overrides import apply_override
 
     if config is not None and address is not None:
         raise ConfigError("give either --config FILE or --address tcp://HOST:PORT, not both")

@@ -12,9 +12,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from gvm_stream.commands import terminal
-from gvm_stream.commands.report.file import REPORT, SETTINGS, load_report
 from gvm_stream.config import UNLIMITED_STEPS
+from gvm_stream.display import terminal
+from gvm_stream.display.report.file import REPORT, SETTINGS, load_report
 from gvm_stream.errors import DataError, plain
 from gvm_stream.wire.measure import heldout_curve, measure_of
 

@@ -22,10 +22,10 @@ import trio
 from rich.console import Console
 from rich.live import Live
 
-from gvm_stream.commands import terminal
 from gvm_stream.commands.watch.status import PATIENCE_S, ask, observer
-from gvm_stream.commands.watch.top_view import WIDE, TopView, picture
 from gvm_stream.config import StreamSection
+from gvm_stream.display import terminal
+from gvm_stream.display.top_view import WIDE, TopView, picture
 from gvm_stream.errors import StreamError, WireError
 from gvm_stream.process import leaf_error, run_process, set_on_signal
 from gvm_stream.wire.link import open_link

@@ -8,6 +8,7 @@ import numpy as np
 
 from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.config.verifier import MODEL_KINDS
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import (
     Message,
     Problem,
@@ -20,7 +21,6 @@ from gvm_stream.data.check import (
 )
 from gvm_stream.data.code_rows import LIVE_COLUMNS, read_code_row
 from gvm_stream.data.columns import cell
-from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.features import with_features
 from gvm_stream.data.images.marks import readable
 from gvm_stream.data.images.rows import by_reference, for_functions, read_with_images

@@ -9,11 +9,11 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.data import PromptSource
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import Categories
+from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import (
     Problem,
 )
 from gvm_stream.data.duplicates import Repeats
-from gvm_stream.data.encode import PromptEncoder
 from gvm_stream.data.images.marks import SHOWN
 from gvm_stream.data.images.unused import UnusedImages
 from gvm_stream.data.limits import NO_MEMORY

@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from gvm_stream.broker.dispatcher import initial_state
-from gvm_stream.broker.run_state import recover
+from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.config.judges import JudgeSection
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import config, prompt_set, rollout_of

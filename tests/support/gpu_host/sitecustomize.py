@@ -2,7 +2,7 @@
 
 import sys
 
-from gvm_stream import cards, config
+from gvm_stream import config, gpu_info
 from gvm_stream.unmatched import hide_unmatched
 
 hide_unmatched()
@@ -11,7 +11,7 @@ arguments = sys.orig_argv
 if not any(word == "allocator" or word.startswith(("gvm_stream.verify", "gvm_stream.weights")) for word in arguments):
     import torch
 
-    gpus = cards.visible_gpus()
+    gpus = gpu_info.visible_gpus()
     torch.cuda.device_count = lambda: len(gpus)
     if {"learner", "producer"} & set(arguments):
         import gvm_stream.models.loading  # noqa: F401 (imports are slow on the device)

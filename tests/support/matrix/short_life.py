@@ -9,7 +9,6 @@ import torch
 from msgspec.structs import replace
 
 from gvm_stream.commands.eval_weights import as_whole_model
-from gvm_stream.commands.preflight import preflight
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.images.ids import PROBE
@@ -20,6 +19,7 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.self_test import self_test
+from gvm_stream.runner.preflight import preflight
 from gvm_stream.wire.images import run_images
 from tests.support import training as small
 from tests.support.matrix.life import AGREEMENT, assert_readable

@@ -8,8 +8,7 @@ import struct
 
 import msgspec
 
-from gvm_stream.broker.dispatcher import initial_state
-from gvm_stream.broker.run_state import recover
+from gvm_stream.broker.recovery import initial_state, recover
 from tests.support.simulation.producer import FAILING
 from tests.support.simulation.scenario import PROGRESS_S
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gvm_stream.config import Config
-from gvm_stream.config.file import load_config, toml_value
+from gvm_stream.config.file import load_config
+from gvm_stream.config.printing import toml_value
 
 METHODS = [
     *({"run.recipe": name} for name in ("recommended", "single", "grpo", "dapo", "gvm_raft_pp", "reinforce_ada")),

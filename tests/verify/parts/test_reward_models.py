@@ -6,12 +6,12 @@ import pytest
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from gvm_stream.api.inputs import reward_keys
-from gvm_stream.cards import Gpu
-from gvm_stream.commands.placement import place
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.file import parse_config
 from gvm_stream.config.judges import RewardModelSection
 from gvm_stream.errors import ConfigError
+from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.gpus.placement import place
 from gvm_stream.verify.blocking import BlockingVerifier
 from gvm_stream.verify.parts.classifier import Classifier, check_reward_models
 from gvm_stream.verify.parts.reward_models import Batched

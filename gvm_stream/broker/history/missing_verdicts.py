@@ -1,0 +1,47 @@
+"""Finds runs whose recent batches have hardly any verdicts.
+
+Producers pause for an outage of the reward, so this is for what they cannot tell from the faults of single responses,
+and for engines that fail on everything. It counts by batch, because timeouts arrive together, after the other verdicts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from gvm_stream.allocator.types import Failed, Outcome, Scored, Unscorable
+from gvm_stream.broker.history.record import HOPELESS_SHARE, MIN_JUDGED
+
+KEPT_BATCHES = 128
+
+
+class MissingVerdicts:
+    """Counts since the allocator was started, as the cause may have been removed before."""
+
+    def __init__(self) -> None:
+        self._reasons: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        """For each batch, the number of rollouts by the reason why they have no verdict; empty if they have one."""
+
+    def see(self, step: int, outcome: Outcome, *, last_attempt: bool) -> None:
+        if isinstance(outcome, Scored):
+            self._reasons[step][""] += not outcome.truncated  # those may get their reward without the verifier
+        elif isinstance(outcome, Unscorable):
+            self._reasons[step][f"the verifier: {outcome.reason}"] += 1
+        elif isinstance(outcome, Failed) and last_attempt:
+            self._reasons[step][f"the engine or producer: {outcome.reason}"] += 1
+
+    def committed(self, step: int) -> None:
+        self._reasons.pop(step - KEPT_BATCHES, None)
+
+    def problem(self, step: int, skipped: int = 0) -> str:
+        """Return why nearly all of the last `MIN_JUDGED` rollouts up to batch `step` have no verdict, or an empty text.
+        With `skipped`, return why most rollouts of so many batches before it have none."""
+        reasons: Counter[str] = Counter()
+        for earlier in range(step, step - min(skipped or KEPT_BATCHES, KEPT_BATCHES) - 1, -1):
+            reasons.update(self._reasons.get(earlier, ()))
+            if not skipped and reasons.total() >= MIN_JUDGED:
+                break
+        total = reasons.total()
+        missing = total - reasons.pop("", 0)
+        if missing <= total / 2 or (not skipped and (total < MIN_JUDGED or missing < HOPELESS_SHARE * total)):
+            return ""
+        return f"{missing} of the last {total} rollouts got no verdict, most because of {reasons.most_common(1)[0][0]}"

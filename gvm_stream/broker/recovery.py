@@ -1,0 +1,73 @@
+"""Builds the state of a new run, and restores that of a stored run from its snapshot and journal."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gvm_stream.allocator.estimates.features import Features
+from gvm_stream.allocator.policies.selection import Dapo
+from gvm_stream.broker.costs.prefixes import unshared_tokens
+from gvm_stream.broker.journal import (
+    decode_entry,
+)
+from gvm_stream.broker.run_state import RunState
+from gvm_stream.config import Config
+from gvm_stream.data.features import features_of
+from gvm_stream.data.prompts import PromptSet, measured
+from gvm_stream.errors import StreamError
+
+log = logging.getLogger(__name__)
+
+
+def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -> None:
+    """Load the snapshot, then apply the journal entries after it. Raise StreamError if they do not fit this run."""
+    saved: dict[str, Any] = {}
+    if snapshot is not None:
+        try:
+            saved = msgspec.msgpack.decode(snapshot, type=dict[str, Any], strict=False)
+        except msgspec.MsgspecError as error:
+            raise StreamError(f"the saved state of the allocator cannot be read: {error}") from error
+        state.load_state_dict(saved)
+    planner = state.allocator.planner
+    policy = planner.policy
+    if isinstance(policy, Dapo) and "length" not in saved:  # up to 569f97a, it compared rewards
+        planner.policy = msgspec.structs.replace(policy, metric="reward")
+    for number, data in enumerate(journal, 1):
+        try:
+            state.apply(decode_entry(data))
+        except msgspec.MsgspecError as error:
+            raise StreamError(f"entry {number} of the journal cannot be read: {error}") from error
+        except ValueError as error:
+            raise StreamError(f"entry {number} of the journal does not fit the state: {error}") from error
+    planner.policy = policy
+    log.info(
+        "continuing after batch %d, %d entries of the journal repeated", state.allocator.committed_steps, len(journal)
+    )
+
+
+def initial_state(config: Config, prompts: PromptSet) -> RunState:
+    """Return the state of a run in which nothing has happened."""
+    lengths = (len(prompt.tokens) // 4 for prompt in prompts.train)
+    heldout = [prompt.id for prompt in measured(prompts, config.eval.prompts)]
+    state = RunState(config, (prompt.id for prompt in prompts.train), heldout, lengths, prompts)
+    unshared = unshared_tokens(prompts.train, config.allocation.prompts_per_step)
+    state.allocator.set_prompt_tokens([prompt.id for prompt in prompts.train], unshared)
+    if state.allocator.settings.learns:
+        for ids, features in features_of(prompts, config.data):
+            state.allocator.describe(ids, _each_image_once(features) if config.data.images else features)
+    return state
+
+
+def _each_image_once(features: Features) -> Features:
+    """Count an image as one token, but in the length. Hundreds of equal ids would drown the text in the prior."""
+    if features.tokens is None:
+        return features
+    prompts = [np.asarray(tokens) for tokens in features.tokens]
+    once = [np.concatenate([np.unique(tokens[tokens < 0]), tokens[tokens >= 0]]) for tokens in prompts]
+    return dataclasses.replace(features, tokens=once, length=[len(tokens) for tokens in prompts])

@@ -1,1 +1,0 @@
-"""`gvm-stream report`: an HTML page about a run. Its verdicts and charts are made from report.json alone."""

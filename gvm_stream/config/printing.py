@@ -1,0 +1,58 @@
+"""Prints a configuration, or one of its values, as TOML."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, get_type_hints
+
+import msgspec
+
+from gvm_stream.config import Config
+from gvm_stream.config.dotted_keys import entry_type
+from gvm_stream.errors import plain
+
+MAX_QUOTED = 200
+"""Greatest number of characters of a key or value that a message repeats."""
+
+
+def shortened(text: str) -> str:
+    return text if len(text) <= MAX_QUOTED else f"{text[: MAX_QUOTED // 2]} ... {text[-MAX_QUOTED // 2 :]}"
+
+
+def documented(config: Config) -> str:
+    """Return the configuration as TOML, with the meaning of every key in a comment."""
+    lines: list[str] = []
+    _document(config, "", lines)
+    return "\n".join(lines).lstrip("\n") + "\n"
+
+
+def _document(section: Any, name: str, lines: list[str]) -> None:  # noqa: ANN401
+    hints = get_type_hints(type(section), include_extras=True)
+    inside: list[tuple[str, Any]] = []
+    if name:
+        lines += ["", f"[{name}]"]
+    for field in msgspec.structs.fields(type(section)):
+        value = getattr(section, field.name)
+        entries = value if isinstance(value, dict) and entry_type(hints[field.name]) else {}
+        if isinstance(value, msgspec.Struct) or entries:
+            inner = f"{name}.{field.name}".lstrip(".")
+            inside += [(f"{inner}.{entry}", one) for entry, one in entries.items()] or [(inner, value)]
+            continue
+        (meta,) = getattr(hints[field.name], "__metadata__", (None,))
+        lines.append(f"# {meta.description}" if meta is not None and meta.description else "#")
+        lines.append(f"{field.name} = {toml_value(value)}")
+    for key, value in inside:
+        _document(value, key, lines)
+
+
+def toml_value(value: Any, *, short: bool = False) -> str:  # noqa: ANN401
+    """Return a value as TOML writes it, or as a message quotes it if it is to be `short`."""
+    if short:
+        return shortened(toml_value(value))
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{toml_value(k)} = {toml_value(v)}" for k, v in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(toml_value(v) for v in value) + "]"
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return plain(msgspec.json.encode(value).decode())

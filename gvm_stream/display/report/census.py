@@ -1,0 +1,58 @@
+"""The report's charts of what the allocator knows of the prompts, and what it has saved with that."""
+
+from __future__ import annotations
+
+import math
+from typing import Literal
+
+from gvm_stream.allocator.policies.elimination import STATES
+from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
+from gvm_stream.display.report.verdicts import Z95
+from gvm_stream.wire.report import RunReport
+
+
+def census_charts(report: RunReport) -> list[Chart]:
+    """Return the charts for which the report has figures."""
+    counted = {row["step"] + 1: census for row in report["history"]["steps"] if (census := row.get("census"))}
+    if not counted:
+        return []
+    batches, rows = list(counted), list(counted.values())
+
+    def chart(title: str, series: list[Series], note: str) -> Chart:
+        return line_chart(title, "batches", batches, series, include=(0.0,), note=note)
+
+    def by_state(key: Literal["prompts", "skipped_tokens"]) -> list[Series]:
+        return [Series(state, [row[key][state] for row in rows]) for state in STATES]
+
+    charts = [
+        chart(
+            "Prompts",
+            by_state("prompts"),
+            "Training prompts by their estimated pass rate. gvm-stream prompts lists them.",
+        ),
+        _calibration(report["allocation"]["calibration"]),
+    ]
+    if any(row["variance_target"] is not None for row in rows):
+        variances = [
+            Series("variance", floats(row["variance"] for row in rows)),
+            Series("target", floats(row["variance_target"] for row in rows)),
+        ]
+        charts += [
+            chart("Tokens not spent", by_state("skipped_tokens"), "Expected tokens of the prompts skipped so far."),
+            chart(
+                "Variance and its target",
+                variances,
+                "Gradient variance of a batch, estimated from per-rollout gradient norms.",
+            ),
+        ]
+    return charts
+
+
+def _calibration(rows: list[dict[str, float]]) -> Chart:
+    expected = [row["expected"] for row in rows]
+    errors = [Z95 * math.sqrt(row["expected"] * (1 - row["expected"]) / row["rollouts"]) for row in rows]
+    series = [Series("observed", [row["observed"] for row in rows], errors), Series("expected", expected)]
+    note = "Share of accepted rollouts. Above the diagonal, the policy learns faster than the estimates follow."
+    return line_chart(
+        "Calibration", "acceptance rate expected before sampling", expected, series, note=note, shares=True
+    )

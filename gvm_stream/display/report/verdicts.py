@@ -1,0 +1,210 @@
+"""Verdicts about a run, in words: did it learn, did allocation help, what was the bottleneck, was it sound, did its
+entropy collapse.
+
+If an interval does not allow a clear verdict, the answer is that it cannot be told.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Literal, NamedTuple
+
+from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
+from gvm_stream.display.terminal import count, share, without_verdict
+from gvm_stream.wire.measure import estimate, measure_of, valid_evaluations
+from gvm_stream.wire.report import RunReport
+
+Z95 = 1.96
+TRAINER_BOUND, GENERATION_BOUND = 0.15, 0.4
+"""Bounds on the share of the time that the learner waited for rollouts. Below the first, the trainer is the bottleneck;
+above the second, generation is."""
+PACE_BOUND = 0.75
+"""Share of the measured pace above which a side is the bottleneck, where the waiting does not tell."""
+VERIFIER_BOUND = 0.2
+"""Share of the producers' time in which all their rollouts waited for verdicts, above which the verifier is the
+bottleneck."""
+MIN_ESS = 0.5
+"""Smallest acceptable effective sample size, as a share of the rollouts. Below it, half of the rollouts are wasted
+because they are off-policy."""
+
+Tone = Literal["good", "bad", "unclear"]
+
+
+class Conclusion(NamedTuple):
+    question: str
+    answer: str
+    tone: Tone
+    text: str
+    advice: str = ""
+
+
+def verdicts(report: RunReport) -> list[Conclusion]:
+    return [learned(report), allocation_helps(report), bottleneck(report), sound(report), collapsed(report)]
+
+
+def learned(report: RunReport) -> Conclusion:
+    """Compare the first and the last evaluation. Their errors are treated as independent, which makes the interval
+    wider than necessary, because both use the same prompts."""
+    question, measure, evaluations = "Did it learn?", measure_of(report), valid_evaluations(report)
+    rows = [(row, value) for row in evaluations if (value := estimate(row, measure)[0]) is not None]
+    if len(rows) < 2:
+        return Conclusion(
+            question, "Cannot be told", "unclear", "There are no two evaluations to compare.",
+            "One is made before training, one after, and one every eval.every_steps batches.",
+        )  # fmt: skip
+    (first, before), (last, after) = rows[0], rows[-1]
+    constant = all(math.isclose(value, before, abs_tol=1e-9) for _, value in rows)
+    if constant and (measure == "reward" or (not before and last.get("reward") == 0)):
+        return Conclusion(
+            question, "Cannot be told", "unclear",
+            f"Held-out reward was {share(before)} at every evaluation, and there are no successes to go by.",
+            "Rewards that only rank the responses of a group always have the same mean. With those, a held-out set "
+            "with a verifier of its own (data.heldout_sets) shows progress.",
+        )  # fmt: skip
+    change, errors = after - before, [estimate(row, measure)[1] for row in (first, last)]
+    batches = last["step"] - first["step"]
+    text = f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: {change:+.3f}"
+    if measure == "reward" and None in errors:
+        advice = "There is no interval with a single held-out prompt, or for an evaluation by an earlier version."
+        return Conclusion(question, "Cannot be told", "unclear", f"{text}.", advice)
+    half = Z95 * math.hypot(*(error or 0.0 for error in errors))
+    text += f" (95 % interval {change - half:+.3f} to {change + half:+.3f}, clustered by prompt)."
+    if change > half:
+        return Conclusion(question, "Yes", "good", text)
+    if change < -half:
+        return Conclusion(
+            question, "It got worse", "bad", text, "Look at loss, gradient norm and mismatch; try a lower learner.lr."
+        )
+    advice = "More held-out prompts (eval.prompts) or more batches would tell."
+    return Conclusion(question, "Cannot be told", "unclear", text, advice)
+
+
+def allocation_helps(report: RunReport) -> Conclusion:
+    question, allocation = "Does allocation help?", report["allocation"]
+    gain = allocation["gain_over_uniform"]
+    visits = f"{gain['allocated_visits']} allocated groups and {gain['uniform_visits']} uniform control groups"
+    if allocation["policy"] == "uniform":
+        return Conclusion(
+            question, "Not in use", "unclear", "The policy is uniform: every prompt gets the same number of rollouts."
+        )
+    if allocation["design"] == "reference":
+        return Conclusion(
+            question, "Not comparable", "unclear",
+            f"As published, {allocation['policy']} estimates another gradient than uniform sampling does. That its "
+            "estimate is more or less noisy does not say whether it helps.",
+            "Compare held-out accuracies after equally many generated tokens, over several seeds.",
+        )  # fmt: skip
+    measure = allocation.get("gain_measure", "variance")
+    if measure is None or (measure == "variance" and _all_alike(report)):
+        return Conclusion(
+            question, "Nothing to compare", "unclear",
+            f"With {allocation['policy']}, every prompt got as many rollouts as uniform sampling gives it.",
+            'allocation.policy = "elimination" also chooses the prompts, and measures what that gains.',
+        )  # fmt: skip
+    low, high = gain["low"], gain["high"]
+    if gain["gain"] is None or low is None or high is None:
+        return Conclusion(
+            question, "Not measured", "unclear", f"{visits[0].upper()}{visits[1:]} are too few to compare.",
+            "allocation.shadow_uniform sets the share of control groups.",
+        )  # fmt: skip
+    same = "as much reward variance to learn from" if measure == "signal" else "the same gradient variance"
+    text = (
+        f"Uniform sampling needs {gain['gain']:.2f} times the tokens of {allocation['policy']} for {same} "
+        f"(95 % interval {low:.2f} to {high:.2f}, from {visits})."
+    )
+    timed = allocation.get("time_gain_over_uniform")
+    if timed and timed["gain"] is not None and timed["low"] is not None and timed["high"] is not None:
+        interval = f"{timed['low']:.2f} to {timed['high']:.2f}"
+        text += f" By the measured costs, it needs {timed['gain']:.2f} times the time ({interval})."
+        if report["config"]["allocation"].get("cost") == "seconds":
+            low, high = timed["low"], timed["high"]
+    elif timed and report.get("costs"):
+        known = f"{timed['uniform_visits']} control groups"
+        text += f" The gain in time is not known yet: the batches with measured costs have only {known}."
+    if low > 1:
+        return Conclusion(question, "Yes", "good", text)
+    if high < 1:
+        return Conclusion(question, "No, it costs", "bad", text, 'Use allocation.policy = "uniform" for such a run.')
+    return Conclusion(
+        question, "Cannot be told", "unclear", f"{text} The interval includes 1, which means no gain.",
+        "The interval narrows with the number of groups, and with a larger allocation.shadow_uniform.",
+    )  # fmt: skip
+
+
+def selects_prompts(report: RunReport) -> bool:
+    """Return whether the policy drew its prompts. Older reports only have its name."""
+    return report["allocation"].get("selects_prompts", report["allocation"]["policy"] == "elimination")
+
+
+def _all_alike(report: RunReport) -> bool:
+    """Return whether every prompt was sampled in turn with a single rollout, as control groups are too."""
+    allocation, settings = report["allocation"], report["config"]["allocation"]
+    visits, rollouts = (sum(row[key] for row in allocation.get("by_acceptance", [])) for key in ("visits", "rollouts"))
+    return not selects_prompts(report) and settings["rollouts_per_prompt"] == 1 and 0 < rollouts <= visits
+
+
+def bottleneck(report: RunReport) -> Conclusion:
+    question, waited = "What held it up?", report["learner_wait_share"]
+    verifying = report["producer_shares"]["verifier"]
+    if waited is None or not report["history"]["steps"]:
+        return Conclusion(question, "Cannot be told", "unclear", "No batch was trained.")
+    text = f"The learner waited for rollouts in {waited:.0%} of the time, evaluations included."
+    if verifying is not None and verifying > VERIFIER_BOUND:
+        return Conclusion(
+            question, "Verification", "bad",
+            f"{text} The producers only waited for the verifier in {verifying:.0%} of their time.",
+            "Raise verifier.workers, or lower verifier.timeout_s if a few responses take long.",
+        )  # fmt: skip
+    costs = report.get("costs")
+    pace = costs["pace"] if costs and TRAINER_BOUND <= waited <= GENERATION_BOUND else {}
+    if waited > GENERATION_BOUND or pace.get("generation", 0) > PACE_BOUND:
+        return Conclusion(
+            question, "Generation", "unclear", text,
+            "More or faster producers (run.producers, producer.slots) shorten the run; so does what saves rollouts.",
+        )  # fmt: skip
+    if waited < TRAINER_BOUND or pace.get("training", 0) > PACE_BOUND:
+        return Conclusion(
+            question, "The trainer", "unclear",
+            f"{text} Saving rollouts would therefore not shorten the run.",
+            "Give the learner more devices or larger micro-batches; fewer producers would do.",
+        )  # fmt: skip
+    return Conclusion(question, "Nothing alone", "good", f"{text} Generation and training are about in balance.")
+
+
+def sound(report: RunReport) -> Conclusion:
+    question, steps = "Was it sound?", report["history"]["steps"]
+    problems, advice = [], ""
+    if report["outcome"] == "failed":
+        problems.append(f"The run failed: {report['reason']}.")
+    if not report["ledger_conserved"] or report["engine_tokens_unaccounted"]:
+        problems.append(
+            f"The account does not add up ({report['engine_tokens_unaccounted']} tokens of the engines are missing)."
+        )
+    if missing := without_verdict(report.get("without_verdict", {})):
+        problems.append(f"There is no verdict for {missing}.")
+    if problem := report.get("diagnosis"):
+        problems.append(f"In the last batches, {problem}.")
+    skipped = sum(not row["trained"] for row in steps)
+    if skipped:
+        problems.append(f"{skipped} of {len(steps)} batches were skipped.")
+    sizes = [ess for row in steps if (ess := row["stats"]["effective_sample_size"]) is not None]
+    if sizes and min(sizes) < MIN_ESS:
+        problems.append(f"The effective sample size fell to {min(sizes):.2f}: the rollouts were too far off-policy.")
+        advice = "Lower allocation.max_lag or learner.lr."
+    if problems:
+        return Conclusion(question, "Not quite", "bad", " ".join(problems), advice)
+    text = f"All {count(report['tokens']['generated'])} tokens are accounted for."
+    if sizes:
+        text += f" The effective sample size was {min(sizes):.2f} of the rollouts or more."
+    return Conclusion(question, "Yes", "good", text)
+
+
+def collapsed(report: RunReport) -> Conclusion:
+    question, stats = "Did entropy collapse?", [row["stats"] for row in report["history"]["steps"]]
+    trend = entropy_trend(row.get("entropy") for row in stats)
+    if trend is None:
+        return Conclusion(question, "Not measured", "unclear", "There are no two batches with the policy's entropy.")
+    text = f"The policy's entropy went from {trend.first:.2g} to {trend.last:.2g} nats per token."
+    if trend.collapsed:
+        return Conclusion(question, "Yes", "bad", f"{text} {MEANING}", ADVICE)
+    return Conclusion(question, "No", "good", text)

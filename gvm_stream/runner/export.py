@@ -1,0 +1,224 @@
+"""Writes the model of a run for serving. Heavy imports happen inside the functions."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+from gvm_stream.errors import ConfigError, ModelError, plain
+from gvm_stream.files import checkpoint_folders, require_access
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from transformers import PreTrainedModel
+
+    from gvm_stream.config import Config
+    from gvm_stream.models.description import Files
+
+WEIGHTS = "model.safetensors"
+DTYPES = ("bfloat16", "float16", "float32")
+
+
+def checkpoint_of(run: Path, *, best: bool = False, averaged: bool = False) -> Path:
+    """Return the newest checkpoint of a run, or its best model: as a checkpoint if one with the evaluated
+    weights is kept. `averaged` says that checkpoints have an average of the weights."""
+    from gvm_stream.learner.best import best_state  # imports numpy
+
+    folder = run / "checkpoints"
+    require_access(folder)
+    kept = dict(checkpoint_folders(folder))
+    if best and (state := best_state(folder / "best")):
+        saved = best_state(kept[state.step]) if state.step in kept and (state.last or not averaged) else None
+        return kept[state.step] if saved and state.version in (None, saved.version) else folder / "best"
+    if best or not kept:
+        apart = "" if folder.exists() else "; if the learner has a run.dir of its own, give it as --run.dir"
+        raise ConfigError(f"the run in {run} has no {'evaluated model' if best else 'checkpoint'} yet{apart}")
+    return kept[max(kept)]
+
+
+def learner_folder(run: Path, config: Config) -> Path:
+    """Return the folder with the checkpoints of the run in `run`: that one if it has any, else `run.dir`."""
+    given = Path(config.run.dir)
+    if not (run / "checkpoints").exists():
+        return given
+    if given.resolve() != run.resolve():
+        sys.stderr.write(f"warning: run.dir = {config.run.dir!r} is not used, since {run} has checkpoints itself\n")
+    return run
+
+
+def write_model(config: Config, source: str, folder: Path, dtype: str) -> None:
+    """Write a model, or an adapter merged into its base, with the tensor names that the learner publishes."""
+    from gvm_stream.models.description import CONFIG, description, original_files, with_dtype, write_description
+    from gvm_stream.models.files import ADAPTER, base_of, read_settings
+
+    try:
+        base = base_of(source)
+    except ModelError as error:  # the run may have been made on another machine
+        base = base_of(config.model.source)
+        if Path(base).name != Path(read_settings(source, ADAPTER).get("base_model_name_or_path") or "").name:
+            raise
+        sys.stderr.write(f"warning: {error}; {base!r} is taken for it\n")
+    weights = _published(_merged(source, base, dtype), dtype)
+    files = {CONFIG: original_files(base)[CONFIG]} | description(source, config.data.chat_template)
+    write_description(with_dtype(files, dtype), folder)
+    _save(weights, folder)
+
+
+def export(
+    config: Config,
+    run: Path,
+    target: Path,
+    *,
+    best: bool = False,
+    adapter: bool = False,
+    dtype: str | None = None,
+    overwrite: bool = False,
+) -> None:
+    """Write the last or `best` model of the run in the folder `run` to `target`, and say so. That must be a new or
+    empty folder, unless the files of a model in it are to be overwritten."""
+    from gvm_stream.models.files import is_adapter
+
+    averaged = bool(config.learner.average or config.learner.bema)
+    source, out = checkpoint_of(run, best=best, averaged=averaged), target.absolute()
+    if out.exists() and (not out.is_dir() or (any(out.iterdir()) and not overwrite)):
+        raise ConfigError(f"{target} exists and is not overwritten; expected a new or empty folder")
+    if adapter and not is_adapter(str(source)):
+        why = (
+            "is kept merged; leave out --adapter or --best" if config.learner.lora_rank else "was not trained with LoRA"
+        )
+        raise ConfigError(f"--adapter: {source} {why}")
+    try:
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix=".partial-", dir=out.parent) as beside:  # OUT is complete or not there
+            folder = Path(beside) / out.name
+            folder.mkdir()
+            if adapter:
+                form = _export_adapter(config, run, source, folder)
+            else:
+                form = _export_model(config, run, source, folder, dtype)
+            if overwrite and out.is_dir():
+                for shard in (*out.glob("model-*-of-*.safetensors"), *out.glob(f"{WEIGHTS}.index.json")):
+                    shard.unlink()
+                shutil.copytree(folder, out, copy_function=os.replace, dirs_exist_ok=True)
+            else:
+                folder.replace(out)
+    except OSError as error:
+        raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from error
+    sys.stdout.write(f"{source} is written to {target}, {form}\n{_usage(out, adapter=adapter)}")
+
+
+def _export_adapter(config: Config, run: Path, source: Path, folder: Path) -> str:
+    """Write the adapter of a checkpoint, and return the form of the export in a few words."""
+    from gvm_stream.models.description import CONFIG, write_description
+
+    files = _files(config, run, source)
+    files.pop(CONFIG, None)  # with it, transformers would take the folder for a whole model
+    write_description(files, folder)
+    for file in source.glob("adapter_*"):
+        shutil.copy(file, folder)
+    return "as an adapter"
+
+
+def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted: str | None) -> str:
+    """Write the model of a checkpoint with weights of the `wanted` dtype, or else of the original's, and return the
+    form of the export in a few words."""
+    from gvm_stream.models.description import CONFIG, original_files, with_dtype, write_description
+    from gvm_stream.models.files import base_of, is_adapter, text_settings
+    from gvm_stream.weights.original import OriginalWeights
+
+    adapter = is_adapter(str(source))
+    base = _original(config) or (base_of(str(source)) if adapter else config.model.path)
+    original, settings = OriginalWeights(base), text_settings(base)
+    named = settings.get("dtype") or settings.get("torch_dtype") or ("float32" if settings else "")
+    if (dtype := wanted or original.dtype or named) not in DTYPES:
+        raise ConfigError(f"the type of the weights of model.path = {config.model.path!r} is not known; give --dtype")
+    model = _merged(str(source), base, dtype) if adapter else _merged(str(source), str(source), "float32")
+    files = with_dtype(_files(config, run, source), dtype)
+    if weights := original.replaced_by(model, wanted):
+        unchanged = original_files(base)
+        if not wanted and with_dtype(unchanged, dtype)[CONFIG] == files[CONFIG]:  # its parts may differ in their dtypes
+            files[CONFIG] = unchanged[CONFIG]
+    else:
+        sys.stderr.write(
+            f"warning: model.path = {config.model.path!r} has no safetensors files of this model on this machine, so "
+            "the export has the tensors that transformers loads, under its names\n"
+        )
+    write_description(files, folder)
+    _save(weights or _published(model, dtype), folder)
+    return f"in {dtype}"
+
+
+def _original(config: Config) -> str:
+    """Return the whole model that the run began with, or an empty string if it is no longer there."""
+    from gvm_stream.models.files import base_of, text_settings
+
+    try:
+        return base_of(config.model.source) if text_settings(config.model.source) else ""
+    except ModelError:
+        return ""
+
+
+def _files(config: Config, run: Path, source: Path) -> Files:
+    """Return all files but the weights for the export of a checkpoint. Earlier releases saved them through transformers
+    and without a model card, so theirs are made anew, from the original if it is still there."""
+    from gvm_stream.learner.checkpoint import damage_of
+    from gvm_stream.learner.model_card import RECORD, trained_files
+    from gvm_stream.models.description import files_in
+
+    if source.name != "best" and (damage := damage_of(source, model_only=True)):
+        sys.stderr.write(f"warning: {source} has changed since it was saved: {plain(damage)}\n")
+    if (source / RECORD).is_file():
+        return files_in(source)
+    return trained_files(config, run, config.model.source if _original(config) else str(source))
+
+
+def _merged(source: str, base: str, dtype: str) -> PreTrainedModel:
+    """Load the whole model `base`, and merge `source` into it if that is an adapter."""
+    from transformers.utils.logging import disable_progress_bar
+
+    from gvm_stream.learner.model import load_model
+    from gvm_stream.models.adapters import merge_adapter
+    from gvm_stream.models.files import is_adapter
+
+    disable_progress_bar()
+    model = load_model(base, dtype, "cpu")
+    if is_adapter(source):
+        merge_adapter(model, source)
+    return model
+
+
+def _published(model: PreTrainedModel, dtype: str) -> dict[str, Tensor]:
+    from gvm_stream.learner.distributed import weights_of
+    from gvm_stream.models.loading import skeleton
+    from gvm_stream.weights.causal_lm import checkpoint_names
+
+    return checkpoint_names(skeleton(model.config), weights_of(model, dtype))
+
+
+def _save(weights: dict[str, Tensor], folder: Path) -> None:
+    from safetensors import SafetensorError
+    from safetensors.torch import save_file
+
+    try:
+        save_file({name: tensor.contiguous() for name, tensor in weights.items()}, folder / WEIGHTS, {"format": "pt"})
+    except SafetensorError as error:
+        raise ModelError(f"the weights cannot be written to {folder}: {error}") from error
+    shutil.copymode(folder / "config.json", folder / WEIGHTS)  # safetensors lets only the owner read
+
+
+def _usage(out: Path, *, adapter: bool) -> str:
+    """Return the model card of an export as lines for the terminal."""
+    from gvm_stream.learner.model_card import ADAPTER_NOTE, RECORD, statements
+
+    try:
+        stated = statements(json.loads((out / RECORD).read_bytes()))
+    except (ValueError, KeyError, TypeError) as error:
+        raise ModelError(f"{out / RECORD} is damaged, as in the checkpoint: {error!r}") from error
+    lines = [f"Format its prompts as in training (see README.md and {RECORD} there):"]
+    lines += [f"  {label} {plain(value)}" if value else f"  {label}" for label, value in stated]
+    return "\n".join([*lines, ADAPTER_NOTE] if adapter else lines) + "\n"

@@ -1,0 +1,150 @@
+"""Searches for the settings and the division with which a run fits on a machine and is fastest."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+from copy import copy
+from itertools import product
+from operator import attrgetter
+from typing import Any
+
+from msgspec.structs import force_setattr, replace
+
+from gvm_stream.config import Config
+from gvm_stream.config.checks.before_start import needs_bfloat16_on_vllm
+from gvm_stream.gpu_info import BFLOAT16, Gpu
+from gvm_stream.memory_needs import PREFILL_OPTION, Shape, engine_devices
+from gvm_stream.runner.gpus.assignment import DoesNotFit, assign, has_local_engines
+from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
+
+Keys = dict[str, Any]
+LORA_RANK = 16
+MIN_TOKENS, MIN_SLOTS, SHORT_PREFILL = 1024, 16, 2048
+PREFILL = f"producer.engine_options.{PREFILL_OPTION}"
+WORTH_SAYING = 1.15
+"""Speed-up from which another division is advised."""
+
+
+def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: Container[str] = ()) -> Keys | None:
+    """Return the keys to change, none of them `fixed`, with which the run fits on `gpus` and in `memory` bytes of main
+    memory; None if there are none. The first remedy that can fit is taken, with its fastest sizes and division."""
+    for remedy in _remedies(config, gpus, fixed):
+        base = changed(config, remedy)
+        sizes = _sizes(base, fixed)
+        for shared in (False, True):
+            divisions = _divisions(base, len(gpus), fixed, shared=shared)
+            possible = [one for one in divisions if _fits(changed(base, one | sizes[-1]), shape, gpus, memory)]
+            tried = [(keys := one | size, changed(base, keys)) for one in possible for size in sizes]
+            tried.sort(key=lambda pair: _preference(pair[1], shape, gpus[0], shared=shared))
+            for keys, candidate in tried:
+                if _fits(candidate, shape, gpus, memory):
+                    return _news(config, remedy | keys)
+    return None
+
+
+def faster_division(
+    config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, measured: Mapping[str, float] | None = None
+) -> tuple[Keys, float] | None:
+    """Return a division that fits and is clearly faster than that of `config`, with its speed-up. `measured` are the
+    sides' seconds for a batch; the calculation then says only how they change with the number of GPUs."""
+    calculated = _sides(config, shape, gpus[0])
+    now = (measured["training"], measured["generation"]) if measured else calculated
+    verifying = measured["verification"] * config.run.producers if measured else 0.0
+
+    def seconds(keys: Keys) -> float:
+        other = changed(config, keys)
+        sides = zip(now, _sides(other, shape, gpus[0]), calculated, strict=True)
+        training, sampling = (took * then / before for took, then, before in sides)
+        return batch_seconds(config, training, max(sampling, verifying / other.run.producers))
+
+    for keys in sorted(_divisions(config, len(gpus), (), shared=False), key=seconds):
+        if seconds({}) > WORTH_SAYING * seconds(keys) and _fits(changed(config, keys), shape, gpus, memory):
+            return keys, seconds({}) / seconds(keys)
+    return None
+
+
+def changed(config: Config, keys: Keys) -> Config:
+    """Return `config` with other values. They are not validated, which would take most of the time of a search."""
+    config = copy(config)
+    for key, value in keys.items():
+        section, name, *option = key.split(".")
+        new = config.producer.engine_options | {option[0]: value} if option else value
+        force_setattr(config, section, replace(getattr(config, section), **{name: new}))
+    return config
+
+
+def _news(config: Config, keys: Keys) -> Keys:
+    return {key: value for key, value in keys.items() if key == PREFILL or attrgetter(key)(config) != value}
+
+
+def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Iterator[Keys]:
+    """Yield what saves memory, the least drastic first."""
+    recompute: Keys = {"learner.gradient_checkpointing": True}
+    activations, state = {"learner.offload_activations": True}, {"learner.offload_state": True}
+    savings = [{}, recompute, recompute | activations, recompute | state, recompute | activations | state]
+    types: list[Keys] = [{}]
+    if any(gpu.capability < BFLOAT16 for gpu in gpus):
+        in_vllm = config.producer.engine == "vllm"
+        if in_vllm:
+            types = [] if needs_bfloat16_on_vllm(config.model.source) else [{"model.dtype": "float32"}]
+        if not (config.producer.engine_options or config.producer.weights == "nccl"):  # torch emulates bfloat16
+            types.append({"model.dtype": "bfloat16"} | ({"producer.engine": "transformers"} if in_vllm else {}))
+    else:
+        types.append({"model.dtype": "bfloat16"})
+    lora, seen = {"learner.lora_rank": config.learner.lora_rank or LORA_RANK}, []
+    for dtype, adapter, saving in product(types, ({}, lora), savings):
+        keys = _news(config, dtype | adapter | saving)
+        if keys not in seen and not any(key in fixed for key in keys):
+            seen.append(keys)
+            yield keys
+
+
+def _sizes(config: Config, fixed: Container[str]) -> list[Keys]:
+    """Return the sizes of passes and of engines; the last take least memory."""
+
+    def halves(key: str, least: int) -> list[Keys]:
+        first = attrgetter(key)(config)
+        smaller = range(1, (first // least).bit_length()) if key not in fixed else ()
+        return [{}, *({key: first >> times} for times in smaller)]
+
+    producer = config.producer
+    slots = halves("producer.slots", MIN_SLOTS) if has_local_engines(config) else [{}]
+    prefills: list[Keys] = [{}]
+    if producer.engine == "vllm" and PREFILL_OPTION not in producer.engine_options and producer.slots < SHORT_PREFILL:
+        prefills.append({PREFILL: SHORT_PREFILL})
+    return [a | b | c for a, b, c in product(halves("learner.micro_batch_tokens", MIN_TOKENS), slots, prefills)]
+
+
+def _divisions(config: Config, count: int, fixed: Container[str], *, shared: bool) -> list[Keys]:
+    """Return the divisions of `count` GPUs in which each has one process, or in which some are `shared`."""
+    learner, devices = config.learner, engine_devices(config)
+    if ":" in learner.device and not learner.ranks and "learner.ranks" not in fixed:
+        return [{"learner.ranks": 1}] * shared
+    if not has_local_engines(config) or learner.device != "cuda" or ":" in config.producer.device or count == 1:
+        return [{}] if shared else []
+    own_ranks, own_producers = "learner.ranks" in fixed, "run.producers" in fixed
+    found = []
+    for producers in [config.run.producers] if own_producers else range(1, count // devices + 1):
+        spare = count - producers * devices
+        ranks = learner.ranks if own_ranks and learner.ranks else count if shared else spare
+        if ranks > 0 and shared == (ranks > spare) and (own_producers or spare - ranks < devices):
+            found.append({"run.producers": producers} | ({} if own_ranks else {"learner.ranks": ranks}))
+    return [{}] if shared and not found else found
+
+
+def _fits(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int) -> bool:
+    try:
+        assign(config, shape, gpus, memory, strict=True)
+    except DoesNotFit:
+        return False
+    return True
+
+
+def _sides(config: Config, shape: Shape, gpu: Gpu) -> tuple[float, float]:
+    ranks, producers = config.learner.ranks or 1, config.run.producers
+    return training_seconds(config, shape, gpu, ranks), sampling_seconds(config, shape, gpu, producers)
+
+
+def _preference(config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> tuple[float, float]:
+    sides = _sides(config, shape, gpu)
+    return batch_seconds(config, *sides, shared=shared), sum(sides)

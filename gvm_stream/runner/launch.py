@@ -1,0 +1,114 @@
+"""Starts the processes behind one command, and again if they die: the learner's ranks, or a producer."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import uuid
+from collections.abc import Sequence
+
+from gvm_stream.attempts import HOPELESS, Attempts, Failure, watch_attempts
+from gvm_stream.config import Config
+from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
+
+log = logging.getLogger(__name__)
+
+SHUTDOWN_S = 540
+"""Seconds that the ranks have after a signal, to save a checkpoint."""
+
+
+def ranks_to_start(config: Config) -> int:
+    """Return the number of processes that the learner needs here: 1 if it is this one. Raise ConfigError if torchrun
+    has started another number than `learner.ranks`, or if the GPUs are too few."""
+    wanted = config.learner.ranks
+    if "WORLD_SIZE" in os.environ:
+        started = int(os.environ.get("LOCAL_WORLD_SIZE", wanted))
+        if wanted not in (0, started):
+            raise ConfigError(f"learner.ranks = {wanted}, and torchrun has started {started} here; expected that, or 0")
+        return 1
+    gpus = visible_gpus() if config.learner.device.startswith("cuda") else []
+    return learner_ranks(config, gpus) if gpus else wanted or 1
+
+
+def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
+    """Run `gvm-stream ARGUMENTS` as `ranks` processes, with the launcher of torchrun, and return their exit status.
+    After a kill they continue from the last checkpoint, `run.restarts` times; then this process ends by the same
+    signal, as a single rank would. Raise StreamError if they die twice in the same way before their first batch."""
+    with watch_attempts() as attempts:
+        os.environ.update(attempts.environment)
+        return _launch(config, ranks, arguments, attempts)
+
+
+def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Attempts) -> int:
+    from torch.distributed.elastic.multiprocessing import SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
+    logging.getLogger("torch.distributed").setLevel(logging.CRITICAL)  # the ranks say why they end
+    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(SHUTDOWN_S))
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
+    os.environ.setdefault("OMP_NUM_THREADS", str(config.learner.threads))
+    words = [word.replace("$", "$$") for word in arguments]  # the launcher takes them for templates
+    killed = 0
+    for restart in range(config.run.restarts + 1):
+        if restart:
+            log.warning("a rank was killed by signal %d; all are started again from the last checkpoint", killed)
+        here = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
+        settings = LaunchConfig(1, 1, ranks, run_id=uuid.uuid4().hex, max_restarts=0, **here)  # type: ignore[arg-type]
+        try:
+            elastic_launch(settings, sys.executable)("-m", "gvm_stream", *words, *["--resume"] * bool(restart))
+        except SignalException:
+            return 0
+        except ChildFailedError as error:
+            since = error.get_first_failure()[1].timestamp
+            statuses = [failure.exitcode for failure in error.failures.values() if failure.timestamp <= since + 1]
+            causes = [status for status in statuses if status != -signal.SIGTERM] or statuses  # the launcher sends it
+            if min(causes) > 0:
+                return max(causes)
+            killed = -min(causes)
+            failure = attempts.failed(-killed)
+            if attempts.hopeless:
+                raise _hopeless("the learner", failure) from None
+        else:
+            return 0
+    if killed != signal.SIGKILL:
+        signal.signal(killed, signal.SIG_DFL)
+    signal.raise_signal(killed)
+    return 1
+
+
+def keep_running(arguments: Sequence[str], restarts: int) -> int:
+    """Run `gvm-stream ARGUMENTS` until it ends well, with a wrong configuration or after a signal, and at most
+    `restarts` times again. Return its last exit status. Raise StreamError if it fails twice in the same way before it
+    has ever worked, unless it has only waited in vain for others."""
+    child: subprocess.Popen[bytes] | None = None
+
+    def stop(number: int, frame: object) -> None:
+        nonlocal restarts
+        restarts = 0
+        if child:
+            child.send_signal(number)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stop)
+    command = [sys.executable, "-m", "gvm_stream", *arguments]
+    with watch_attempts() as attempts:
+        while True:  # in a session of its own, Ctrl-C reaches the child once
+            child = subprocess.Popen(command, start_new_session=True, env=os.environ | attempts.environment)
+            status = child.wait()
+            if status in (0, ConfigError.exit_status) or not restarts:
+                return status if status >= 0 else 128 - status
+            failure = attempts.failed(status)
+            if attempts.hopeless and not failure.of_peer:
+                raise _hopeless("the process", failure)
+            restarts -= 1
+            how = f"status {status}" if status > 0 else f"killed by signal {-status}"
+            log.warning("the process ended (%s) and is started again; restarts left: %d", how, restarts)
+
+
+def _hopeless(name: str, failure: Failure) -> StreamError:
+    return StreamError(f"{name} {HOPELESS}: {failure.cause}; installed are {failure.releases}")

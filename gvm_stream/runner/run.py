@@ -1,0 +1,186 @@
+"""A whole run on this machine: the checks before it, its folder, its supervised processes, and its report."""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+import signal
+import sys
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import trio
+import zmq
+
+from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, require_same_run, way_on
+from gvm_stream.config import Config, StreamSection
+from gvm_stream.config.checks.before_start import runs_programs
+from gvm_stream.config.file import written
+from gvm_stream.config.judges import api_key
+from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
+from gvm_stream.errors import ConfigError, DataError, StreamError
+from gvm_stream.files import INPUTS, require_access, write_atomically
+from gvm_stream.forks.owner import MODULES, WITH_PROCESSORS, fork_server
+from gvm_stream.runner.gpus.assignment import has_local_engines
+from gvm_stream.runner.gpus.placement import (
+    Placement,
+    described,
+    openmp_environment,
+    place,
+    visible_gpus,
+)
+from gvm_stream.runner.preflight import preflight
+from gvm_stream.runner.supervisor import Supervisor
+from gvm_stream.verify.code.protection import protection, require_sandbox
+from gvm_stream.wire.sockets import bind_router
+
+log = logging.getLogger(__name__)
+
+
+class Start(NamedTuple):
+    """What the checks before a run have found."""
+
+    changes: list[str]
+    """The keys that change on a resume."""
+    placements: Mapping[str, Placement]
+
+
+def run(
+    config: Config, *, resume: Path | None, plain: bool, embedded: bool = False, extra: ExtraOutput = NO_EXTRA
+) -> int:
+    """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
+    130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot go on as `config` says; nothing has
+    changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
+    if resume and (done := already_done(config, resume)):
+        sys.stdout.write(f"{done}\n")
+        return 0
+    with _fork_server(config):  # it imports while the run is checked
+        start = check_run(config, resume)
+        return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra)
+
+
+def _fork_server(config: Config) -> AbstractContextManager[str]:
+    return fork_server(openmp_environment(config), WITH_PROCESSORS if config.data.images else MODULES)
+
+
+def already_done(config: Config, folder: Path) -> str:
+    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty text.
+    Raise ConfigError if `config` is that of another run."""
+    require_access(folder, write=True)
+    require_same_run(config, folder)
+    return nothing_left(config, folder)
+
+
+def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> Start:
+    """Raise GvmStreamError if the run is refused. No file changes. A configuration that has just been `decided`, as by
+    `init`, has passed `preflight`."""
+    changes = check_resume(config, resume) if resume else []
+    if not decided:
+        preflight(config)
+    api_key(config.verifier.judge)
+    check_address(config.stream)
+    if runs_programs(config):
+        require_sandbox()
+    elif config.data.verifier_column and (problem := protection().refusal or protection().lacks):
+        log.warning('for rows whose data.verifier_column is "code", %s', problem)
+    uses_gpus = config.producer.engine == "vllm" or {config.learner.device, config.producer.device} != {"cpu"}
+    gpus = visible_gpus() if uses_gpus else []
+    if not gpus and config.learner.device != "cpu" and has_local_engines(config):
+        log.warning(
+            "nvidia-smi lists no whole GPU (MIG or ROCm?), so devices and memory are neither divided nor checked: name "
+            "them in learner.device and producer.device, and give a vLLM that shares one a gpu_memory_utilization"
+        )
+    return Start(changes, place(config, gpus, ["learner.lora_rank"] if resume else ()))
+
+
+def supervise(
+    config: Config, start: Start, *, resume: Path | None, plain: bool, embedded: bool, extra: ExtraOutput = NO_EXTRA
+) -> int:
+    """Do the work of `run`, after `check_run`."""
+    changes, placements = start
+    folder = resume or free_folder(Path(config.run.dir))
+    existed = folder.exists()
+    config = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, dir=str(folder)))
+    # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
+    settings = folder / ("resumed.json" if resume else "config.json")
+    write_atomically(settings, written(config))
+    with (
+        _fork_server(config) as server,
+        Progress(config, folder, plain=plain, extra=extra) as progress,
+    ):
+        for change in changes:
+            progress.note(f"changed: {change}")
+        for line in described(placements):
+            progress.note(line)
+        supervisor = Supervisor(
+            config, settings, placements, resume=resume is not None, progress=progress, server=server
+        )
+        trio.run(supervisor.run, embedded)
+    report_path = folder / "report.json"
+    if supervisor.interrupted and supervisor.exit_status == -signal.SIGTERM:
+        progress.note("interrupted before the run began")
+        return 130
+    if supervisor.interrupted and supervisor.exit_status == -signal.SIGKILL and not supervisor.problem:
+        return 130
+    if supervisor.cannot_start:
+        raise StreamError(supervisor.cannot_start)
+    if supervisor.exit_status or supervisor.problem:
+        problem = supervisor.problem or supervisor.allocator.last_words()
+        error = DataError if supervisor.exit_status == DataError.exit_status else StreamError
+        refused = error is DataError  # the same configuration would be refused again
+        if refused and not resume and not (folder / SPOOL).exists():
+            _clear(folder, whole=not existed)
+        begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
+        raise error(f"{problem}; {way_on(config, folder)}" if begun else problem)
+    report = json.loads(report_path.read_text())
+    from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
+
+    try:
+        write_atomically(folder / "report.html", render(report, folder.name).encode())
+    except OSError as error:
+        progress.note(f"{folder / 'report.html'} cannot be written: {error.strerror}")
+    progress.summary(report, folder)
+    if lost := report["faults"].get("lost_batches"):
+        progress.note(
+            f"the last {lost} batches before a restart were lost with a part of {folder / SPOOL}, and others were "
+            "sampled and trained on in their place"
+        )
+    return 0 if report["outcome"] == "finished" else 130
+
+
+def _clear(folder: Path, *, whole: bool) -> None:
+    """Remove what a new run has written before its data were refused, so that the corrected one gets the folder."""
+    for path in [folder] if whole else [path for path in folder.iterdir() if path.name != INPUTS]:
+        if path.is_dir():
+            shutil.rmtree(path, ignore_errors=True)
+        else:
+            path.unlink()
+
+
+def check_address(stream: StreamSection) -> None:
+    """Raise the error that the allocator would raise if it cannot listen on its address, before anything is written or
+    started. Otherwise the other processes could join another run that listens there before the allocator notices that
+    its port is in use."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    try:
+        bind_router(context, stream.address, "stream.address", stream=stream, server="allocator").close()
+    finally:
+        context.term()
+
+
+def free_folder(wanted: Path) -> Path:
+    """Return `wanted`, or the first of wanted-2, wanted-3, ... that does not hold a run."""
+    wanted = wanted if wanted.name else wanted.absolute()
+    for number in range(1, 10_000):
+        folder = wanted if number == 1 else wanted.with_name(f"{wanted.name}-{number}")
+        try:
+            taken = folder.exists() and any(path.name != INPUTS for path in folder.iterdir())
+        except OSError as error:
+            raise ConfigError(f'run.dir = "{folder}" cannot be used as a folder: {error.strerror}') from error
+        if not taken:
+            return folder
+    raise ConfigError(f'run.dir = "{wanted}": there are 10,000 runs beside it; choose another folder')

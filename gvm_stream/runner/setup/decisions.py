@@ -1,0 +1,342 @@
+"""Decides what a run needs from what the model, the data and the machine are."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
+from pathlib import Path
+from statistics import fmean
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
+from gvm_stream.config.checks.before_start import check_template, needs_bfloat16_on_vllm
+from gvm_stream.config.data import prompt_sources
+from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
+from gvm_stream.data.chat_template import PromptEncoder
+from gvm_stream.data.check import Problem
+from gvm_stream.data.code_rows import LIVE_COLUMNS
+from gvm_stream.data.context_window import context_window
+from gvm_stream.data.prepare import load_tokenizer
+from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.row_sample import RowSample
+from gvm_stream.data.rows.prompt import read_prompt
+from gvm_stream.data.sources import RawRow, source_rows
+from gvm_stream.errors import ConfigError, DataError
+from gvm_stream.gpu_info import visible_gpus
+from gvm_stream.installed import vllm_release
+from gvm_stream.memory_needs import shape_of
+from gvm_stream.models.files import ADAPTER, read_settings, with_revision
+from gvm_stream.runner.preflight import preflight
+from gvm_stream.runner.setup.answers import (
+    CODE,
+    REASONING_TOKENS,
+    AnswerForm,
+    form_for,
+    form_of,
+    verifier_given,
+    with_room,
+)
+from gvm_stream.runner.setup.code import are_tests, decide_limits
+from gvm_stream.runner.setup.columns import ROWS, decide_columns, note_unused_columns
+from gvm_stream.runner.setup.dataset import decide_source
+from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.runner.setup.evaluation import decide_evaluation
+from gvm_stream.runner.setup.images import decide_by_keys, note_images
+from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
+from gvm_stream.runner.setup.training import decide_recipe, decide_training
+from gvm_stream.runner.setup.workload import estimate_workload
+from gvm_stream.system import usable_cpus
+from gvm_stream.verify.code import shared_sandbox
+from gvm_stream.verify.reward_function import function_forms
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+TINY = 10_000_000
+"""Number of parameters below which a model is a toy: it follows no instructions, vLLM takes longer to start than it
+saves, and the learning rate of pretrained models is too low."""
+SHORT_RESPONSES = 64
+"""Largest `sampling.max_tokens` with which the transformers engine keeps up with vLLM on a CPU. It starts sooner."""
+FIRST = {
+    "gsm8k": r"\A\s*([-+]?[\d,]*\d)",
+    "choice": r"\A\s*\(?([A-Za-z])\b",
+    "exact": r"\A\s*(.+?)\.?(?:\n|\Z)",
+}
+"""Patterns for short answers at the beginning of a response."""
+OPTIONS = re.compile(r"\bA\b.*\bB\b", re.DOTALL | re.IGNORECASE)
+TOOL_TOKENS = 512
+"""Number of tokens that a response gets for tool calls and their results."""
+NO_LIMIT = 1 << 30
+LONGEST_TOKENS = 1 << 16
+"""Largest `data.max_prompt_tokens` for a model whose context window is not known."""
+
+
+def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = Path("run.toml")) -> Draft:
+    """Return the configuration for a model and a data set, as it would be written to `out`. Nothing is written or
+    printed. `overrides` have the form "section.key=value", and their values are final."""
+    import torch
+
+    if out.parent != Path():  # relative paths would be taken for those of its folder
+        model, data = (str(Path(name).absolute()) if os.path.exists(name) else name for name in (model, data))
+    draft = Draft(str(out), overrides)
+    draft.decide("run.dir", f"runs/{Path(data).stem}", "below the folder in which the run is started")
+    if not any(draft.given(f"run.{budget}") for budget in BUDGETS):
+        draft.decide("run.steps", 100, "batches; a run that has ended goes on with --resume and more steps")
+    source = with_revision(model, str(draft.given("model.revision")))
+    tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
+    size = shape_of(source).parameters
+    draft.decide("model.path", model, f"{float(f'{size / 1e6:.3g}'):,g} million parameters")
+    if "verifier.function" in draft and "verifier.weights" not in draft:
+        draft.decide("verifier.kind", "python", "verifier.function is given")
+    for kind in sorted(MODEL_KINDS):
+        if f"verifier.{kind}" in draft and "verifier.weights" not in draft:
+            draft.decide("verifier.kind", kind, f"verifier.{kind} is given")
+    if "producer.engine_options" in draft:
+        draft.decide("producer.engine", "vllm", "producer.engine_options are given")
+    decide_by_keys(draft, source)
+    single_for_size = decide_recipe(draft, tiny=size < TINY)
+    draft.decide("data.format", *_format(tokenizer))
+    with draft.without("data.choice_answer"):  # which is refused until the columns with the options are known
+        decide_source(draft, data)
+        columns = decide_columns(draft, data)
+    gpus = 0 if draft.given("learner.device") == draft.given("producer.device") == "cpu" else torch.cuda.device_count()
+    own_engine = "producer.engine" in draft
+    decide_machine(draft, size, gpus)
+    check_template(draft.config())
+    if rank := read_settings(source, ADAPTER).get("r"):
+        draft.decide("learner.lora_rank", rank, "the model is an adapter, which is trained on; 0 would merge it")
+    if draft.config().producer.uses_vllm and needs_bfloat16_on_vllm(source):
+        draft.decide("model.dtype", "bfloat16", "vLLM computes linear attention in no other")
+    config = draft.config()
+    reader = config.verifier
+    rows = _sample(config)
+    if not verifier_given(draft) and (
+        config.data.answer_column in LIVE_COLUMNS or are_tests([row.answer for row in rows])
+    ):
+        reader = msgspec.structs.replace(reader, kind="code")
+    with shared_sandbox(reader.code), draft.without("verifier.code.wall_s"):  # refused until the timeout fits it
+        prompts = _read(config.data, reader, rows)
+        if single_for_size and _may_need_groups(reader):
+            draft.revise(
+                "run.recipe", "recommended", "the rewards may be graded or compare responses, which takes groups"
+            )
+        if "code" in used_kinds(reader):
+            form = _decide_code(draft, tokenizer, prompts, tiny=size < TINY)
+        else:
+            form = _decide_verifier(draft, tokenizer, prompts, tiny=size < TINY)
+        survey = _decide_lengths(draft, tokenizer, prompts, form)
+    if "code" in used_kinds(reader) or survey.max_tests:
+        decide_limits(draft, survey.max_tests)
+    if not (gpus or own_engine):
+        _prefer_shared_prefixes(draft, source)
+    if config.data.images:
+        note_images(draft, survey)
+    note_unused_columns(draft, columns, prompts, survey.categories)
+    if survey.conflicts:
+        draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
+    decide_training(
+        draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0, cards=visible_gpus() if gpus else ()
+    )
+    config = draft.config()
+    train, heldout = survey.split_sizes(config.data.heldout_share)
+    length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)
+    work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0)
+    decide_evaluation(draft, work, [] if config.environment.id else heldout)
+    preflight(draft.config())  # what was given on the command line has to go with the rest
+    return draft
+
+
+def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) -> float:
+    """Return the mean length of some of the prompts, without their common beginning, which is computed once."""
+    texts = [prompt.text for prompt in prompts[:: 1 + len(prompts) // 32]]
+    common = len(os.path.commonprefix(texts))  # noqa: RUF071
+    return fmean(len(tokenizer(text[common:], verbose=False)["input_ids"]) for text in texts)
+
+
+def _may_need_groups(verifier: VerifierSection) -> bool:
+    kinds = used_kinds(verifier)
+    lists = "python" in kinds and verifier.group and function_forms(verifier).take_lists
+    return bool(lists or MODEL_KINDS.intersection(kinds))
+
+
+def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
+    if tokenizer.chat_template:
+        return "chat", "the model has a chat template"
+    return "raw", "the model has no chat template, so it goes on with the text of the prompt"
+
+
+def _sample(config: Config) -> list[RawRow]:
+    """Return a random sample of the training rows. If they have few different answers, it has each of them."""
+
+    def answer(row: RawRow) -> list[str]:
+        return [str(row.answer)[:200]] if isinstance(row.answer, str | int | float) else []
+
+    rows = source_rows(prompt_sources(config.data, "train")[0], "train", verifier=config.verifier)
+    return RowSample(ROWS, attrgetter("columns"), answer).of(rows)
+
+
+def _read(data: DataSection, reader: VerifierSection, rows: Sequence[RawRow]) -> list[Prompt]:
+    """Return the usable prompts, without their tokens. Raise DataError if there are none."""
+    data = msgspec.structs.replace(data, max_prompt_tokens=max(data.max_prompt_tokens, LONGEST_TOKENS))
+    read = [read_prompt(data, reader, None, "train", row) for row in rows]
+    prompts = [prompt for prompt in read if isinstance(prompt, Prompt)]
+    if not prompts:
+        problem = next(problem.detail for problem in read if isinstance(problem, Problem))
+        raise DataError(f"--data {data.train}: none of {len(rows)} sampled rows can be used: {problem}")
+    return prompts
+
+
+def decide_machine(draft: Draft, size: int, gpus: int) -> None:
+    """Choose engine and devices for a model of `size` parameters, given this machine's number of GPUs."""
+    if size < TINY:
+        draft.decide("producer.engine", "transformers", "the model is so small that vLLM would not pay off")
+    elif gpus and draft.given("producer.device") == "cpu":
+        draft.decide("producer.engine", "transformers", "vLLM would take a GPU, whatever producer.device says")
+    elif vllm_release():
+        draft.decide("producer.engine", "vllm", "it is installed")
+    else:
+        draft.decide(
+            "producer.engine", "transformers", "vLLM, which is faster on a GPU and for long responses, is not installed"
+        )
+    for section in ("producer", "learner"):
+        found = "`gvm-stream run` divides the GPUs and their memory" if gpus else "this machine has none"
+        draft.decide(f"{section}.device", "auto", f"a GPU if there is one; {found}")
+        if not gpus:
+            draft.decide(f"{section}.threads", max(1, int(usable_cpus()) // 2), "half of the processors")
+    if gpus:
+        draft.decide("learner.gradient_checkpointing", True, "far less memory for a third more computation")
+
+
+def _prefer_shared_prefixes(draft: Draft, source: str) -> None:
+    """Take the transformers engine in the place of vLLM where it is faster on a CPU (`benchmarks/engines.py`)."""
+    from gvm_stream.models.loading import load_skeleton
+    from gvm_stream.models.sharing import sharing_problem
+    from gvm_stream.producers.engines.transformers.slots import attends_to_all
+
+    config = draft.config()
+    if config.producer.engine == "vllm" and config.sampling.max_tokens <= SHORT_RESPONSES:
+        model = load_skeleton(source)
+        if attends_to_all(model, config.max_length) and not sharing_problem(model):
+            draft.revise("producer.engine", "transformers", "on a CPU, it starts sooner than vLLM and keeps up here")
+
+
+def _decide_verifier(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool
+) -> AnswerForm:
+    """Decide how answers are judged, and what the model is told about them. Return what the gold answers are."""
+    config, given = draft.config(), verifier_given(draft)
+    answers = [prompt.answer for prompt in prompts]
+    form = form_for(config.verifier, answers) if given else form_of(answers, config.data.train)
+    form = with_room(form, [prompt.text for prompt in prompts])
+    if not given and form.kind == "choice" and not _most(OPTIONS.search(prompt.text) for prompt in prompts):
+        raise ConfigError(
+            f"--data {config.data.train}: the answers are option letters, but most prompts show no options; name "
+            "their columns with --data.choice_columns, or say with --verifier.kind=choice that they are there"
+        )
+    marker = config.verifier.answer_marker
+    if config.data.format == "raw":
+        draft.decide("verifier.overlong.mode", "score", "without a chat template, responses go on to the cap")
+        if not given and form.kind in FIRST and not any("\n" in answer for answer in answers):
+            draft.decide("verifier.kind", "regex", form.reason)
+            draft.decide("verifier.patterns.answer", FIRST[form.kind], "a response has to begin with its answer")
+            return form._replace(max_tokens=0)
+    if not given:
+        draft.decide("verifier.kind", form.kind, form.reason)
+    if marker and form.instruction:
+        instruction = f"Please reason step by step, and end with {marker} and nothing but your final answer."
+        form = form._replace(instruction=instruction, max_tokens=form.max_tokens or REASONING_TOKENS)
+    marks = [marker] if marker else ["boxed", "####"]
+    told = sum(any(mark in prompt.text for mark in marks) for prompt in prompts) >= 0.95 * len(prompts)
+    if form.instruction and not (told or tiny or config.data.format == "raw"):
+        _instruct(draft, tokenizer, prompts, form)
+    return form
+
+
+def _most(found: Iterable[object]) -> bool:
+    votes = [bool(one) for one in found]
+    return 2 * sum(votes) >= len(votes)
+
+
+def _decide_code(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], *, tiny: bool
+) -> AnswerForm:
+    if not verifier_given(draft):
+        draft.decide("verifier.kind", CODE.kind, CODE.reason)
+    draft.decide("verifier.workers", min(16, max(1, int(usable_cpus()) // 2)), "programs that are tested at a time")
+    if draft.config().data.format == "raw":
+        draft.decide("verifier.overlong.mode", "score", "without a chat template, responses go on to the cap")
+    elif not tiny:
+        _instruct(draft, tokenizer, prompts, CODE)
+    return CODE
+
+
+def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], form: AnswerForm) -> None:
+    """Tell the model how to answer, if its chat template takes a system message and has not been applied already."""
+    config = draft.config()
+    encoder = PromptEncoder(tokenizer, config.data, source=config.model.source).with_system(form.instruction)
+    if all(encoder.is_rendered(prompt.text) for prompt in prompts):
+        draft.notes.append("The prompts have their chat template already, and are taken as they are.")
+    elif isinstance(encoder.encode([{"role": "user", "content": "1"}]), list):
+        draft.decide("data.system", form.instruction, "so that the verifier finds the answer")
+
+
+def _decide_lengths(
+    draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], form: AnswerForm
+) -> Survey:
+    """Decide on the lengths of prompts and responses, from all rows. `prompts` is a sample of them."""
+    config, limit_given = draft.config(), "data.max_prompt_tokens" in draft
+    window, thinks = context_window(config), PromptEncoder(tokenizer, config.data, source=config.model.source).thinks()
+
+    def response(answer_tokens: int) -> int:
+        minimum = 16 if config.data.format == "chat" else 1  # a chat model says a few words more
+        extra = thinks * form.thinking_tokens + TOOL_TOKENS * bool(config.environment.tools)
+        return (form.max_tokens or max(minimum, _power_of_two(2 * answer_tokens + 2))) + extra
+
+    typical = len(tokenizer(max((one.answer for one in prompts), key=len)[:MAX_ANSWER_CHARACTERS])["input_ids"])
+    reserved = min(response(typical), (window or NO_LIMIT) // 4)
+    reserved = max(config.sampling.max_tokens if "sampling.max_tokens" in draft else reserved, config.eval.max_tokens)
+    fitting = window - reserved if window and window > reserved else LONGEST_TOKENS
+
+    def limit_for(longest: int) -> int:
+        if limit_given:
+            return config.data.max_prompt_tokens
+        return min(_power_of_two(longest), max(longest, (window or NO_LIMIT) // 2), fitting)
+
+    survey = Survey(config, tokenizer, limit_for, answers=not form.max_tokens)
+    context = (
+        f"the context of {window:,} tokens with {reserved:,} for the response" if window else f"{fitting:,} tokens"
+    )
+    if not survey.prompts:
+        too_long = f", from {context}" * (survey.too_long > 0 and not limit_given)
+        raise DataError(f"--data {config.data.train}: no row can be used: {survey.problem}{too_long}")
+    reason = f"holds the longest of all {survey.prompts:,} prompts"
+    if survey.too_long:
+        reason = f"holds {survey.prompts:,} prompts; {survey.too_long:,} rows are left out, too long for {context}"
+    draft.decide("data.max_prompt_tokens", survey.max_prompt_tokens, reason)
+    wanted, room = response(survey.answer_tokens), (window or NO_LIMIT) - survey.max_prompt_tokens
+    reason = "room for reasoning" if form.max_tokens else f"the longest answer has {survey.answer_tokens} tokens"
+    if thinks:
+        reason = f"{form.thinking_tokens:,} more than an answer needs"
+    if config.environment.tools:
+        reason += f", and {TOOL_TOKENS} are for tool calls and their results"
+    if wanted > room:
+        wanted, reason = room, f"what the context of {window:,} tokens has room for beside data.max_prompt_tokens"
+        if room < survey.max_prompt_tokens and not (limit_given or "sampling.max_tokens" in draft):
+            draft.notes.append(
+                f"The longest prompt has {survey.max_prompt_tokens:,} tokens, which leaves {room:,} for every "
+                "response. A lower data.max_prompt_tokens leaves such rows out instead."
+            )
+    if thinks:
+        reason += "; the model begins with thinking"
+        if "enable_thinking" in str(tokenizer.chat_template):
+            reason += ", unless data.chat_template_kwargs.enable_thinking = false"
+    draft.decide("sampling.max_tokens", wanted, reason)
+    return survey
+
+
+def _power_of_two(number: int) -> int:
+    return 1 << (number - 1).bit_length()

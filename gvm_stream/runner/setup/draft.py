@@ -1,0 +1,108 @@
+"""A configuration in the making: keys that are decided one after the other, each with the reason for its value."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from gvm_stream.config import Config
+from gvm_stream.config.dotted_keys import nested
+from gvm_stream.config.file import parse_config
+from gvm_stream.config.overrides import apply_override
+from gvm_stream.errors import plain
+
+LONGEST_LINE = 110
+"""A reason that would make its line longer than this stands above it."""
+
+
+class Draft:
+    def __init__(self, name: str, overrides: Sequence[str]) -> None:
+        """`name` is the file that is to be written. The values of `overrides` are final."""
+        self._name, self._overrides = name, overrides
+        self._lines: dict[str, tuple[object, str]] = {}
+        self.notes: list[str] = []
+        """What the user should know about the data, such as the columns that are not used."""
+        raw: dict[str, Any] = {}
+        for override in overrides:
+            apply_override(raw, override)
+        for key, value in _leaves(raw, ""):
+            self._lines[key] = (value, "as given on the command line")
+        self.fixed = frozenset(self._lines)
+        """The keys that were given."""
+
+    def __contains__(self, key: str) -> bool:
+        return any(known == key or known.startswith(f"{key}.") for known in self._lines)
+
+    def given(self, key: str) -> object:
+        """Return the value that a key has so far; an empty text if it has none."""
+        return self._lines.get(key, ("", ""))[0]
+
+    def count(self, key: str) -> int:
+        """Return the number of entries that a table has so far."""
+        value = self.given(key)
+        return len(value) if isinstance(value, dict) else sum(known.startswith(f"{key}.") for known in self._lines)
+
+    def decide(self, key: str, value: object, reason: str) -> None:
+        """Set a key, unless it was given on the command line."""
+        self._lines[key] = self._lines.pop(key, (value, reason))  # last, because that is the order of the file
+
+    def revise(self, key: str, value: object, reason: str) -> None:
+        """Change a key that was decided on before more was known."""
+        self._lines[key] = (value, reason)
+
+    @contextmanager
+    def without(self, key: str) -> Iterator[None]:
+        """Inside the `with` block, decide as if a key had not been given."""
+        given = self._lines.pop(key, None)
+        yield
+        if given:
+            self._lines[key] = given
+
+    def config(self) -> Config:
+        """Return the configuration as decided so far. Raise ConfigError if something is wrong."""
+        raw = nested({key: value for key, (value, _) in self._lines.items()})
+        return parse_config(raw, self._name, self._overrides)
+
+    def text(self) -> str:
+        """Return the content of the file."""
+        parts = [
+            f"# Written by `gvm-stream init`. `gvm-stream doctor {self._name}` checks it, and\n"
+            f"# `gvm-stream run {self._name}` starts it; `gvm-stream config {self._name}` prints every key there is.\n"
+        ]
+        if self.notes:
+            parts.append("".join(f"# {plain(note)}\n" for note in self.notes))
+        for section in msgspec.structs.fields(Config):
+            start = f"{section.name}."
+            lines = [
+                _line(key.removeprefix(start), value, plain(reason))
+                for key, (value, reason) in self._lines.items()
+                if key.startswith(start)
+            ]
+            if lines:
+                parts.append("\n".join([f"[{section.name}]", *lines, ""]))
+        return "\n".join(parts)
+
+
+def _leaves(value: Any, key: str) -> Iterator[tuple[str, object]]:  # noqa: ANN401
+    """Yield dotted keys and their values. A table with names such as `file.py:function` stays whole."""
+    if not isinstance(value, dict) or (key and not all(re.fullmatch(r"[\w-]+", name, re.ASCII) for name in value)):
+        yield key, value
+        return
+    for name, member in value.items():
+        yield from _leaves(member, f"{key}.{name}".lstrip("."))
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_toml(name)} = {_toml(member)}" for name, member in value.items()) + "}"
+    return msgspec.json.encode(value).decode()
+
+
+def _line(key: str, value: object, reason: str) -> str:
+    setting = f"{key} = {plain(_toml(value))}"
+    line = f"{setting} # {reason}"
+    return line if len(line) <= LONGEST_LINE else f"# {reason}\n{setting}"

@@ -1,0 +1,64 @@
+"""Fits a drafted run to the GPUs and the main memory of this machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gvm_stream.config.printing import toml_value
+from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
+from gvm_stream.memory_needs import shape_of
+from gvm_stream.runner.gpus.fitting import PREFILL, fit
+from gvm_stream.runner.gpus.placement import names_of, place, shortage
+from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.system import total_memory, usable_cpus
+
+REASONS = {
+    "model.dtype": "nothing fits in float32",
+    "producer.engine": "the run needs bfloat16, which vLLM refuses on this GPU and torch emulates",
+    "learner.lora_rank": "training all weights does not fit, so an adapter is trained (LoRA)",
+    "learner.gradient_checkpointing": "all activations do not fit",
+    "learner.offload_activations": "the inputs of the layers do not fit, and wait in main memory",
+    "learner.offload_state": "weights and optimiser do not fit, and stay in main memory",
+    "learner.micro_batch_tokens": "larger passes do not fit",
+    "producer.slots": "the key-value cache of more responses does not fit",
+    PREFILL: "shorter prefills leave more memory for the cache",
+    "learner.ranks": "GPUs for the learner in the division that is calculated to be fastest",
+    "run.producers": "engines in that division",
+}
+
+
+def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
+    """Change the keys that were not given so that the run fits, and note each change. Raise ConfigError, with settings
+    that would fit, if the given ones leave no way."""
+
+    def choose(key: str, value: object, reason: str) -> None:
+        draft.revise(key, value, reason)
+        draft.notes.append(f"For {machine}: {key} = {toml_value(value)}; {reason}.")
+
+    oldest = min(gpus, key=lambda gpu: (gpu.capability, gpu.memory))
+    machine = names_of(gpus)
+    if (
+        oldest.capability < OLDEST_FOR_VLLM
+        and "producer.engine" not in draft.fixed
+        and "producer.engine_options" not in draft
+    ):
+        choose("producer.engine", "transformers", "vLLM's wheels lack this GPU, and torch must be one for CUDA 12.6")
+    if old := oldest.capability < BFLOAT16 and "model.dtype" not in draft:
+        draft.decide("model.dtype", "float32", "")
+    config = draft.config()
+    keys = fit(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed)
+    if old and "model.dtype" not in (keys or {}):
+        choose("model.dtype", "float32", f"compute capability {oldest.capability} has no bfloat16")
+    if keys is None:
+        place(config, gpus)  # which lets pass what may just fit
+        if problem := shortage(config, gpus):
+            draft.notes.append(f"For {machine}: with the given keys, {problem}.")
+        return
+    for key in filter(keys.__contains__, REASONS):
+        choose(key, keys[key], REASONS[key])
+    config = draft.config()
+    if config.learner.offload_state:
+        threads = max(1, (int(usable_cpus()) - config.run.producers) // (config.learner.ranks or 1))
+        draft.decide("learner.threads", threads, "the optimiser steps on the processors that producers leave")
+    if "learner.lora_rank" in keys and "learner.lr" in draft.fixed:
+        draft.notes.append("learner.lr stays as given; an adapter usually takes ten times the rate of whole weights.")

@@ -1,0 +1,138 @@
+"""Reads every training and held-out row once, for what a sample cannot tell: maxima, conflicts and counts."""
+
+from __future__ import annotations
+
+import unicodedata
+from array import array
+from collections import Counter
+from collections.abc import Callable
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+import msgspec
+import numpy as np
+
+from gvm_stream.config import Config
+from gvm_stream.config.data import PromptSource, Split, prompt_sources
+from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.categories import Categories
+from gvm_stream.data.chat_template import PromptEncoder
+from gvm_stream.data.check import Problem, row_kinds
+from gvm_stream.data.duplicates import SEVERAL_ANSWERS
+from gvm_stream.data.prepare import checksum
+from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.rows.prompt import read_prompt
+from gvm_stream.data.sources import source_rows
+from gvm_stream.environments.tools.functions import data_with_tools
+from gvm_stream.verify.code.gold import read_tests
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+TOKEN_BYTES = 4
+MAX_ANSWER_CHARACTERS = 1 << 16
+"""Number of characters of a gold answer whose tokens are counted."""
+SPLITS: tuple[Split, ...] = ("train", "heldout")
+
+
+class Survey:
+    """Figures of all usable rows. It keeps a few numbers for each prompt, and no text."""
+
+    def __init__(
+        self, config: Config, tokenizer: PreTrainedTokenizerBase, limit_for: Callable[[int], int], *, answers: bool
+    ) -> None:
+        """`limit_for` returns `data.max_prompt_tokens` for the length of the longest prompt; a prompt that exceeds its
+        own limit is too long. With `answers`, the tokens of the gold answers are counted too."""
+        self._verifier, self._limit_for = config.verifier, limit_for
+        self._encoder = PromptEncoder(tokenizer, data_with_tools(config), source=config.model.source)
+        self._tokens = lru_cache(4096)(lambda text: len(tokenizer(text, add_special_tokens=False)["input_ids"]))
+        self._answers = answers
+        self.max_prompt_tokens = limit_for(1)
+        self.prompts = self.too_long = 0
+        """Number of rows whose prompt fits `max_prompt_tokens`, and of those that fit no limit."""
+        self.problem = ""
+        """Why the first unusable row is unusable."""
+        self.image_tokens = self.bad_images = 0
+        """Largest number of image tokens in a prompt, and number of rows that are unusable for their images."""
+        self.image_problem = ""
+        """The first of these rows, with the reason."""
+        self.answer_tokens = 0
+        """Length of the longest gold answer."""
+        self.max_tests = 0
+        """Largest number of tests of a programming task."""
+        self.conflicts = 0
+        """Number of prompts that a set has several times, with gold answers whose texts differ."""
+        self.checksums: list[int] = []
+        """`checksum` of each distinct training prompt without a conflict."""
+        self._sets: dict[Split, list[array[int]]] = {split: [] for split in SPLITS}
+        """The checksums of each set, with the duplicates that the run keeps."""
+        self.categories: list[str] = []
+        """The columns of the training rows that look like categories."""
+        for split in SPLITS:
+            for source in prompt_sources(config.data, split):
+                self._read(source, split)
+
+    def split_sizes(self, heldout_share: float) -> tuple[int, list[int]]:
+        """Return the number of training prompts, and that of each held-out set that has any."""
+        train, heldout = sum(map(len, self._sets["train"])), [*map(len, self._sets["heldout"])]
+        if not heldout:
+            heldout = [sum(one < heldout_share * 2**32 for one in checksums) for checksums in self._sets["train"]]
+            train -= sum(heldout)
+        return train, [size for size in heldout if size]
+
+    def _read(self, source: PromptSource, split: Split) -> None:
+        verifier, encoder = self._verifier, self._encoder.with_system(source.data.system)
+        data = msgspec.structs.replace(source.data, max_prompt_tokens=self._limit_for(1 << 62), solution_column="")
+        shortest = encoder.encode([{"role": "user", "content": "1"}])
+        answers: dict[int, int | None] = {}  # hash of a prompt with its checksum -> hash of its answer; None: conflict
+        categories, repeats = Categories(data), Counter[int]()
+        for row in source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier):
+            prompt = read_prompt(data, verifier, encoder if data.images else None, split, row, source.name)
+            if (
+                isinstance(prompt, Prompt)
+                and not data.images
+                and (isinstance(shortest, Problem) or _max_tokens(prompt.text, len(shortest)) > self.max_prompt_tokens)
+            ):
+                prompt = read_prompt(data, verifier, encoder, split, row, source.name)
+            if isinstance(prompt, Problem):
+                self.too_long += prompt.problem == "too_long"
+                self.problem = self.problem or prompt.detail
+                if prompt.problem in ("unreadable_image", "image_count"):
+                    self.bad_images += 1
+                    self.image_problem = self.image_problem or f"{split} row {row.number}: {prompt.detail}"
+                continue
+            if data.images:
+                self.image_tokens = max(self.image_tokens, int((np.frombuffer(prompt.tokens, "<i4") < 0).sum()))
+            if split == "train" and not data.label_columns:
+                categories.add(row.columns, prompt.answer)
+            kinds = row_kinds(row, verifier)
+            self._measure(prompt, code="code" in kinds)
+            key = hash((prompt.text, prompt.columns)) << 32 | checksum(prompt.text)
+            answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
+            if key in answers and data.duplicates == "keep":
+                repeats[key] += 1
+            if answers.setdefault(key, answer) != answer:
+                answers[key] = None
+        self.conflicts += sum(answer is None for answer in answers.values())
+        if split == "train":
+            self.categories += [name for name in categories.found() if name not in self.categories]
+        usable = [key for key, answer in answers.items() if answer is not None]
+        self.checksums += (key & 0xFFFFFFFF for key in usable if split == "train")
+        self._sets[split].append(array("L", (key & 0xFFFFFFFF for key in usable for _ in range(1 + repeats[key]))))
+
+    def _measure(self, prompt: Prompt, *, code: bool) -> None:
+        self.prompts += 1
+        if (tokens := len(prompt.tokens) // TOKEN_BYTES) > self.max_prompt_tokens:
+            self.max_prompt_tokens = self._limit_for(tokens)
+        if code:
+            gold = read_tests(prompt.answer)
+            self.max_tests = max(self.max_tests, len(gold.tests or gold.calls))
+        elif self._answers and _max_tokens(answer := prompt.answer[:MAX_ANSWER_CHARACTERS], 0) > self.answer_tokens:
+            self.answer_tokens = max(self.answer_tokens, self._tokens(answer))
+
+
+def _max_tokens(text: str, per_message: int) -> int:
+    """Return an upper bound on the tokens of a text, which spares most rows the tokenizer: one for each byte, and the
+    chat template's for each paragraph, since any may be a message."""
+    size = len(text) if text.isascii() else max(len(text.encode()), len(unicodedata.normalize("NFKC", text).encode()))
+    return size + per_message * (1 + text.count("\n\n"))

@@ -1,0 +1,107 @@
+"""Decides on the recipe, and on what a recipe leaves open: the held-out share, the batch size, the learning rate."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.config.recipes import RECIPES
+from gvm_stream.errors import DataError
+from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.runner.setup.gpu_settings import fit_to_gpus
+
+HELD_OUT = 16
+"""Number of held-out prompts that is enough for a small data set."""
+CPU_STEPS = 2
+"""Number of optimiser steps a batch for a pretrained model on a CPU."""
+TINY_RATE, PRETRAINED_RATE, RATE_STEPS = 7e-5, 5e-6, 8
+"""Learning rates for this many optimiser steps a batch, or more."""
+MAX_FACTOR = 4
+"""Greatest factor on these rates for fewer steps."""
+TUNED_SIZE = 135e6
+"""Number of parameters of the model for which that factor was found. It shrinks for larger ones."""
+
+
+def decide_recipe(draft: Draft, *, tiny: bool) -> bool:
+    """Decide between groups and single rollouts, whichever goes with the keys that are given. Return True if it is
+    single rollouts only because the model is tiny."""
+    sizes = [draft.given(f"allocation.{key}") for key in ("rollouts_per_prompt", "min_rollouts")]
+    free = not (1 in sizes or "run.recipe" in draft or "allocation.coefficient" in draft)
+    coefficient = draft.given("allocation.coefficient")
+    if coefficient:
+        single = coefficient != "rloo"
+    else:
+        shaped = draft.count("verifier.weights") + draft.count("verifier.functions") > 1
+        single = (tiny and not shaped) or 1 in sizes
+    recipe = "single" if single else "recommended"
+    draft.decide("run.recipe", recipe, RECIPES[recipe].description)
+    return single and free
+
+
+def decide_training(
+    draft: Draft,
+    checksums: Collection[int],
+    *,
+    tiny: bool,
+    gpu: bool,
+    size: float = TUNED_SIZE,
+    cards: Sequence[Gpu] = (),
+) -> None:
+    """Decide how to learn from the training prompts, of which each is given by its `data.prepare.checksum`."""
+    config, heldout = draft.config(), 0
+    if not (config.data.heldout or config.data.heldout_sets):
+        enough = max(1, min(HELD_OUT, len(checksums) // 8))
+        counts = {share: sum(one < share * 2**32 for one in checksums) for share in (1 / 16, 1 / 8, 1 / 4, 1 / 2)}
+        share = next((share for share, count in counts.items() if count >= enough), 1 / 2)
+        draft.decide("data.heldout_share", share, "of the prompts measure the accuracy and are never trained on")
+        heldout = counts[share]
+        if not 0 < heldout < len(checksums):
+            raise DataError(
+                f"--data {config.data.train}: {len(checksums)} different prompts are too few to hold some out; "
+                "expected more, or other prompts as data.heldout (eval_data of train)"
+                + "".join(f". {note.rstrip('.')}" for note in draft.notes)
+            )
+    group = config.allocation.rollouts_per_prompt
+    prompts = max(1, min(int((256 if gpu else 64) // group), len(checksums) - heldout))
+    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {prompts * group:g} rollouts")
+    if gpu or tiny or config.run.recipe != "recommended":
+        draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
+    else:
+        draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
+    if not gpu:
+        draft.decide("producer.slots", 64, "responses at the same time; more would delay the first batch on a CPU")
+    if not (gpu or tiny) and config.producer.engine == "transformers" and draft.given("allocation.max_lag"):
+        draft.decide("producer.kv_policy", "keep", "on a CPU, a recomputed token costs half as much as a new one")
+    prompts = int(str(draft.given("allocation.prompts_per_step")))
+    own_steps = "learner.lr" in draft or "learner.mini_batches" in draft
+    if not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= RATE_STEPS:
+        draft.decide("learner.mini_batches", CPU_STEPS, "each step computes common instructions again, so few on a CPU")
+    elif prompts < config.learner.mini_batches:
+        draft.decide("learner.mini_batches", prompts, "no more than there are prompts in a batch")
+    prompt = config.data.max_prompt_tokens
+    shared = prompt + min(prompt, math.ceil(group) * config.sampling.max_tokens)  # several responses to a long prompt
+    tokens = max(16384 if gpu else 2048, shared)
+    draft.decide("learner.micro_batch_tokens", tokens, "halved if the learner runs out of memory")
+    if cards:
+        fit_to_gpus(draft, cards)
+    _decide_rate(draft, size, tiny=tiny)
+
+
+def _decide_rate(draft: Draft, size: float, *, tiny: bool) -> None:
+    """Decide on the learning rate. Fewer steps a batch take larger ones."""
+    config = draft.config()
+    learner, steps = config.learner, config.learner.mini_batches
+    factor = min(RATE_STEPS / steps, MAX_FACTOR) * min(TUNED_SIZE / size, 1) ** 0.5
+    if config.allocation.coefficient == "rloo" and _trains_on_failures(learner) and steps > 1:
+        factor /= 2
+    rate = (TINY_RATE if tiny else PRETRAINED_RATE) * max(factor, 1) * (10 if learner.lora_rank else 1)
+    what = f"{'the adapter of ' * bool(learner.lora_rank)}a {'tiny' if tiny else 'pretrained'} model"
+    draft.decide(
+        "learner.lr", float(f"{rate:.2g}"), f"for {what}, with {steps} optimiser step{'s' * (steps > 1)} a batch"
+    )
+
+
+def _trains_on_failures(learner: LearnerSection) -> bool:
+    return bool(learner.advantage_options.get("failed", learner.advantage != "raft"))

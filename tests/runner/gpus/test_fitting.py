@@ -1,0 +1,148 @@
+"""What `init` chooses for described GPUs, what refusals advise, and how GPUs are divided. All is calculated."""
+
+from __future__ import annotations
+
+import re
+from itertools import product
+
+import pytest
+
+from gvm_stream.config.file import load_config
+from gvm_stream.errors import ConfigError
+from gvm_stream.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory
+from gvm_stream.runner.gpus.placement import division_advice, place, shortage
+from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
+from tests.support import ROOT
+from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
+
+
+def example(name, *overrides):
+    return load_config(ROOT / "examples" / f"qwen2.5-{name}.toml", overrides)
+
+
+def advised(text):
+    return [setting.replace(" = ", "=") for setting in str(text).rpartition(" with ")[2].split(", ")]
+
+
+def seconds(config, size, gpu, ranks, producers):
+    return max(training_seconds(config, QWEN[size], gpu, ranks), sampling_seconds(config, QWEN[size], gpu, producers))
+
+
+@pytest.mark.parametrize(("name", "size", "engine"), list(product(CARDS, QWEN, ENGINES)))
+def test_a_chosen_run_fits_uses_all_gpus_and_is_divided_well(name, size, engine):
+    for count in range(1, 9):
+        with machine(name, count, size) as gpus:
+            if (size == "7B" and name in ("T4", "16 GB")) or (name, count, size) in [
+                ("T4", 1, "3B"),
+                ("24 GB", 1, "7B"),
+            ]:
+                if count < 3:
+                    with pytest.raises(ConfigError, match=r"no setting fits here, but \d x \d+ GiB .* would do"):
+                        drafted(gpus, engine)
+                continue
+            config, shape = drafted(gpus, engine).config(), QWEN[size]
+            places = place(config, gpus)
+        learner, vllm = places.pop("learner").gpus, config.producer.engine == "vllm"
+        cache = cache_bytes(config, shape, cache_rows(config) * config.max_length) / (1 + vllm)
+        for gpu in gpus:
+            used = sum(engine_bytes(config, shape) + (one.cache or cache) for one in places.values() if gpu in one.gpus)
+            assert 0 < used + (gpu in learner) * learner_memory(config, shape, len(learner)).total <= 0.951 * gpu.memory
+        assert (name, config.model.dtype, vllm) != ("T4", "bfloat16", True)
+        for ranks in range(len(learner) + 1, count):  # with which the learner fits all the more
+            other = seconds(config, size, gpus[0], ranks, count - ranks)
+            assert seconds(config, size, gpus[0], len(learner), len(places)) <= 1.15 * other
+
+
+def test_the_docs_have_the_table():
+    assert table() in PAGE.read_text(), "python -m tests.support.described_cards"
+
+
+def test_choices_are_explained_and_an_adapter_gets_its_own_rate():
+    with machine("T4", 1, "1.5B", gib=32) as gpus:
+        draft = drafted(gpus, "vllm", "producer.engine=vllm")
+    notes = " ".join(draft.notes)
+    assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float32"; compute capability 7.5 has no bfloat16.' in notes
+    assert "learner.lora_rank = 16; training all weights does not fit" in notes
+    assert (draft.config().learner.lr, draft.config().producer.engine) == (5e-5, "vllm")
+
+
+def test_a_gpu_that_vllm_is_not_built_for_gets_the_other_engine():
+    with machine("T4", 1, "0.5B") as (gpu,):
+        assert drafted([gpu._replace(capability=7.0)], "vllm").config().producer.engine == "transformers"
+
+
+def test_named_and_mixed_gpus_are_fitted_and_what_may_be_tried_is_warned_of():
+    with machine("24 GB", 2, "1.5B", gib=24) as gpus:
+        gpus[0] = CARDS["16 GB"][0]
+        draft = drafted(gpus, "vllm", "learner.device=cuda:1", "producer.device=cuda:0")
+        assert [one.gpus for one in place(draft.config(), gpus).values()] == [(gpus[1],), (gpus[0],)]
+        assert draft.notes[0].startswith("For 1 x RTX 4080 (16 GiB) and 1 x L4 (22 GiB)")
+        assert not shortage(draft.config(), gpus)
+        (note,) = drafted(gpus, "vllm", "learner.ranks=1", "learner.lora_rank=0").notes
+        assert re.search("memory is short: the learner needs .* on GPU 0; .*it fits with", note)
+
+
+@pytest.mark.parametrize(
+    ("name", "option", "said"),
+    [
+        ("16 GB", "enforce_eager=true", "fits with .*tensor_parallel_size = 2"),
+        ("24 GB", "gpu_memory_utilization=0.3", "fits with .*gpu_memory_utilization = 0.92"),
+        ("80 GB", "tensor_parallel_size=3", "a divisor of the model's 28 attention heads"),
+    ],
+)
+def test_a_refusal_looks_at_the_options_of_vllm(name, option, said):
+    with machine(name, 4, "7B") as gpus, pytest.raises(ConfigError, match=said):
+        drafted(gpus, "vllm", f"producer.engine_options.{option}")
+
+
+def test_given_keys_stay_and_the_others_make_room():
+    with machine("24 GB", 1, "1.5B", gib=64) as gpus:
+        config = drafted(gpus, "vllm", "learner.lora_rank=0", "producer.slots=200").config()
+    assert (config.learner.lora_rank, config.producer.slots, config.learner.offload_state) == (0, 200, True)
+    with machine("80 GB", 8, "1.5B") as gpus:
+        assert drafted(gpus, "vllm", "learner.ranks=6").config().run.producers == 2
+        assert drafted(gpus, "vllm", "run.producers=1").config().learner.ranks == 7
+    with machine("24 GB", 1, "1.5B") as gpus, pytest.raises(ConfigError, match=r"fits with .*lora_rank = 16"):
+        drafted(gpus, "vllm", "learner.lora_rank=0")
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "given", "cause"),
+    [
+        ("T4", "0.5B", ["learner.lora_rank=8"], 'vLLM has no model.dtype = "bfloat16"'),
+        ("16 GB", "0.5B", [], "too small for its processes"),
+        ("16 GB", "0.5B", ["producer.engine=transformers"], "too small for its processes"),
+        ("24 GB", "1.5B", [], "the learner needs"),
+        ("24 GB", "1.5B", ["learner.offload_state=true"], "of main memory"),
+        ("24 GB", "1.5B", ["sampling.max_tokens=120000"], "sampling.max_tokens = "),
+        ("40 GB", "1.5B", ["learner.attention=eager"], "the learner needs"),
+    ],
+)
+def test_the_advice_of_a_refusal_fits(name, size, given, cause):
+    with machine(name, 1, size) as gpus:
+        with pytest.raises(ConfigError, match=cause) as refusal:
+            place(example("math-1.5b-1x80gb", *given), gpus)
+        assert place(example("math-1.5b-1x80gb", *given, *advised(refusal.value)), gpus)
+
+
+@pytest.mark.parametrize(("name", "size"), [("math-1.5b-8x80gb", "1.5B"), ("math-7b-8x80gb", "7B")])
+def test_the_examples_use_all_gpus_in_a_division_near_the_best(name, size):
+    config = example(name)
+    with machine("80 GB", 8, size) as gpus:
+        places = place(config, gpus)
+    assert sorted(gpu for one in places.values() for gpu in one.gpus) == gpus
+    times = {ranks: seconds(config, size, gpus[0], ranks, 8 - ranks) for ranks in range(1, 8)}
+    assert times[len(places["learner"].gpus)] <= 1.15 * min(times.values()), times
+    text = (ROOT / "examples" / f"qwen2.5-{name}.toml").read_text()
+    assert re.findall(r"LEARNER_GPUS=(\d)", text) == [str(len(places["learner"].gpus))]
+
+
+@pytest.mark.parametrize(
+    ("training", "generation", "verification", "ranks"), [(60, 5, 0, 7), (5, 60, 0, 1), (20, 20, 0, 0), (60, 5, 55, 0)]
+)
+def test_measured_times_decide_which_division_is_advised(training, generation, verification, ranks):
+    config = example("math-1.5b-8x80gb", "run.producers=4")
+    measured = {"training": training, "generation": generation, "verification": verification}
+    with machine("80 GB", 8, "1.5B") as gpus:
+        advice = division_advice(config, place(config, gpus), gpus, measured)
+    assert advised(advice) == ([f"run.producers={8 - ranks}", f"learner.ranks={ranks}"] if ranks else [""])
