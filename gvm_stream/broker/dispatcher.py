@@ -7,32 +7,21 @@ Payloads (tokens and log-probs) are not part of the state and go to the spool se
 from __future__ import annotations
 
 import logging
-import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 
 import msgspec
-import numpy as np
-import xxhash
 
 from gvm_stream.allocator.outcome_check import grad_sq_norm_problem
-from gvm_stream.allocator.policies.selection import Dapo
 from gvm_stream.allocator.types import (
-    Cancelled,
-    ClosedGroup,
     Disposition,
-    Expired,
-    Failed,
-    Outcome,
-    Scored,
-    WorkItem,
 )
 from gvm_stream.broker.costs.meter import CostMeter, trained_work
 from gvm_stream.broker.history.missing_verdicts import MissingVerdicts
+from gvm_stream.broker.incoming import IncomingRollouts
 from gvm_stream.broker.journal import (
     REVISION,
     Asked,
-    AttemptResult,
     CheckpointsAdvanced,
     CostsMeasured,
     Entry,
@@ -49,20 +38,19 @@ from gvm_stream.broker.journal import (
     WeightsPublished,
     encode_entry,
 )
+from gvm_stream.broker.outgoing import OutgoingMessages
 from gvm_stream.broker.peers import Lease, Peer
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.run_state import Effects
+from gvm_stream.broker.skipped_batches import LEARNED, skipped_problem
 from gvm_stream.broker.spool import Changes, Saved
-from gvm_stream.broker.tally import Tally
+from gvm_stream.broker.tally import Tally, count_stale, show_evaluation
+from gvm_stream.compat.replay import needs_snapshot
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.checks.groups import group_problem, in_words
-from gvm_stream.data.prompts import Prompt, PromptSet, set_of
-from gvm_stream.diagnosis import has_diverged
+from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.metrics import Metrics
-from gvm_stream.sample import Int32, is_evaluation
 from gvm_stream.wire import messages as m
-from gvm_stream.wire.check import open_rollouts
-from gvm_stream.wire.payload import Payload
 
 log = logging.getLogger(__name__)
 
@@ -74,10 +62,9 @@ ENTRIES_PER_SNAPSHOT = 10_000
 that, the number of prompts counts instead, because the time to save the state grows with it."""
 
 NOTHING = Changes()
-LEARNED = "nothing is left to learn: no group of the last {} batches gave a gradient"
+
 
 _encode = msgspec.msgpack.Encoder().encode
-_FLOAT32 = np.dtype("<f4")
 
 
 class Dispatcher:
@@ -86,14 +73,8 @@ class Dispatcher:
     def __init__(self, config: Config, prompts: PromptSet, metrics: Metrics, *, durable: bool) -> None:
         """`durable` says whether changes are collected for the journal."""
         self._durable = durable
-        self._prompts: dict[str, Prompt] = {p.id: p for p in (*prompts.train, *prompts.heldout)}
         self._metrics = metrics
-        self._max_tokens = config.sampling.max_tokens
-        self._eval_max_tokens = config.eval_sampling.max_tokens
         self._has_budget = any(getattr(config.run, key) for key in BUDGETS)
-        self._learner_measures = config.learner.energies != "off"
-        """True if the learner measures gradient norms. The producers' estimates are then not used, because they are
-        in another unit."""
         self._config = config
         self.state = initial_state(config, prompts)
         heldout_sets = {set_of(prompt.id) for prompt in prompts.heldout} - {""}
@@ -104,6 +85,8 @@ class Dispatcher:
         """The last complete batch."""
         self.tally = Tally()
         self._missing = MissingVerdicts()
+        self._incoming = IncomingRollouts(config, self.state, self._missing)
+        self._outgoing = OutgoingMessages(config, prompts, self.state)
         allocation = config.allocation
         self.costs = CostMeter(overlap=allocation.max_lag > 0, prompt_token_cost=allocation.prompt_token_cost)
         self._changes = Changes()
@@ -118,9 +101,7 @@ class Dispatcher:
     def restore(self, saved: Saved, prompts: PromptSet, before: Config) -> None:
         """Continue from what a spool has saved. `before` is the configuration that the run had until now, with which
         alone the journal leads to the right state. Raise StreamError if the spool does not fit this run."""
-        # By a snapshot, `recover` tells whether this version of the policy has written the journal.
-        marked = isinstance(self.state.allocator.planner.policy, Dapo)
-        self._entries = self._entries_per_snapshot if marked else len(saved.journal)
+        self._entries = self._entries_per_snapshot if needs_snapshot(self.state.allocator) else len(saved.journal)
         if saved.snapshot is None and not saved.journal:
             return
         if before == self._config:
@@ -189,14 +170,17 @@ class Dispatcher:
                 continue
             slots = min(peer.credits, ORDER_CHUNK)
             items = self.state.apply_asked(peer.key, slots, peer.version)
-            choices = self._choices(items)
+            choices = self._outgoing.choices(items)
             self.state.apply_choices(choices)
             self._note(Asked(peer.key, slots, peer.version, len(items), choices))
             if not items:
                 continue
             for item in items:
                 peer.take(item, now)
-            yield peer, m.Work(orders=tuple(self._order(item) for item in items), comparing=self.state.comparing)
+            yield (
+                peer,
+                m.Work(orders=tuple(self._outgoing.order(item) for item in items), comparing=self.state.comparing),
+            )
             if peer.takes_work:
                 waiting.append(peer)
 
@@ -206,44 +190,9 @@ class Dispatcher:
 
         With `stopping`, a cancelled rollout counts as expired, so that it is made again when the run is resumed.
         """
-        problems: list[str] = []
-        results, spoiled = [], set()
-        newest, last_attempt = self.state.newest_version, self._config.allocation.max_attempts - 1
-        for rollout, (payload, problem) in zip(rollouts, open_rollouts(rollouts), strict=True):
-            rollout_id, digest = rollout.rollout_id, 0
-            outcome: Outcome = rollout.outcome
-            max_tokens = self._max_tokens if self._max_tokens == self._eval_max_tokens else self._limit(rollout_id)
-            if outcome.tokens > max_tokens:
-                problem = f"{outcome.tokens} tokens, sampling.max_tokens is {max_tokens}"
-            item = self.state.item(rollout_id)
-            item = item if item and item.attempt == rollout.attempt else None
-            if item and type(outcome) is Scored and not item.min_version <= outcome.oldest_version <= newest:
-                problem = problem or f"policy version {outcome.oldest_version}, expected {item.min_version} to {newest}"
-            if problem:
-                problems.append(f"rollout {rollout_id} of {peer.label}: {problem}")
-                spoiled.add(self.state.group_of(rollout_id))
-                outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, max_tokens)))
-            elif payload is not None:
-                digest = xxhash.xxh3_64_intdigest(payload.tokens)
-                assert isinstance(outcome, Scored), "only a scored rollout has a payload"
-                outcome = msgspec.structs.replace(
-                    outcome,
-                    entropy=_entropy(payload, outcome.tokens),
-                    energy=None if self._learner_measures else outcome.grad_sq_norm,
-                )
-            elif (type(outcome) is Cancelled and stopping) or (type(outcome) is Failed and (stopping or peer.outage)):
-                outcome = Expired(reason="the run was interrupted", tokens=outcome.tokens, interrupted=True)
-            if item and not is_evaluation(rollout_id):
-                self._missing.see(item.step, outcome, last_attempt=item.attempt >= last_attempt)
-            rejected = rollout.rejected[: m.MAX_ANSWER_CHARACTERS]
-            results.append(
-                AttemptResult(rollout_id, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed)
-            )
-            peer.returned(rollout_id, rollout.attempt)
-        for position, result in enumerate(results if any(spoiled) else ()):
-            if self.state.group_of(result.rollout_id) in spoiled:
-                failed = Failed(reason="a rollout of its group cannot be used", tokens=result.outcome.tokens)
-                results[position] = AttemptResult(result.rollout_id, result.attempt, failed)
+        results, problems = self._incoming.results(peer, rollouts, stopping=stopping)
+        for rollout in rollouts:
+            peer.returned(rollout.rollout_id, rollout.attempt)
         calls, read = (min(max(sum([rollout.judge_usage[i] for rollout in rollouts]), 0), 1 << 40) for i in (0, 1))
         extra_tokens = sum([rollout.extra_tokens for rollout in rollouts])
         entry = Reported(peer.key, peer.last_seq, tuple(results), seconds, extra_tokens, (calls, read))
@@ -262,7 +211,8 @@ class Dispatcher:
         if not leases:
             return
         items = (
-            (lease.rollout_id, lease.attempt, min(lease.tokens, self._limit(lease.rollout_id))) for lease in leases
+            (lease.rollout_id, lease.attempt, min(lease.tokens, self._incoming.max_tokens(lease.rollout_id)))
+            for lease in leases
         )
         entry = Lost(why, tuple(items), seconds, interrupted)
         effects = self.state.apply_lost(entry)
@@ -299,7 +249,7 @@ class Dispatcher:
                 return None
             self._batch = m.Batch(
                 step=step,
-                groups=tuple(map(self._train_group, groups)),
+                groups=tuple(map(self._outgoing.train_group, groups)),
                 evaluated=self.state.record.best(),
                 steps=self.state.expected_steps,
             )
@@ -317,16 +267,7 @@ class Dispatcher:
         record, step = self.state.record, self.state.allocator.committed_steps
         if self._skipped < self._config.learner.max_skipped or self.state.last:
             return self._missing.problem(step)
-        if missing := self._missing.problem(step, self._skipped):
-            return f"{self._skipped} batches in a row gave no usable gradient; {missing}"
-        stats = [row.stats for row in record.steps]
-        last = [one for one in stats[-self._skipped :] if one.groups]
-        succeeds = any(one.unsolved_groups < one.groups for one in last)
-        improved = sum(one.reward_mean - stats[0].reward_mean for one in last) > 0
-        if any(row.trained for row in record.steps) and (succeeds or improved) and not has_diverged(stats):
-            return ""
-        likely = record.diagnosis or "the responses to each prompt have equal rewards"
-        return f"{self._skipped} batches in a row gave no usable gradient; {likely}"
+        return skipped_problem(record, self._skipped, self._missing.problem(step, self._skipped))
 
     def hand_out(self, batch: m.Batch, seconds: float) -> m.Batch:
         """Return a batch as the learner gets it: marked as the last one if a budget or the target is reached, or if
@@ -364,7 +305,7 @@ class Dispatcher:
         tokens, failures = trained_work(groups, done, self.state.allocator)
         if costs := self.costs.committed(done.stats, tokens, seconds, failures):
             self._apply(CostsMeasured(costs))
-        self._count_stale(groups, set(done.fates.get(Disposition.STALE, ())))
+        count_stale(self._metrics, groups, set(done.fates.get(Disposition.STALE, ())))
 
     def cover(self, steps: Sequence[int]) -> None:
         """Let the spool delete the batches that no checkpoint needs. `steps` has, for each complete checkpoint, the
@@ -380,9 +321,6 @@ class Dispatcher:
         self._apply(RunEnded())
 
     # --- internal ---
-
-    def _limit(self, rollout_id: int) -> int:
-        return self._eval_max_tokens if is_evaluation(rollout_id) else self._max_tokens
 
     def _apply(self, entry: Entry) -> None:
         # The first entry of a new or resumed run passes through here.
@@ -406,99 +344,6 @@ class Dispatcher:
             if not group.members and not group.unused:
                 log.warning("prompt %s: none of its %d rollouts has a verdict", group.prompt, group.planned)
         for row in effects.evaluated:
-            if not row.valid:
-                verdicts = f"only {row.samples} of its {row.planned} responses have a verdict"
-                log.warning("the evaluation after %d batches does not count: %s", row.step, verdicts)
-                continue
-            self._metrics.set("gvm_heldout_accuracy", row.accuracy)
-            self._metrics.set("gvm_heldout_reward", math.nan if row.reward is None else row.reward)
-            for name, part in row.sets.items():
-                self._metrics.set("gvm_heldout_set_accuracy", part.accuracy, name)
-            parts = ", ".join(f"{name} {part.accuracy:.3f}" for name, part in row.sets.items())
-            log.info("held-out accuracy after %d batches: %.3f%s", row.step, row.accuracy, f" ({parts})" * bool(parts))
+            show_evaluation(self._metrics, row)
         if effects.problem:
             log.warning("likely wrong: %s", effects.problem)
-
-    def _count_stale(self, groups: Sequence[ClosedGroup], stale: set[int]) -> None:
-        """Record length and acceptance rate of stale rollouts, which show whether long responses or hard prompts become
-        stale."""
-        for group in groups if stale else ():
-            acceptance = group.successes / (group.successes + group.failures)
-            for member in group.members:
-                if member.rollout_id in stale:
-                    self._metrics.observe("gvm_stale_acceptance", acceptance)
-                    self._metrics.observe("gvm_stale_response_tokens", member.tokens)
-
-    def _order(self, item: WorkItem) -> m.WorkOrder:
-        prompt = self._prompts[item.prompt]
-        training = not is_evaluation(item.rollout_id)
-        prepared = self.state.methods.prompts and training
-        step = item.step if training else self.state.allocator.committed_steps
-        return m.WorkOrder(
-            work=item.rollout_id,
-            attempt=item.attempt,
-            prompt=item.prompt,
-            prompt_tokens=self._prepared(prompt, item.step, item.group) if prepared else prompt.tokens,
-            answer=prompt.answer,
-            verifier=prompt.verifier,
-            question=prompt.text if prompt.columns else "",
-            columns=prompt.columns,
-            step=step,
-            steps=max(self.state.expected_steps, step + training),
-            rounds=training and self.state.allocator.planner.capabilities.design != "planned",
-            group=self.state.group_of(item.rollout_id) if self.state.comparing else "",
-            epoch=step * self._config.allocation.prompts_per_step / len(self.state.allocator.prompts.ids),
-        )
-
-    def _train_group(self, group: ClosedGroup) -> m.TrainGroup:
-        lags = {v: self.state.lag(v, group.step) for v in {member.oldest_version for member in group.members}}
-        prompt = self._prompts[group.prompt]
-        prepared = self._prepared(prompt, group.step, group.group)
-        solution = prompt.solution if self.state.methods.needs_solution else b""
-        return m.TrainGroup(
-            group=group.group,
-            prompt=group.prompt,
-            prompt_tokens=prepared,
-            weight=group.weight,
-            prior=group.prior,
-            shadow=group.shadow,
-            rollouts=tuple(
-                m.TrainRollout(
-                    work=member.rollout_id,
-                    reward=member.reward,
-                    success=member.success,
-                    tokens=b"",
-                    logprobs=b"",
-                    spans=(),
-                    truncated=False,
-                    lag=lags[member.oldest_version],
-                    coefficient=member.coefficient,
-                )
-                for member in group.members
-            ),
-            solution=solution.removeprefix(prepared.removeprefix(prompt.tokens)),
-        )
-
-    def _choices(self, items: Sequence[WorkItem]) -> tuple[tuple[int, int, int], ...]:
-        """Return `Asked.choices` of these new items."""
-        if not (method := self.state.methods.prompts):
-            return ()
-        return tuple(
-            (item.step, item.group, method.choose(item, *_ids(self._prompts[item.prompt]), self.state.allocator))
-            for item in items
-            if not is_evaluation(item.rollout_id) and not item.index and not item.attempt
-        )
-
-    def _prepared(self, prompt: Prompt, step: int, group: int) -> bytes:
-        method = self.state.methods.prompts
-        return method.prepare_prompt(step, group, *_ids(prompt)).astype("<i4").tobytes() if method else prompt.tokens
-
-
-def _ids(prompt: Prompt) -> tuple[Int32, Int32]:
-    return np.frombuffer(prompt.tokens, "<i4"), np.frombuffer(prompt.solution, "<i4")
-
-
-def _entropy(payload: Payload, sampled: int) -> float | None:
-    """Return the mean of -log pi over the tokens that a policy has sampled; the log-probs of all others are 0."""
-    total = float(np.add.reduce(np.frombuffer(payload.logprobs, _FLOAT32)))
-    return max(-total / sampled, 0.0) if sampled else None

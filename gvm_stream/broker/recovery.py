@@ -11,12 +11,12 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.estimates.features import Features
-from gvm_stream.allocator.policies.selection import Dapo
 from gvm_stream.broker.costs.prefixes import unshared_tokens
 from gvm_stream.broker.journal import (
     decode_entry,
 )
 from gvm_stream.broker.run_state import RunState
+from gvm_stream.compat.replay import policy_as_written
 from gvm_stream.config import Config
 from gvm_stream.data.features import features_of
 from gvm_stream.data.prompts import PromptSet, measured
@@ -34,18 +34,14 @@ def recover(state: RunState, snapshot: bytes | None, journal: Sequence[bytes]) -
         except msgspec.MsgspecError as error:
             raise StreamError(f"the saved state of the allocator cannot be read: {error}") from error
         state.load_state_dict(saved)
-    planner = state.allocator.planner
-    policy = planner.policy
-    if isinstance(policy, Dapo) and "length" not in saved:  # up to 569f97a, it compared rewards
-        planner.policy = msgspec.structs.replace(policy, metric="reward")
-    for number, data in enumerate(journal, 1):
-        try:
-            state.apply(decode_entry(data))
-        except msgspec.MsgspecError as error:
-            raise StreamError(f"entry {number} of the journal cannot be read: {error}") from error
-        except ValueError as error:
-            raise StreamError(f"entry {number} of the journal does not fit the state: {error}") from error
-    planner.policy = policy
+    with policy_as_written(state.allocator, saved):
+        for number, data in enumerate(journal, 1):
+            try:
+                state.apply(decode_entry(data))
+            except msgspec.MsgspecError as error:
+                raise StreamError(f"entry {number} of the journal cannot be read: {error}") from error
+            except ValueError as error:
+                raise StreamError(f"entry {number} of the journal does not fit the state: {error}") from error
     log.info(
         "continuing after batch %d, %d entries of the journal repeated", state.allocator.committed_steps, len(journal)
     )

@@ -12,7 +12,6 @@ import logging
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -26,17 +25,18 @@ from gvm_stream.allocator.types import (
     Expired,
     PromptId,
     Scored,
-    Unscorable,
     WorkItem,
 )
 from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
-from gvm_stream.broker.evaluation import EvalRound, Evaluation
+from gvm_stream.broker.evaluation import Evaluation
+from gvm_stream.broker.first_prior import samples_alike, take_prior
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
 from gvm_stream.broker.history.flaky import FlakyPrompts
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.history.rejected import RejectedAnswers
+from gvm_stream.broker.history.rewards import watch_reward, watch_verdict
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
@@ -56,16 +56,15 @@ from gvm_stream.broker.journal import (
     Upgraded,
     WeightsPublished,
 )
+from gvm_stream.compat import replay
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.checks.groups import MIN_GROUP
-from gvm_stream.data.features import outcomes_by_labels
-from gvm_stream.data.mixing import visit_frequencies
-from gvm_stream.data.prompts import PromptSet, set_of
+from gvm_stream.data.mixing import add_training_sets
+from gvm_stream.data.prompts import PromptSet
 from gvm_stream.errors import StreamError
 from gvm_stream.methods import PromptMethod, load_methods
 from gvm_stream.sample import is_evaluation
-from gvm_stream.verify.reward.history import PartMeans
 
 log = logging.getLogger(__name__)
 
@@ -107,15 +106,8 @@ class RunState:
         settings = msgspec.structs.replace(settings, truncated_last=ranks_last)
         self.allocator = OnlineAllocator(settings, seed=config.run.seed)
         self._learns, cost = settings.learns, config.allocation.prompt_token_cost
-        train = list(train)
         costs = None if prompt_tokens is None else [cost * tokens for tokens in prompt_tokens]
-        first = 0
-        counts = Counter(map(set_of, train))  # in the order of the prompts, those of one set together
-        for name, frequency in visit_frequencies(config.data, counts).items():
-            end = first + counts[name]
-            stratum = name if any(own.share for own in config.data.train_sets.values()) else ""
-            self.allocator.add(train[first:end], costs and costs[first:end], frequency=frequency, stratum=stratum)
-            first = end
+        add_training_sets(self.allocator, config.data, list(train), costs)
         self.evaluation = Evaluation(
             heldout, self.allocator.account, config.allocation.max_attempts, config.eval_sampling.max_tokens
         )
@@ -188,11 +180,11 @@ class RunState:
             case Upgraded():
                 self._set_revision(entry.revision)
                 self.record.doubt_best()
-                self.allocator.prompts.readmission.left = dict.fromkeys(sorted(self.allocator.prompts.quarantined), 1)
+                replay.end_permanent_quarantine(self.allocator)
             case GroupsBegan():
                 self.comparing = entry.comparing
                 self.record.rewards.compared_late = self.record.judged > 0
-                if self.revision and self.record.rewards.compared_late:
+                if self._rules.groups_change_measure and self.record.rewards.compared_late:
                     self._change_measure()
             case RewardCodeRead():
                 if self.reward_code:
@@ -444,32 +436,17 @@ class RunState:
 
     @property
     def _takes_prior(self) -> bool:
-        """True if the first evaluation tells the acceptance rates of training, for which it must sample alike."""
-        sampling = self._config.eval_sampling
-        alike = (sampling.temperature, sampling.top_p) == (self._config.sampling.temperature, 1)
-        return self.trends and alike and self._learns and not self.comparing
-
-    def _take_prior(self, evaluation: EvalRound) -> None:
-        """Start each training set from the held-out set of its name, and any other from the whole evaluation. Labels
-        start from the held-out prompts that have them."""
-        ids, parts = self.allocator.prompts.ids, evaluation.by_set()
-        for name, prompts in groupby(ids, set_of) if parts.keys() & map(set_of, ids) else [("", iter(ids))]:
-            accepted = parts.get(name, evaluation).accepted
-            self.allocator.expect(sum(accepted), len(accepted) - sum(accepted), list(prompts))
-        if self._prompts and self._prompts.heldout_labels and len(evaluation.tokens) == len(evaluation.rewards):
-            rollouts = zip(evaluation.prompts, evaluation.accepted, evaluation.tokens, strict=True)
-            if len(found := outcomes_by_labels(self._prompts, rollouts)) > 1:
-                self.allocator.planner.expect_differences(found)
+        """True if the first evaluation tells the acceptance rates of training."""
+        return self.trends and self._learns and samples_alike(self._config) and not self.comparing
 
     def _set_trends(self, trends: bool) -> None:
         self.trends = trends
-        if self._learns:
-            self.allocator.estimates.population.trends = trends
+        replay.follow_trends(self.allocator, trends)
 
     def _set_revision(self, revision: int) -> None:
-        self.revision = revision
-        self.allocator.estimates.max_tokens = self.methods.max_cost if revision >= 1 else self.methods.max_sampling_cost
-        self.flaky.reserves_places = self.allocator.prompts.readmission.temporary = revision >= 1
+        self.revision, self._rules = revision, replay.rules_of(revision)
+        self._rules.configure(self.allocator, self.methods)
+        self.flaky.reserves_places = self._rules.flaky_reserves_places
 
     def _set_costs(self, costs: MeasuredCosts | None) -> None:
         self.costs = costs
@@ -485,12 +462,13 @@ class RunState:
         held_out, method = is_evaluation(rollout_id), self.methods.prompts
         item, kept = (self.evaluation if held_out else self.allocator).ledger.item(rollout_id), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
-            self._watch_reward(item, outcome, result)
+            replay.pause_rewards_if_unstated(self.allocator, outcome)
+            watch_reward(self, item, outcome, result)
         if held_out:
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
             if finished is not None:
-                if finished.step == 0 and self._takes_prior and (finished.complete or not self.revision):
-                    self._take_prior(finished)
+                if finished.step == 0 and self._takes_prior and (finished.complete or self._rules.prior_from_part):
+                    take_prior(self.allocator, finished, self._prompts)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
                     finished,
@@ -517,38 +495,8 @@ class RunState:
             return None
         self.owners.pop(rollout_id, None)
         if isinstance(outcome, JUDGED):
-            reason = outcome.reason if isinstance(outcome, Unscorable) else None
-            if self.record.judge(reason):
-                log.warning("a response got no verdict: %s", reason)
-            self._watch_verdict(item, result)
+            watch_verdict(self, item, result, quarantine=self._config.verifier.quarantine_flaky)
         return item.step if kept else None
-
-    def _watch_reward(self, item: WorkItem, outcome: Scored, result: AttemptResult) -> None:
-        # Journals that state no success were planned by acceptance rates alone, and must be repeated so.
-        self.allocator.estimates.rewards.paused = outcome.success is None
-        rewards = self.record.rewards
-        rewards.unstated |= outcome.success is None
-        if not (outcome.truncated and self.allocator.settings.truncated_last):
-            rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
-        if not result.parts:
-            return
-        if is_evaluation(item.rollout_id) and self.evaluation.current:
-            self.evaluation.current.parts.add(result.parts)
-        elif item.step >= self.allocator.committed_steps:
-            rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
-
-    def _watch_verdict(self, item: WorkItem, result: AttemptResult) -> None:
-        """Look for prompts whose verdicts cannot be trusted, and quarantine them if the configuration says so."""
-        reward = result.outcome.reward if isinstance(result.outcome, Scored) else None
-        # Where responses are compared, the same text rightly gets different rewards.
-        self.flaky.observe(item.prompt, item.rollout_id if self.comparing else result.digest, reward)
-        if (
-            self._config.verifier.quarantine_flaky
-            and not is_evaluation(item.rollout_id)
-            and self.flaky.is_flaky(item.prompt)
-        ):
-            log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)
-            self.allocator.quarantine(item.prompt, temporary=True)
 
     def _outdates_evaluation(self, new: WeightsPublished) -> bool:
         """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner

@@ -1,17 +1,22 @@
-"""Counts closed groups for the metrics. It collects them as they close and updates the metrics only once per heartbeat,
-to save time in an allocator that takes tens of thousands of rollouts a second."""
+"""Counts closed groups, evaluations and stale rollouts for the metrics."""
 
 from __future__ import annotations
 
+import logging
+import math
 from collections import Counter
 from collections.abc import Sequence
 
 from gvm_stream.allocator.types import ClosedGroup
+from gvm_stream.broker.history.record import EvalRow
 from gvm_stream.metrics import Metrics
+
+log = logging.getLogger(__name__)
 
 
 class Tally:
-    """Closed groups that are not in the metrics yet."""
+    """Closed groups that are not in the metrics yet. They are added only once per heartbeat, to save time in an
+    allocator that takes tens of thousands of rollouts a second."""
 
     def __init__(self) -> None:
         self._groups: list[ClosedGroup] = []
@@ -30,3 +35,28 @@ class Tally:
             if rollouts:
                 metrics.observe_counts("gvm_acceptance", {successes / rollouts: number})
             metrics.count("gvm_exits", number, label=exit)
+
+
+def show_evaluation(metrics: Metrics, row: EvalRow) -> None:
+    """Put a finished evaluation into the metrics and the log."""
+    if not row.valid:
+        verdicts = f"only {row.samples} of its {row.planned} responses have a verdict"
+        log.warning("the evaluation after %d batches does not count: %s", row.step, verdicts)
+        return
+    metrics.set("gvm_heldout_accuracy", row.accuracy)
+    metrics.set("gvm_heldout_reward", math.nan if row.reward is None else row.reward)
+    for name, part in row.sets.items():
+        metrics.set("gvm_heldout_set_accuracy", part.accuracy, name)
+    parts = ", ".join(f"{name} {part.accuracy:.3f}" for name, part in row.sets.items())
+    log.info("held-out accuracy after %d batches: %.3f%s", row.step, row.accuracy, f" ({parts})" * bool(parts))
+
+
+def count_stale(metrics: Metrics, groups: Sequence[ClosedGroup], stale: set[int]) -> None:
+    """Record length and acceptance rate of stale rollouts, which show whether long responses or hard prompts become
+    stale."""
+    for group in groups if stale else ():
+        acceptance = group.successes / (group.successes + group.failures)
+        for member in group.members:
+            if member.rollout_id in stale:
+                metrics.observe("gvm_stale_acceptance", acceptance)
+                metrics.observe("gvm_stale_response_tokens", member.tokens)

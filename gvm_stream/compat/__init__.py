@@ -1,1 +1,1 @@
-"""What keeps programs working that were written against a released version. Nothing else in the package uses it."""
+"""What keeps the programs and stored runs of released versions working. The package itself uses only `replay.py`."""

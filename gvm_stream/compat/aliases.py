@@ -291,7 +291,10 @@ RENAMED: dict[str, dict[str, str]] = {
     "verify.parts.judge": {name: f"verify.parts.retry.{name}" for name in ("retry_after", "LONGEST_PAUSE_S")},
     "verify.pool": {"PATIENCE_S": "TIMEOUT_S"},
     "verify.processes": {"Worker": "WorkerProcess"},
-    "verify.reward_function": {"needed_columns": "compat.removed.needed_columns"},
+    "verify.reward_function": {
+        "needed_columns": "compat.removed.needed_columns",
+        "compares_completions": "compat.removed.compares_completions",
+    },
     "weights.sidecar": {"beside": "sidecar", "run_beside": "run_sidecar"},
     "wire.handshake": {"Explanation": "HandshakeFailure"},
     "wire.messages": {"Rollouts": "RolloutReport", "Settled": "StepAck"},
@@ -314,6 +317,7 @@ member, for which the new one is in the same class."""
 
 SPLIT = {
     "verify.pool": ("verify.scheduler", "verify.stats", "verify.verdict", "config.verifier"),
+    "config": ("config.checks.on_load", "config.model", "config.producer", "config.sampling"),
     "config.file": tuple(
         f"config.{name}"
         for name in ("dotted_keys", "error_messages", "limits", "overrides", "printing", "shared", "synonyms")

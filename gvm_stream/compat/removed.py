@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from gvm_stream.estimators.losses import Loss
     from gvm_stream.methods import Methods
     from gvm_stream.producers.engines.base import Completion, Float32, Request
+    from gvm_stream.verify.verdict import VerifyItem
 
 
 def _methods(config: Config) -> Methods:
@@ -143,3 +145,18 @@ def balance(rows: Sequence[Any], ranks: Any) -> list[Any]:  # noqa: ANN401
         if idlest == ranks.rank:
             mine.append(row)
     return mine
+
+
+def compares_completions(path: str, item: VerifyItem, options: Mapping[str, object]) -> bool:
+    """Return whether a function that takes lists gives other rewards to responses that come together than to each
+    alone. That of a function which draws at random is not compared."""
+    from msgspec.structs import replace
+
+    from gvm_stream.verify.reward_function import _binding, _row, call, results, without_loop
+
+    if not _binding(path, tuple(_row(item)), tuple(options)).batched:
+        return False
+    responses = [item.response, item.response, "I do not know.", f"Let me think about it step by step. {item.response}"]
+    items = [replace(item, response=response) for response in responses]
+    alone, again = ([call(path, one, options) for one in items] for _ in range(2))
+    return alone == again != without_loop(results(path, items, options, {}))

@@ -11,8 +11,6 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, cast
 
-from msgspec.structs import replace
-
 from gvm_stream.config.verifier import FUNCTION, MODEL_KINDS, VerifierSection, functions_of, used_kinds
 from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import NotImportable, forget_imports, import_path
@@ -144,17 +142,6 @@ def call(
 ) -> object:
     """Return what the function returns for a response. What it passes to TRL's `log_metric` is put into `logged`."""
     return without_loop(results(path, [item], options or {}, {} if logged is None else logged))[0]
-
-
-def compares_completions(path: str, item: VerifyItem, options: Mapping[str, object]) -> bool:
-    """Return whether a function that takes lists gives other rewards to responses that come together than to each
-    alone. That of a function which draws at random is not compared."""
-    if not _binding(path, tuple(_row(item)), tuple(options)).batched:
-        return False
-    responses = [item.response, item.response, "I do not know.", f"Let me think about it step by step. {item.response}"]
-    items = [replace(item, response=response) for response in responses]
-    alone, again = ([call(path, one, options) for one in items] for _ in range(2))
-    return alone == again != without_loop(results(path, items, options, {}))
 
 
 class FunctionForms(NamedTuple):

@@ -150,7 +150,7 @@ def test_a_visit_under_way_keeps_its_start_after_a_kill() -> None:
     allocator.commit()
     allocator.begin()
     work = [allocator.dispatcher.state.allocator.ledger.item(order.work) for order in before]
-    assert [allocator.dispatcher._order(item) for item in work if item is not None] == before
+    assert [allocator.dispatcher._outgoing.order(item) for item in work if item is not None] == before
     assert len(before[0].prompt_tokens) // 4 == 2 + 20
 
 
@@ -164,4 +164,4 @@ def test_a_journal_of_an_older_version_draws_the_lengths_it_had() -> None:
     allocator.begin()
     item = allocator.dispatcher.state.allocator.ledger.item(first.work)
     assert item is not None
-    assert allocator.dispatcher._order(item) == first
+    assert allocator.dispatcher._outgoing.order(item) == first

@@ -1,0 +1,49 @@
+"""Follows the rewards and verdicts of a run as they arrive, and quarantines flaky prompts."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from gvm_stream.allocator.types import (
+    Scored,
+    Unscorable,
+    WorkItem,
+)
+from gvm_stream.broker.journal import (
+    AttemptResult,
+)
+from gvm_stream.sample import is_evaluation
+from gvm_stream.verify.reward.history import PartMeans
+
+if TYPE_CHECKING:
+    from gvm_stream.broker.run_state import RunState
+
+log = logging.getLogger(__name__)
+
+
+def watch_reward(state: RunState, item: WorkItem, outcome: Scored, result: AttemptResult) -> None:
+    """Add a reward and its components to the history."""
+    rewards = state.record.rewards
+    rewards.unstated |= outcome.success is None
+    if not (outcome.truncated and state.allocator.settings.truncated_last):
+        rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
+    if not result.parts:
+        return
+    if is_evaluation(item.rollout_id) and state.evaluation.current:
+        state.evaluation.current.parts.add(result.parts)
+    elif item.step >= state.allocator.committed_steps:
+        rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
+
+
+def watch_verdict(state: RunState, item: WorkItem, result: AttemptResult, *, quarantine: bool) -> None:
+    """Count a verdict, and look for prompts whose verdicts cannot be trusted. `quarantine` takes those out."""
+    reason = result.outcome.reason if isinstance(result.outcome, Unscorable) else None
+    if state.record.judge(reason):
+        log.warning("a response got no verdict: %s", reason)
+    reward = result.outcome.reward if isinstance(result.outcome, Scored) else None
+    # Where responses are compared, the same text rightly gets different rewards.
+    state.flaky.observe(item.prompt, item.rollout_id if state.comparing else result.digest, reward)
+    if quarantine and not is_evaluation(item.rollout_id) and state.flaky.is_flaky(item.prompt):
+        log.warning("prompt %s is quarantined: its verdicts cannot be trusted", item.prompt)
+        state.allocator.quarantine(item.prompt, temporary=True)

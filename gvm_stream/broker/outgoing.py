@@ -1,0 +1,91 @@
+"""Builds what the dispatcher sends: work orders for the producers, and groups of rollouts for the learner."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from gvm_stream.allocator.types import (
+    ClosedGroup,
+    WorkItem,
+)
+from gvm_stream.broker.run_state import RunState
+from gvm_stream.config import Config
+from gvm_stream.data.prompts import Prompt, PromptSet
+from gvm_stream.sample import Int32, is_evaluation
+from gvm_stream.wire import messages as m
+
+
+class OutgoingMessages:
+    def __init__(self, config: Config, prompts: PromptSet, state: RunState) -> None:
+        self._config, self._state = config, state
+        self._prompts = {prompt.id: prompt for prompt in (*prompts.train, *prompts.heldout)}
+
+    def order(self, item: WorkItem) -> m.WorkOrder:
+        prompt = self._prompts[item.prompt]
+        training = not is_evaluation(item.rollout_id)
+        prepared = self._state.methods.prompts and training
+        step = item.step if training else self._state.allocator.committed_steps
+        return m.WorkOrder(
+            work=item.rollout_id,
+            attempt=item.attempt,
+            prompt=item.prompt,
+            prompt_tokens=self._prepared(prompt, item.step, item.group) if prepared else prompt.tokens,
+            answer=prompt.answer,
+            verifier=prompt.verifier,
+            question=prompt.text if prompt.columns else "",
+            columns=prompt.columns,
+            step=step,
+            steps=max(self._state.expected_steps, step + training),
+            rounds=training and self._state.allocator.planner.capabilities.design != "planned",
+            group=self._state.group_of(item.rollout_id) if self._state.comparing else "",
+            epoch=step * self._config.allocation.prompts_per_step / len(self._state.allocator.prompts.ids),
+        )
+
+    def train_group(self, group: ClosedGroup) -> m.TrainGroup:
+        lags = {v: self._state.lag(v, group.step) for v in {member.oldest_version for member in group.members}}
+        prompt = self._prompts[group.prompt]
+        prepared = self._prepared(prompt, group.step, group.group)
+        solution = prompt.solution if self._state.methods.needs_solution else b""
+        return m.TrainGroup(
+            group=group.group,
+            prompt=group.prompt,
+            prompt_tokens=prepared,
+            weight=group.weight,
+            prior=group.prior,
+            shadow=group.shadow,
+            rollouts=tuple(
+                m.TrainRollout(
+                    work=member.rollout_id,
+                    reward=member.reward,
+                    success=member.success,
+                    tokens=b"",
+                    logprobs=b"",
+                    spans=(),
+                    truncated=False,
+                    lag=lags[member.oldest_version],
+                    coefficient=member.coefficient,
+                )
+                for member in group.members
+            ),
+            solution=solution.removeprefix(prepared.removeprefix(prompt.tokens)),
+        )
+
+    def choices(self, items: Sequence[WorkItem]) -> tuple[tuple[int, int, int], ...]:
+        """Return `Asked.choices` of these new items."""
+        if not (method := self._state.methods.prompts):
+            return ()
+        return tuple(
+            (item.step, item.group, method.choose(item, *_ids(self._prompts[item.prompt]), self._state.allocator))
+            for item in items
+            if not is_evaluation(item.rollout_id) and not item.index and not item.attempt
+        )
+
+    def _prepared(self, prompt: Prompt, step: int, group: int) -> bytes:
+        method = self._state.methods.prompts
+        return method.prepare_prompt(step, group, *_ids(prompt)).astype("<i4").tobytes() if method else prompt.tokens
+
+
+def _ids(prompt: Prompt) -> tuple[Int32, Int32]:
+    return np.frombuffer(prompt.tokens, "<i4"), np.frombuffer(prompt.solution, "<i4")

@@ -1,0 +1,83 @@
+"""The rules of earlier releases, for the replay of their journals.
+
+A journal holds inputs, not plans, so it leads to the stored state only under the rules that it was written with. The
+broker switches to the present rules with the entries `TrendsBegan` and `Upgraded`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import msgspec
+
+from gvm_stream.allocator.online import OnlineAllocator
+from gvm_stream.allocator.policies.selection import Dapo
+from gvm_stream.allocator.types import (
+    Scored,
+)
+from gvm_stream.methods import Methods
+
+
+class JournalRules(NamedTuple):
+    """What differs between the revisions of the journal. The defaults are the present rules."""
+
+    counts_judge_cost: bool = True
+    """The highest cost of a rollout includes that of its judge."""
+    temporary_quarantine: bool = True
+    flaky_reserves_places: bool = True
+    groups_change_measure: bool = True
+    """Held-out scores start anew if a reward turns out to compare responses after some were judged alone."""
+    prior_from_part: bool = False
+    """The first evaluation gives the prior even if it is incomplete."""
+
+    def configure(self, allocator: OnlineAllocator, methods: Methods) -> None:
+        allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
+        allocator.prompts.readmission.temporary = self.temporary_quarantine
+
+
+def rules_of(revision: int) -> JournalRules:
+    """Return the rules of a revision. Journals up to 14a68be have revision 0."""
+    if revision >= 1:
+        return JournalRules()
+    return JournalRules(
+        counts_judge_cost=False,
+        temporary_quarantine=False,
+        flaky_reserves_places=False,
+        groups_change_measure=False,
+        prior_from_part=True,
+    )
+
+
+def end_permanent_quarantine(allocator: OnlineAllocator) -> None:
+    """Schedule the readmission of the prompts that revision 0 has quarantined for ever."""
+    allocator.prompts.readmission.left = dict.fromkeys(sorted(allocator.prompts.quarantined), 1)
+
+
+def follow_trends(allocator: OnlineAllocator, trends: bool) -> None:
+    """Say whether learned estimates follow trends, which they did not up to 569f97a."""
+    if allocator.settings.learns:
+        allocator.estimates.population.trends = trends
+
+
+def pause_rewards_if_unstated(allocator: OnlineAllocator, outcome: Scored) -> None:
+    """Journals that state no success were planned by acceptance rates alone, and must be repeated so."""
+    allocator.estimates.rewards.paused = outcome.success is None
+
+
+def needs_snapshot(allocator: OnlineAllocator) -> bool:
+    """Return whether a run must save a snapshot at its start, by which `policy_as_written` tells its release."""
+    return isinstance(allocator.planner.policy, Dapo)
+
+
+@contextmanager
+def policy_as_written(allocator: OnlineAllocator, snapshot: Mapping[str, object]) -> Iterator[None]:
+    """Inside the block, plan as the release that saved `snapshot`. Up to 569f97a, `dapo` compared rewards."""
+    policy = allocator.planner.policy
+    if isinstance(policy, Dapo) and "length" not in snapshot:
+        allocator.planner.policy = msgspec.structs.replace(policy, metric="reward")
+    try:
+        yield
+    finally:
+        allocator.planner.policy = policy

@@ -1,0 +1,34 @@
+"""The keys of the [model] section with their defaults, bounds and meanings."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from gvm_stream.config.section import Section
+from gvm_stream.models.files import with_revision
+
+
+class ModelSection(Section, frozen=True, dict=True, kw_only=True, forbid_unknown_fields=True):
+    path: Annotated[
+        str,
+        Meta(
+            min_length=1,
+            description="Checkpoint folder or hub name of a causal language model, or of an adapter for one.",
+        ),
+    ]
+    dtype: Annotated[
+        Literal["auto", "float32", "bfloat16"],
+        Meta(
+            description="Data type in which producers and learner compute. The learner keeps its own weights in "
+            "float32. auto: bfloat16 if the learner runs on GPUs of compute capability 8.0 or more, else "
+            "float32. Processes on other hosts follow the learner."
+        ),
+    ] = "auto"
+    revision: Annotated[str, Meta(description="Commit, tag or branch of a hub model. Empty: its main branch.")] = ""
+
+    @property
+    def source(self) -> str:
+        """The model with its revision, as the functions that load it take it."""
+        return with_revision(self.path, self.revision)

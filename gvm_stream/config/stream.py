@@ -1,0 +1,68 @@
+"""The keys of the [stream] section with their defaults, bounds and meanings."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from gvm_stream.config.section import Section
+
+
+class StreamSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    address: Annotated[
+        str,
+        Meta(
+            description="Address at which the allocator listens and to which the other processes connect, "
+            "tcp://HOST:PORT."
+        ),
+    ] = "tcp://127.0.0.1:5710"
+    weights_address: Annotated[
+        str,
+        Meta(
+            description="Address at which the learner serves its weights to producers on hosts that do not see its "
+            "files, tcp://HOST:PORT. Empty: the learner does not serve them."
+        ),
+    ] = ""
+    nccl_address: Annotated[
+        str,
+        Meta(
+            description="Address at which the learner listens for producers that take its weights from GPU to GPU, "
+            "tcp://HOST:PORT, where HOST is the name by which the producers reach it. Empty: the learner does not "
+            "listen. The transfers use further ports of HOST."
+        ),
+    ] = ""
+    keys: Annotated[
+        str,
+        Meta(
+            description="Folder with the keys of this process, as `gvm-stream keys create` makes it. If empty, "
+            "nothing is encrypted and only processes on this machine may join."
+        ),
+    ] = ""
+    allow_plaintext: Annotated[
+        bool, Meta(description="Allow listening on more than this machine without encryption or authentication.")
+    ] = False
+    heartbeat_s: Annotated[float, Meta(gt=0, description="Interval between heartbeats, in seconds.")] = 1.0
+    silence_s: Annotated[
+        float,
+        Meta(
+            gt=0,
+            description="Time in seconds after which a producer or an allocator that sends nothing is considered dead.",
+        ),
+    ] = 15.0
+    progress_s: Annotated[
+        float,
+        Meta(
+            gt=0,
+            description="Time in seconds after which a rollout without a new token, or a run without any progress, "
+            "has failed.",
+        ),
+    ] = 300.0
+    spool: Annotated[
+        bool,
+        Meta(
+            description="Write every change of the run's state to a database in the run directory, so that the run "
+            "survives the death of its allocator. Without it, the run ends if the allocator dies."
+        ),
+    ] = True
+    max_message_mib: Annotated[int, Meta(ge=1, description="Largest message accepted, in MiB.")] = 256
