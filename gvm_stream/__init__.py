@@ -1,4 +1,16 @@
-"""Spend rollouts well in reinforcement learning with verifiable rewards. `train` starts a run."""
+"""Spend rollouts well in reinforcement learning with verifiable rewards.
+
+Example:
+    ```python
+    import gvm_stream
+
+    result = gvm_stream.train("Qwen/Qwen2.5-0.5B-Instruct", "train.csv", steps=50)  # columns: prompt, answer
+    result.save_model("my-model")
+    ```
+
+`help(gvm_stream.train)` describes each argument. `gvm_stream.allocator` is the rollout allocator alone, for another
+training loop.
+"""
 
 import sys
 from typing import TYPE_CHECKING

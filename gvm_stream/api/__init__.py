@@ -1,1 +1,1 @@
-"""A run from Python: `gvm_stream.train`. It is `gvm-stream init` followed by `gvm-stream run`."""
+"""A run from Python: `gvm_stream.train` turns its arguments into keys and files, and hands them to `runner/`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import json
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -24,10 +23,12 @@ from gvm_stream.config import Config
 from gvm_stream.config.checks.images import takes_images
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
+from gvm_stream.config.overrides import json_value
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import max_positions, text_settings, with_revision
+from gvm_stream.wording import PYTHON_CALL
 
 if TYPE_CHECKING:
     from gvm_stream.api.model_objects import Origin
@@ -133,16 +134,11 @@ def translate(call: Arguments, staging: Path) -> Translated:
 
 
 def _plain(key: str, value: object, findings: Findings) -> object:
-    """Return a value converted to JSON types."""
     try:
-        return json.loads(json.dumps(msgspec.to_builtins(value, enc_hook=_builtin)))
-    except (AttributeError, TypeError):
-        findings.refuse(f"{key} = {shown(value)}: expected a text, a number, a list or a dict")
+        return json_value(key, value)
+    except ConfigError as error:
+        findings.refuse(error.args[0])
         return None
-
-
-def _builtin(value: Any) -> object:  # noqa: ANN401
-    return fspath(value) if isinstance(value, PathLike) else value.tolist()
 
 
 def _take_names_of_trainer(call: Arguments, findings: Findings) -> None:
@@ -158,7 +154,7 @@ def _own_keys(call: Arguments, findings: Findings) -> dict[str, object]:
     keywords = {name: value for name, value in call.keywords.items() if name not in TRL_NAMES}
     given = {**dict(_leaves(keywords, findings)), **dict(_leaves(call.config or {}, findings, sections=True))}
     given = {key: value for key, value in given.items() if value is not None}
-    for problem in unknown_keys(nested(given), lambda _: "in the call"):
+    for problem in unknown_keys(nested(given), lambda _: PYTHON_CALL.place):
         findings.refuse(problem)
     for key, argument in (("run.dir", "output_dir"), ("model.path", "model"), ("data.train", "data")):
         if key in given:
@@ -191,7 +187,7 @@ def _whole_name(key: str, findings: Findings) -> str:
     if len(sections) == 1:
         return f"{sections[0]}.{name}"
     if sections:
-        choices = " or ".join(f'config={{"{section}.{name}": ...}}' for section in sections)
+        choices = " or ".join(PYTHON_CALL.setting(f"{section}.{name}") for section in sections)
         findings.refuse(f"{key} is a key of several sections; expected {choices}")
         return ""
     names = {one: one for one in (*TRL_NAMES, *OF_TRAINER)} | {one: f"{part}.{one}" for part, one in reversed(known)}

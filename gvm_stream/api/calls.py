@@ -18,11 +18,13 @@ from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config
+from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.printing import toml_value
 from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import INPUTS
+from gvm_stream.wording import PYTHON_CALL
 
 CALL = Path(INPUTS) / "call.json"
 LENGTH = tuple(f"run.{key}" for key in ("steps", *BUDGETS))
@@ -90,10 +92,6 @@ def kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) 
     `before` has left open, and always the prompts, since other prompts would supersede all scores so far."""
     chosen = [key for key in ("eval.samples", "eval.every_steps") if key not in before]
     return {key: stored[key] for key in ("eval.prompts", *chosen)}
-
-
-def as_overrides(keys: Mapping[str, object]) -> list[str]:
-    return [f"{key}={toml_value(value)}" for key, value in keys.items()]
 
 
 def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> Match | None:
@@ -164,7 +162,7 @@ def _changed_settings(keys: Mapping[str, object], folder: Path, config: Config) 
         return ["run.recipe"]
     if ("verifier.functions" if config.verifier.function else "verifier.function") in keys:
         return ["verifier.function"]
-    changed = [*changes(load_config(folder), load_config(folder, as_overrides(in_folder(keys, folder))))]
+    changed = [*changes(load_config(folder), load_config(folder, Overrides(in_folder(keys, folder), PYTHON_CALL)))]
     return changed + ["data.train"] * _has_other_rows(config, folder)
 
 

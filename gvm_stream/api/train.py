@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import socket
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -20,38 +18,31 @@ from gvm_stream.api.arguments import Arguments, Translated, translate
 from gvm_stream.api.calls import (
     CALL,
     CODE,
-    INCIDENTAL,
-    LENGTH,
-    OF_FILE,
     CallRecord,
     Match,
-    as_overrides,
     call_of,
     find_run,
     in_folder,
-    kept_evaluation,
 )
 from gvm_stream.api.inputs import Data, Reward
+from gvm_stream.api.settings import new_config, on_free_port, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.attempts import note_releases
-from gvm_stream.broker.resuming import FIXED, SPOOL
-from gvm_stream.config import Config
-from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
+from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.config.file import load_config
 from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.display.progress import ExtraOutput
-from gvm_stream.errors import ConfigError, DataError, GvmStreamError, StreamError, plain
+from gvm_stream.errors import ConfigError, DataError, GvmStreamError, plain
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 from gvm_stream.memory_needs import shape_of
-from gvm_stream.program import importing
 from gvm_stream.runner.gpus.placement import openmp_for
-from gvm_stream.runner.run import already_done, check_address, check_run, free_folder, supervise
-from gvm_stream.runner.setup.decisions import decide
+from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
 from gvm_stream.unmatched import hidden_meanwhile
 from gvm_stream.verify.reward_function import forget_functions
 from gvm_stream.wire.report import rows_by_reason
+from gvm_stream.wording import PYTHON_CALL
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -61,26 +52,57 @@ OUTPUT_DIR = "runs/train"
 
 @dataclass(frozen=True)
 class TrainResult:
-    """A finished run."""
+    """A finished run, as `train` returns it.
+
+    Example:
+        ```python
+        result = gvm_stream.train(model, data)
+        print(result.accuracy_before, result.accuracy_after)
+        print(result.run_dir / "report.html")
+        ```
+
+    Attributes:
+        run_dir: The run directory, which commands such as `gvm-stream eval` take.
+        model_path: The last checkpoint, which transformers loads, or peft if it is an adapter.
+        best_model_path: The model with the highest held-out accuracy, or reward where nothing is a success.
+        accuracy_before: The held-out accuracy before training, from 0 to 1, or None without a valid evaluation.
+        accuracy_after: The same after training.
+        report: The content of report.json.
+        left_out: The number of rows that were left out or changed, by reason. `report["left_out"]` has the details.
+        reward_before: The mean held-out reward before training, or None without a valid evaluation.
+        reward_after: The same after training.
+    """
 
     run_dir: Path
     model_path: Path
-    """The last checkpoint, which transformers loads, or peft if it is an adapter."""
     best_model_path: Path
-    """The model with the highest held-out accuracy, or reward where nothing is a success."""
     accuracy_before: float | None
     accuracy_after: float | None
     report: dict[str, Any] = field(repr=False)
-    """The content of report.json."""
     left_out: dict[str, int] = field(default_factory=dict)
-    """Number of rows that were left out or changed, by reason. `report["left_out"]` has the details."""
     reward_before: float | None = None
-    """Mean held-out reward before training."""
     reward_after: float | None = None
 
     def save_model(self, output_dir: str | PathLike[str] | None = None) -> Path:
-        """Export the last model, or its adapter if it has one, over what a folder holds, and return the folder. By
-        default, and in the place of a run directory, which has a config.json of its own, it is `run_dir/model`."""
+        """Export the last model with its tokenizer, or its adapter if it was trained with LoRA.
+
+        Example:
+            ```python
+            folder = result.save_model("my-model")
+            model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+            ```
+
+        Args:
+            output_dir: The folder to write to. A model in it is overwritten. By default, and in the place of a run
+                directory, which has a config.json of its own, it is `run_dir/model`.
+
+        Returns:
+            The absolute path of the folder.
+
+        Raises:
+            ConfigError: The run has no checkpoint any more, or the folder cannot be written.
+            ModelError: The weights cannot be loaded or saved.
+        """
         from gvm_stream.runner.export import export
 
         folder, config = Path(output_dir or self.run_dir).absolute(), load_config(self.run_dir)
@@ -107,24 +129,71 @@ def train(
     show_completions: int = 0,
     **keys: object,
 ) -> TrainResult:
-    """Train a model (a folder, a hub name or an object) on `data` (a `Dataset`, a list of dicts, a file or a hub name).
+    """Train a language model with reinforcement learning on this machine, and return when the run has ended.
 
-    `reward` is a function, the name of a verifier, a list of them, or a dict of them with their weights. `keys` are
-    keys of the configuration without their section (`steps=50`, `lr=1e-6`), fields of TRL's `GRPOConfig`, or arguments
-    of its trainer; `config` has any key by its whole name (`{"eval.temperature": 0}`). `args` is a `GRPOConfig`, and
-    `peft_config` a `LoraConfig`. What is not given is decided as by `gvm-stream init`. A number is added to an
-    `output_dir` that is taken. With `resume`, the run that this call has made there goes on, if there is one.
-    `show_prints` shows what reward functions print, and `show_completions` so many rollouts of recent batches.
+    Example:
+        ```python
+        import gvm_stream
 
-    Raise a `GvmStreamError` if the run fails, or if it is refused, which changes no file. On an interrupt, the run
-    saves a checkpoint and ends in order, and then KeyboardInterrupt is raised.
+        def correct(response, answer):
+            return float(response.strip(" .").split()[-1:] == [answer])
+
+        rows = [{"prompt": f"What is {a} + {b}?", "answer": str(a + b)} for a in range(30) for b in range(30)]
+        result = gvm_stream.train("HuggingFaceTB/SmolLM2-135M-Instruct", rows, correct, steps=10, max_tokens=32)
+        print(result.accuracy_before, result.accuracy_after)
+        result.save_model("my-model")
+        ```
+
+    Only `model` and `data` are required. The other settings are chosen from the model, the data and the machine, and
+    `inputs/run.toml` in the run directory gives the reason for each. GPUs are used if there are any. The call starts
+    its own processes, so use plain `python` or a notebook, not torchrun or accelerate.
+
+    Args:
+        model: A name on the Hugging Face hub, a folder, or a loaded model of transformers or peft. A loaded model has
+            the trained weights afterwards.
+        data: A list of dicts, a `Dataset`, a `DatasetDict`, a data frame, a file (such as JSON Lines, CSV or Parquet)
+            or a name on the hub. A row has a `prompt`, which is a text or a list of chat messages, and an `answer` if
+            the reward needs one. Other usual names are recognised, or given as `prompt_column` and `answer_column`.
+        reward: A function, a built-in verifier (such as `"math"`, `"exact"`, `"choice"` or `"code"`), a reward model,
+            a list of these to add up, or a dict of them with their weights. By default, a verifier is chosen that
+            fits the answers. A function returns a number, and gets what its parameters name: `response`, `answer`,
+            `prompt` or any column. Functions for TRL, which take `completions` and return a list, and those for verl
+            work too. Functions run in other processes, so they cannot change variables of the script.
+        recipe: The training method, such as `"recommended"`, `"grpo"`, `"dapo"` or `"rloo"`. The default is
+            `"recommended"`, or `"single"` for a tiny model. With arguments of TRL, the method is TRL's.
+        eval_data: Held-out rows, in the forms of `data`. By default, they are its validation or test split, or else a
+            share of its rows.
+        output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
+        resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
+            Budgets and settings such as `lr` may change; the model, the rows, the recipe and the list of rewards may
+            not.
+        config: Any keys of the configuration by their whole names, such as `{"eval.temperature": 0}`.
+        args: A `GRPOConfig` of TRL. A field without a counterpart is refused, or reported as ignored.
+        peft_config: A `LoraConfig` of peft, to train an adapter.
+        show_prints: Whether to show what reward functions print.
+        show_completions: The number of rollouts of recent batches to show during the run.
+        **keys: Keys of the configuration without their section. The usual ones are `steps` (batches; 100 unless
+            `epochs`, `max_seconds` or another budget ends the run), `lr`, `max_tokens` (of a response),
+            `prompts_per_step`, `rollouts_per_prompt`, `temperature`, `lora_rank` and `seed`. The fields of
+            `GRPOConfig` are taken too, and so are these arguments of `GRPOTrainer`: `train_dataset`, `eval_dataset`,
+            `reward_funcs`, `processing_class`, `reward_processing_classes` and `tools`.
+
+    Returns:
+        A `TrainResult` with the paths of the last and the best model, and the held-out scores before and after.
+
+    Raises:
+        ConfigError: An argument is wrong, or the run does not fit this machine. A refused call changes no file.
+        DataError: The rows cannot be read or used.
+        GvmStreamError: The model cannot be loaded, or the run has failed. This is the base class of all errors in
+            `gvm_stream.errors`.
+        KeyboardInterrupt: The run was interrupted, and has saved a checkpoint. `resume=True` continues it.
     """
     asked = None if output_dir is OUTPUT_DIR else output_dir
     arguments = Arguments(model, data, reward, eval_data, recipe, asked, resume, config, args, peft_config, keys)
     extra = ExtraOutput(show_prints, show_completions)
     for forget in (forget_functions, forget_models, shape_of.cache_clear):  # the user may have corrected files
         forget()
-    with hidden_meanwhile(), _in_the_words_of_python():
+    with hidden_meanwhile(), _noting_releases():
         with staging_folder(Path(output_dir).absolute()) as staging:
             given = translate(arguments, staging)
             wanted = Path(given.output_dir or OUTPUT_DIR).absolute()
@@ -159,8 +228,8 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
     folder, kept = inputs.folder.parent, False
     try:
         sys.stdout.writelines(f"{plain(note)}\n" for note in given.notes)
-        settings = _continued(given.keys, match, inputs) if match else _decided(given.keys, inputs)
-        settings = settings if "stream.address" in given.keys else _on_free_port(settings)
+        settings = resumed_config(given.keys, match, inputs) if match else new_config(given.keys, inputs)
+        settings = settings if "stream.address" in given.keys else on_free_port(settings)
         if match and (done := already_done(settings, folder)):
             _require_result(match, done)
             sys.stdout.write(f"{done}\n")
@@ -173,8 +242,9 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
         if match:  # a new run does this when it prepares its prompts
             move_staged_images(folder)
         kept = True
+        lines = not sys.stdout.isatty()
         return bool(
-            supervise(settings, start, resume=resume, plain=not sys.stdout.isatty(), embedded=True, extra=extra)
+            supervise(settings, start, resume=resume, plain=lines, embedded=True, extra=extra, wording=PYTHON_CALL)
         )
     except DataError:
         kept = kept and (folder / SPOOL).exists()
@@ -200,35 +270,6 @@ def _result(folder: Path) -> TrainResult:
     return TrainResult(folder, last, best, *accuracies, report, rows_by_reason(report), before, after)
 
 
-def _decided(keys: Mapping[str, object], inputs: InputFiles) -> Config:
-    file, others = inputs.folder / "run.toml", dict(keys)
-    model, data = str(others.pop("model.path")), str(others.pop("data.train"))
-    with importing():
-        draft = decide(model, data, as_overrides(others), out=file)
-    sys.stdout.writelines(f"{plain(note)}\n" for note in draft.notes)
-    inputs.write(file.name, draft.text().replace("on the command line", "to gvm_stream.train").encode())
-    return load_config(file)
-
-
-def _continued(keys: Mapping[str, object], match: Match, inputs: InputFiles) -> Config:
-    """Return the configuration with which a run goes on. What the last call gave and this one does not is gone."""
-    folder, before = match.folder, match.before.keys if match.before else {}
-    stored = values_of(load_config(folder))
-    if not (folder / SPOOL).exists():
-        return _decided(keys, inputs)
-    # A data file may have moved. Its content is the same, and the run has its prompts.
-    files = {key: stored[key] for key in ("data.train", "data.heldout") if before.get(key, "").startswith(OF_FILE)}
-    if match.before and {*match.changed} - {CODE}:
-        named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
-        decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
-        kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
-        _decided({**kept, **kept_evaluation(stored, before), **keys}, inputs)
-        return load_config(inputs.folder / "run.toml", as_overrides(decided | files))
-    usual = {**defaults(), **implied_keys(keys)}
-    reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
-    return load_config(folder, as_overrides({**reset, **keys, **files}))
-
-
 def _require_result(match: Match, done: str) -> None:
     """Raise ConfigError unless the result of a run that has nothing left to do is that of this call."""
     if match.changed:
@@ -242,24 +283,12 @@ def _require_result(match: Match, done: str) -> None:
 
 
 @contextmanager
-def _in_the_words_of_python() -> Iterator[None]:
+def _noting_releases() -> Iterator[None]:
+    """Add the releases of the packages involved to an unexpected exception."""
     try:
         yield
-    except GvmStreamError as error:
-        text = re.sub(r"on the command line for /.*?/(inputs/run\.toml|config\.json)", "in the call", error.args[0])
-        error.args = (re.sub("gvm-stream run --resume (/.*)", lambda at: f"output_dir={at[1]!r}, resume=True", text),)
+    except GvmStreamError:
         raise
     except Exception as error:
         note_releases(error)
         raise
-
-
-def _on_free_port(config: Config) -> Config:
-    """Move the run to a free port, since another notebook may have a run on the usual port."""
-    try:
-        check_address(config.stream)
-    except (ConfigError, StreamError):
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            stream = msgspec.structs.replace(config.stream, address=f"tcp://127.0.0.1:{probe.getsockname()[1]}")
-        return msgspec.structs.replace(config, stream=stream)
-    return config

@@ -20,6 +20,7 @@ from gvm_stream.errors import ConfigError, DataError, StreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
+from gvm_stream.wording import COMMAND_LINE, Wording
 
 SPOOL = Path("allocator") / "spool.sqlite"
 """Path of the spool within the run directory."""
@@ -163,15 +164,15 @@ def _require_images(prepared: Path) -> None:
         )
 
 
-def way_on(config: Config, folder: Path) -> str:
-    """Return how to go on after a run has failed: with `--resume`, or with a new run if its state is damaged."""
+def way_on(config: Config, folder: Path, wording: Wording = COMMAND_LINE) -> str:
+    """Return how to go on after a run has failed: by resuming it, or with a new run if its state is damaged."""
     try:
         if (folder / SPOOL).exists():
             with closing(SqliteSpool(folder / SPOOL)) as spool:
                 spool.load()
     except StreamError:
         return _new_run(config, folder, checkpoint_folders(folder / "checkpoints"))
-    return f"continue with: gvm-stream run --resume {folder}"
+    return f"continue with: {wording.resume(folder)}"
 
 
 def _new_run(config: Config, folder: Path, checkpoints: list[tuple[int, Path]]) -> str:

@@ -6,6 +6,7 @@ import argparse
 from pathlib import Path
 
 from gvm_stream.runner.export import DTYPES, export, learner_folder
+from gvm_stream.wording import COMMAND_LINE
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
@@ -23,10 +24,10 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def _export(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.config.file import load_config
-    from gvm_stream.config.printing import toml_value
+    from gvm_stream.config.overrides import Overrides
 
     run = options.run.parent if options.run.is_file() else options.run
-    config = load_config(options.run, [f"run.dir={toml_value(str(run))}", *overrides])
+    config = load_config(options.run, Overrides({"run.dir": str(run), **Overrides.of(overrides).values}, COMMAND_LINE))
     export(
         config,
         learner_folder(run, config),

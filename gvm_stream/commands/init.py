@@ -26,9 +26,10 @@ def _init(options: argparse.Namespace, overrides: list[str]) -> int:
     out: Path = options.out
     if os.path.exists(out):
         raise ConfigError(f"{out} exists and is not overwritten; give another name with --out")
+    from gvm_stream.config.overrides import Overrides
     from gvm_stream.runner.setup.decisions import decide
 
-    text = decide(options.model, options.data, overrides, out=out).text()
+    text = decide(options.model, options.data, Overrides.of(overrides), out=out).text()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with out.open("x", encoding="utf-8") as file:

@@ -207,6 +207,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "allocator.statistics.grad_norm": {"EnergyModel": "GradNormModel", "Energy": "GradNormObservation"},
     "allocator.stopping": {"expected_rollouts": "compat.removed.expected_rollouts"},
     "allocator.types": {"Fate": "Disposition"},
+    "api.calls": {"as_overrides": "compat.removed.as_overrides"},
     "broker.journal": {
         "Result": "AttemptResult",
         "Published": "WeightsPublished",

@@ -160,3 +160,9 @@ def compares_completions(path: str, item: VerifyItem, options: Mapping[str, obje
     items = [replace(item, response=response) for response in responses]
     alone, again = ([call(path, one, options) for one in items] for _ in range(2))
     return alone == again != without_loop(results(path, items, options, {}))
+
+
+def as_overrides(keys: Mapping[str, object]) -> list[str]:
+    from gvm_stream.config.printing import toml_value
+
+    return [f"{key}={toml_value(value)}" for key, value in keys.items()]

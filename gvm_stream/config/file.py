@@ -8,7 +8,8 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,7 +20,7 @@ from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, own_keys
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
-from gvm_stream.config.overrides import apply_override
+from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
 from gvm_stream.config.recipes import BELONGS_TO, RECIPES, check_recipe, recipe_keys
 from gvm_stream.config.verifier import with_function_files
@@ -33,20 +34,36 @@ S = TypeVar("S", bound=msgspec.Struct)
 LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
 
 
-def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
-    """Read `path` (TOML, the directory of a run, or its config.json), apply `overrides` and return the configuration.
+def load_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -> Config:
+    """Read a configuration, apply overrides and check the result.
 
-    An override has the form "section.key=value", with the value as in TOML or as plain text. Relative paths of data,
-    model and keys refer to the folder of the file if they exist there. With a directory, `run.dir` is that directory,
-    wherever the run was started. Raise ConfigError if something is wrong.
+    Example:
+        ```python
+        from gvm_stream.config.file import load_config
+
+        config = load_config("run.toml", {"run.steps": 50, "learner.lr": 1e-6})
+        print(config.model.path, config.sampling.max_tokens)
+        ```
+
+    Args:
+        path: A TOML file, the directory of a run, or its config.json. Relative paths of data, model and keys refer to
+            the folder of the file if they exist there. With a directory, `run.dir` is that directory, wherever the
+            run was started.
+        overrides: A dict by dotted keys, or texts as on the command line: "section.key=value", with the value as in
+            TOML or as plain text.
+
+    Returns:
+        The frozen configuration. Keys that are not given have the value of the recipe, or else their default.
+
+    Raises:
+        ConfigError: The file cannot be read, a key is unknown, or values are wrong or do not go together.
     """
+    path, given = Path(path), Overrides.of(overrides)
     if os.path.isdir(path):
         if os.access(path, os.X_OK) and not os.path.exists(path / "config.json"):
             raise ConfigError(f"{path} is a folder without config.json; expected a TOML file or the directory of a run")
-        return load_config(path / "config.json", [f"run.dir={toml_value(str(path))}", *overrides])
-    raw, typed = _read(path), dict[str, Any]()
-    for override in overrides:
-        apply_override(typed, override)
+        return load_config(path / "config.json", Overrides({"run.dir": str(path), **given.values}, given.wording))
+    raw, typed = _read(path), given.apply({})
     recipe = dotted(typed).get("run.recipe")
     switched = recipe not in (None, dotted(raw).get("run.recipe"))
     if switched and path.suffix == ".json":  # it has every key, so that another recipe would set none
@@ -54,9 +71,8 @@ def load_config(path: Path, overrides: Sequence[str] = ()) -> Config:
     complete = not switched and path.suffix == ".json" and len(dotted(raw)) > len(defaults()) / 2  # a run wrote it
     if complete:
         raw = nested(_still_fitting(dotted(raw), dotted(typed)))
-    for override in overrides:
-        apply_override(raw, override)
-    config = _resolve_paths(parse_config(raw, str(path), overrides, with_recipe=not complete), path.parent)
+    given.apply(raw)
+    config = _resolve_paths(parse_config(raw, str(path), given, with_recipe=not complete), path.parent)
     if len(written(config)) > MAX_BYTES:
         raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
     if switched:
@@ -89,19 +105,29 @@ def _read(path: Path) -> dict[str, Any]:
     return raw
 
 
-def parse_config(
-    raw: dict[str, Any], source: str, overrides: Sequence[str] = (), *, with_recipe: bool = True
-) -> Config:
-    """Check a parsed file, add the keys of its recipe and convert it to a `Config`. Error messages name `source`, the
-    file, or the command line for the keys of `overrides`, which have been applied to `raw`. Raise ConfigError if
-    something is wrong. A stored run keeps its keys, whatever its recipe has become: for it, `with_recipe` is False."""
-    given = [f"{override.partition('=')[0].removeprefix('--')}." for override in overrides]
+def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (), *, with_recipe: bool = True) -> Config:
+    """Make a configuration of nested dicts, such as a parsed TOML file.
 
-    def place(key: str) -> str:
-        key = f"{key.partition('[')[0]}."
-        typed = any(key.startswith(name) or name.startswith(key) for name in given)
-        return f"on the command line for {source}" if typed else f"in {source}"
+    Example:
+        ```python
+        config = parse_config({"model": {"path": "my-model"}, "data": {"train": "train.jsonl"}}, "my script")
+        ```
 
+    Args:
+        raw: The keys, in one dict for each section.
+        source: The name of `raw` in error messages.
+        overrides: Overrides that have been applied to `raw` already. Errors about their keys name them as the place.
+        with_recipe: Whether `run.recipe` fills in keys. It is False for a stored run, which keeps its keys whatever
+            its recipe has become.
+
+    Returns:
+        The frozen configuration. Its paths are as given.
+
+    Raises:
+        ConfigError: A key is unknown, or values are wrong or do not go together.
+    """
+    given = Overrides.of(overrides)
+    place = partial(given.place, file=source)
     check_limits(raw, (), place)
     if unknown := list(islice(unknown_keys(raw, place), MAX_UNKNOWN)):
         raise ConfigError(
@@ -117,7 +143,7 @@ def parse_config(
     try:
         return msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:
-        sentence = validation_message(error, raw, source, place)
+        sentence = validation_message(error, raw, given.wording.source(source), place)
         named = {key for key in recipe.keys() - explicit if re.search(rf"\b{key.rpartition('.')[2]} = ", sentence)}
         if named:
             keys = " and ".join(sorted(named))

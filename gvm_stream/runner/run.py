@@ -37,6 +37,7 @@ from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
 from gvm_stream.verify.code.protection import protection, require_sandbox
 from gvm_stream.wire.sockets import bind_router
+from gvm_stream.wording import COMMAND_LINE, Wording
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +99,14 @@ def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> 
 
 
 def supervise(
-    config: Config, start: Start, *, resume: Path | None, plain: bool, embedded: bool, extra: ExtraOutput = NO_EXTRA
+    config: Config,
+    start: Start,
+    *,
+    resume: Path | None,
+    plain: bool,
+    embedded: bool,
+    extra: ExtraOutput = NO_EXTRA,
+    wording: Wording = COMMAND_LINE,
 ) -> int:
     """Do the work of `run`, after `check_run`."""
     changes, placements = start
@@ -135,7 +143,7 @@ def supervise(
         if refused and not resume and not (folder / SPOOL).exists():
             _clear(folder, whole=not existed)
         begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
-        raise error(f"{problem}; {way_on(config, folder)}" if begun else problem)
+        raise error(f"{problem}; {way_on(config, folder, wording)}" if begun else problem)
     report = json.loads(report_path.read_text())
     from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import json
+import re
 import subprocess
 import sys
 
@@ -89,6 +91,12 @@ def test_a_notebook_trains_is_interrupted_and_goes_on_to_its_budget(tmp_path, ca
     assert again["accuracy"] == pytest.approx(float(accuracy), abs=2.01 / again["prompts"])  # greedy, up to rounding
 
 
+def test_the_help_describes_every_argument_and_every_field_of_the_result():
+    for public in (gvm_stream.train, gvm_stream.TrainResult):
+        described = re.findall(r"^    \**([a-z_]+): ", inspect.getdoc(public), re.MULTILINE)
+        assert described == list(inspect.signature(public).parameters)
+
+
 def test_importing_the_allocator_loads_no_torch():
     code = "import sys, gvm_stream.allocator; sys.exit('torch' in sys.modules or 'gvm_stream.api' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
@@ -106,6 +114,12 @@ def test_importing_the_allocator_loads_no_torch():
         ({"device": "cpu"}, 'config={"producer.device": ...} or config={"learner.device": ...}'),
         ({"stepz": 5}, 'did you mean "run.steps"'),
         ({"learning_rate": -1}, "learner.lr = -1 in the call"),
+        ({"lr": float("inf")}, "^learner.lr = inf in the call"),
+        ({"seed": 2**70}, "^run.seed in the call has a whole number"),
+        ({"publish_every": 99}, "^the call: learner.publish_every = 99"),
+        ({"function_kwargs": {"scale": None}}, "^verifier.function_kwargs = .* without None"),
+        ({"data": "gone.csv"}, "^data = 'gone.csv': there is no such file"),
+        ({"data": [{"x": "1", "y": "2", "z": "3"}]}, '^data: .* config={"data.prompt_column": "NAME"}'),
         ({"top_p": 0.9}, "evaluations have eval.top_p"),
         ({"recipe": "grop"}, "grpo"),
         ({"reward": lambda response, nothing, answer: 1}, "the parameter 'nothing'"),

@@ -13,6 +13,7 @@ from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.config.file import parse_config, written
 from gvm_stream.config.overrides import apply_override
 from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.wording import PYTHON_CALL
 from tests.support.spools import commit
 
 SETTLED = 4
@@ -125,6 +126,7 @@ def test_a_run_whose_state_is_lost_is_not_begun_again_as_if_it_went_on(run, dama
 
 def test_after_a_failure_a_run_goes_on_unless_its_state_is_damaged(run):
     assert way_on(changed(), run) == f"continue with: gvm-stream run --resume {run}"
+    assert way_on(changed(), run, PYTHON_CALL) == f"continue with: output_dir='{run}', resume=True"
     (payloads,) = (run / "allocator" / "spool.sqlite-payloads").iterdir()
     payloads.unlink()
     assert way_on(changed(), run).startswith("begin a new run from the newest checkpoint with: gvm-stream run ")

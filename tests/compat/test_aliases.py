@@ -40,6 +40,11 @@ def test_a_module_has_what_it_had_by_its_old_names(path):
     assert not hasattr(module, "something_else")
 
 
+def test_a_module_that_was_a_package_still_has_its_modules():
+    code = "from gvm_stream.commands.init import draft; from gvm_stream.report import charts; print(draft.__name__)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "gvm_stream.runner.setup.draft\n"
+
+
 def test_an_old_module_runs_as_a_program(tmp_path):
     section = msgspec.json.encode({"weights_address": free_address()}).decode()
     command = [sys.executable, "-m", "gvm_stream.learner.weight_server", str(tmp_path), section]

@@ -11,6 +11,7 @@ from gvm_stream.config.verifier import used_kinds
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.verify.golds import gold_problem
+from gvm_stream.wording import COMMAND_LINE, Wording
 
 REASONING_TOKENS = 512
 LATEX = re.compile(r"\\(?!boxed)[a-z]{2,}|\\[(\[]|\$[A-Za-z(][^$\n]{0,80}\$")
@@ -63,7 +64,7 @@ def verifier_given(draft: Draft) -> bool:
     return "verifier.kind" in draft or bool(verifier.weights or verifier.functions)
 
 
-def form_of(answers: Sequence[str], data: str) -> AnswerForm:
+def form_of(answers: Sequence[str], data: str, wording: Wording = COMMAND_LINE) -> AnswerForm:
     """Return what the answers are. Raise ConfigError if no verifier can compare them with a response."""
     for form in FORMS:
         settings = VerifierSection(kind=form.kind)
@@ -72,8 +73,8 @@ def form_of(answers: Sequence[str], data: str) -> AnswerForm:
         if matching >= form.share * len(answers) and readable >= 0.95 * len(answers):
             return form if form.kind != "exact" else form._replace(instruction=_only(answers))
     raise ConfigError(
-        f"--data {data}: the answers are long texts, which no response repeats; say with --verifier.kind=NAME how to "
-        "judge a response (docs/verify.md)"
+        f"{wording.data(data)}: the answers are long texts, which no response repeats; say with "
+        f"{wording.setting('verifier.kind', 'NAME')} how to judge a response (docs/verify.md)"
     )
 
 

@@ -74,7 +74,7 @@ def decide_columns(draft: Draft, data: str) -> list[Row]:
     rows = RowSample[Row](ROWS, lambda row: row, _kinds).of(any_rows(section, alone))
     columns = _filled_columns(rows)
     if not columns:
-        raise DataError(f"--data {data} has no rows")
+        raise DataError(f"{draft.wording.data(data)} has no rows")
     images = decide_images(
         draft, rows, {*PROMPTS, *ANSWERS, section.prompt_column.lower(), section.answer_column.lower()}
     )
@@ -107,10 +107,14 @@ def decide_columns(draft: Draft, data: str) -> list[Row]:
     elif len(left) == len(missing):
         found |= dict(zip(missing, left, strict=True))
     elif missing == ["data.prompt_column"] and images and not left:
-        raise ConfigError(f"--data {data} has images and no prompts; ask a question with --data.prompt_template=TEXT")
+        raise ConfigError(
+            f"{draft.wording.data(data)} has images and no prompts; ask a question with "
+            f"{draft.wording.setting('data.prompt_template', 'TEXT')}"
+        )
     elif missing:
         raise ConfigError(
-            f"--data {data}: name the right column with --{missing[0]}=NAME: its columns are {listed(columns)}"
+            f"{draft.wording.data(data)}: name the right column with "
+            f"{draft.wording.setting(missing[0], 'NAME')}: its columns are {listed(columns)}"
         )
     _decide_choices(draft, rows, options, found.get("data.answer_column", ""))
     if question := found.get("data.prompt_column"):
@@ -181,9 +185,10 @@ def _decide_choices(draft: Draft, rows: Sequence[Row], options: Sequence[str], a
         return  # columns `a` and `b` may be the operands of a sum
     if not given and shares.get(best, 1) < 0.5:
         raise ConfigError(
-            f"--data {draft.config().data.train}: the answers in {answer} name none of the options in "
-            f"{listed(options)}; name another column with --data.answer_column=NAME, or leave the options out with "
-            "--data.choice_columns=[]"
+            f"{draft.wording.data(draft.config().data.train)}: the answers in {answer} name none of the options in "
+            f"{listed(options)}; name another column with "
+            f"{draft.wording.setting('data.answer_column', 'NAME')}, or leave the options out with "
+            f"{draft.wording.setting('data.choice_columns', [])}"
         )
     draft.decide("data.choice_columns", list(options), "the prompt shows these options with letters")
     if best != "from_0" or shares.get("from_0", 0) > shares.get("from_1", 0):

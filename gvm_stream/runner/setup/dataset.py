@@ -29,7 +29,7 @@ NO_NAME = re.compile(r"[-+$]?[\d.,/ %]*\d[.%]?|.*[?=\\].*|.{61,}", re.DOTALL)
 def decide_source(draft: Draft, data: str) -> None:
     """Decide on the format of a file or dataset, and on which part of it has the rows."""
     draft.decide("data.train", data, "the prompts to train on")
-    with reading(f"--data {data}", "hub"):
+    with reading(draft.wording.data(data), "hub"):
         _decide_format(draft, data)
         section = draft.config().data
         if section.source == "hub":
@@ -47,9 +47,12 @@ def _decide_format(draft: Draft, data: str) -> None:
         if ending in FILES:
             draft.decide("data.source", ending, "by the ending of the file's name")
         elif "data.source" not in draft:
-            raise ConfigError(f"--data {data}: say what format it has with --data.source={' or '.join(FILES)}")
+            raise ConfigError(
+                f"{draft.wording.data(data)}: say what format it has with "
+                f"{draft.wording.setting('data.source', *FILES)}"
+            )
     elif not path.is_dir() and (ending in FILES or path.is_absolute()):
-        raise DataError(f"--data {data}: there is no such file")
+        raise DataError(f"{draft.wording.data(data)}: there is no such file")
     else:
         draft.decide("data.source", "hub", "a Hugging Face dataset")
 
@@ -60,7 +63,10 @@ def _decide_splits(draft: Draft, data: str) -> None:
     saved = Path(data) / "dataset_dict.json"
     splits = json.loads(saved.read_text())["splits"] if saved.is_file() else _hub_splits(draft, data)
     if "train" not in splits and len(splits) > 1 and "data.train_split" not in draft:
-        raise ConfigError(f"--data {data}: say what to train on with --data.train_split={' or '.join(splits)}")
+        raise ConfigError(
+            f"{draft.wording.data(data)}: say what to train on with "
+            f"{draft.wording.setting('data.train_split', *splits)}"
+        )
     draft.decide("data.train_split", "train" if "train" in splits else splits[0], f"of {', '.join(splits)}")
     heldout = next((name for name in ("test", "validation") if name in splits), None)
     if heldout and heldout != draft.config().data.train_split:
@@ -77,17 +83,22 @@ def _hub_splits(draft: Draft, data: str) -> list[str]:
             names = get_dataset_config_names(data, revision=revision)
             default = get_dataset_default_config_name(data, revision=revision)
             if default is None:
-                raise ConfigError(f"--data {data}: say which part of it to use with --data.name={' or '.join(names)}")
+                raise ConfigError(
+                    f"{draft.wording.data(data)}: say which part of it to use with "
+                    f"{draft.wording.setting('data.name', *names)}"
+                )
             if len(names) > 1:
                 draft.decide("data.name", default, f"of {', '.join(names)}")
         return list(get_dataset_split_names(data, draft.config().data.name or None, revision=revision))
     except (OSError, ValueError, RuntimeError) as error:
-        raise DataError(f"--data {data}: no file, and no Hugging Face dataset can be read: {error}") from error
+        raise DataError(
+            f"{draft.wording.data(data)}: no file, and no Hugging Face dataset can be read: {error}"
+        ) from error
 
 
 def _decide_sheet(draft: Draft, data: str) -> None:
     """Decide on the first sheet with usual names of columns, or else on the one with the most rows."""
-    sheets = sheet_names(data, f"--data {data}")
+    sheets = sheet_names(data, draft.wording.data(data))
     if len(sheets) == 1:
         return
     section = draft.config().data
@@ -116,8 +127,9 @@ def _decide_header(draft: Draft, data: str) -> None:
         names = ["question", *letters, "answer"]
     else:
         raise ConfigError(
-            f"--data {data} has no header; name its {width} columns from left to right, like "
-            f"""--data.column_names='["id", "prompt", "answer"]': its first row is {listed(rows[0])}"""
+            f"{draft.wording.data(data)} has no header; name its {width} columns from left to right, like "
+            f"{draft.wording.setting('data.column_names', ['id', 'prompt', 'answer'])}: "
+            f"its first row is {listed(rows[0])}"
         )
     draft.decide("data.column_names", names, "the table has no header")
 

@@ -15,6 +15,7 @@ import msgspec
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.checks.before_start import check_template, needs_bfloat16_on_vllm
 from gvm_stream.config.data import prompt_sources
+from gvm_stream.config.overrides import AnyOverrides
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
@@ -52,6 +53,7 @@ from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.system import usable_cpus
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.reward_function import function_forms
+from gvm_stream.wording import Wording
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -75,9 +77,9 @@ LONGEST_TOKENS = 1 << 16
 """Largest `data.max_prompt_tokens` for a model whose context window is not known."""
 
 
-def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = Path("run.toml")) -> Draft:
+def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = Path("run.toml")) -> Draft:
     """Return the configuration for a model and a data set, as it would be written to `out`. Nothing is written or
-    printed. `overrides` have the form "section.key=value", and their values are final."""
+    printed. The values of `overrides` are final, and errors are in their wording."""
     import torch
 
     if out.parent != Path():  # relative paths would be taken for those of its folder
@@ -119,7 +121,7 @@ def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = 
     ):
         reader = msgspec.structs.replace(reader, kind="code")
     with shared_sandbox(reader.code), draft.without("verifier.code.wall_s"):  # refused until the timeout fits it
-        prompts = _read(config.data, reader, rows)
+        prompts = _read(config.data, reader, rows, draft.wording)
         if single_for_size and _may_need_groups(reader):
             draft.revise(
                 "run.recipe", "recommended", "the rewards may be graded or compare responses, which takes groups"
@@ -146,7 +148,7 @@ def decide(model: str, data: str, overrides: Sequence[str] = (), *, out: Path = 
     length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)
     work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0)
     decide_evaluation(draft, work, [] if config.environment.id else heldout)
-    preflight(draft.config())  # what was given on the command line has to go with the rest
+    preflight(draft.config())  # what was given has to go with the rest
     return draft
 
 
@@ -179,14 +181,14 @@ def _sample(config: Config) -> list[RawRow]:
     return RowSample(ROWS, attrgetter("columns"), answer).of(rows)
 
 
-def _read(data: DataSection, reader: VerifierSection, rows: Sequence[RawRow]) -> list[Prompt]:
+def _read(data: DataSection, reader: VerifierSection, rows: Sequence[RawRow], wording: Wording) -> list[Prompt]:
     """Return the usable prompts, without their tokens. Raise DataError if there are none."""
     data = msgspec.structs.replace(data, max_prompt_tokens=max(data.max_prompt_tokens, LONGEST_TOKENS))
     read = [read_prompt(data, reader, None, "train", row) for row in rows]
     prompts = [prompt for prompt in read if isinstance(prompt, Prompt)]
     if not prompts:
         problem = next(problem.detail for problem in read if isinstance(problem, Problem))
-        raise DataError(f"--data {data.train}: none of {len(rows)} sampled rows can be used: {problem}")
+        raise DataError(f"{wording.data(data.train)}: none of {len(rows)} sampled rows can be used: {problem}")
     return prompts
 
 
@@ -230,12 +232,13 @@ def _decide_verifier(
     """Decide how answers are judged, and what the model is told about them. Return what the gold answers are."""
     config, given = draft.config(), verifier_given(draft)
     answers = [prompt.answer for prompt in prompts]
-    form = form_for(config.verifier, answers) if given else form_of(answers, config.data.train)
+    form = form_for(config.verifier, answers) if given else form_of(answers, config.data.train, draft.wording)
     form = with_room(form, [prompt.text for prompt in prompts])
     if not given and form.kind == "choice" and not _most(OPTIONS.search(prompt.text) for prompt in prompts):
         raise ConfigError(
-            f"--data {config.data.train}: the answers are option letters, but most prompts show no options; name "
-            "their columns with --data.choice_columns, or say with --verifier.kind=choice that they are there"
+            f"{draft.wording.data(config.data.train)}: the answers are option letters, but most prompts show no "
+            f"options; name their columns with {draft.wording.setting('data.choice_columns')}, or say with "
+            f"{draft.wording.setting('verifier.kind', 'choice')} that they are there"
         )
     marker = config.verifier.answer_marker
     if config.data.format == "raw":
@@ -312,7 +315,7 @@ def _decide_lengths(
     )
     if not survey.prompts:
         too_long = f", from {context}" * (survey.too_long > 0 and not limit_given)
-        raise DataError(f"--data {config.data.train}: no row can be used: {survey.problem}{too_long}")
+        raise DataError(f"{draft.wording.data(config.data.train)}: no row can be used: {survey.problem}{too_long}")
     reason = f"holds the longest of all {survey.prompts:,} prompts"
     if survey.too_long:
         reason = f"holds {survey.prompts:,} prompts; {survey.too_long:,} rows are left out, too long for {context}"

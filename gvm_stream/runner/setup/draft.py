@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,7 +12,7 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.file import parse_config
-from gvm_stream.config.overrides import apply_override
+from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.errors import plain
 
 LONGEST_LINE = 110
@@ -20,17 +20,15 @@ LONGEST_LINE = 110
 
 
 class Draft:
-    def __init__(self, name: str, overrides: Sequence[str]) -> None:
+    def __init__(self, name: str, overrides: AnyOverrides) -> None:
         """`name` is the file that is to be written. The values of `overrides` are final."""
-        self._name, self._overrides = name, overrides
+        self._name, self._overrides = name, Overrides.of(overrides)
+        self.wording = self._overrides.wording
         self._lines: dict[str, tuple[object, str]] = {}
         self.notes: list[str] = []
         """What the user should know about the data, such as the columns that are not used."""
-        raw: dict[str, Any] = {}
-        for override in overrides:
-            apply_override(raw, override)
-        for key, value in _leaves(raw, ""):
-            self._lines[key] = (value, "as given on the command line")
+        for key, value in _leaves(self._overrides.apply({}), ""):
+            self._lines[key] = (value, self.wording.given)
         self.fixed = frozenset(self._lines)
         """The keys that were given."""
 
@@ -47,7 +45,7 @@ class Draft:
         return len(value) if isinstance(value, dict) else sum(known.startswith(f"{key}.") for known in self._lines)
 
     def decide(self, key: str, value: object, reason: str) -> None:
-        """Set a key, unless it was given on the command line."""
+        """Set a key, unless it was given."""
         self._lines[key] = self._lines.pop(key, (value, reason))  # last, because that is the order of the file
 
     def revise(self, key: str, value: object, reason: str) -> None:

@@ -51,7 +51,8 @@ def decide_images(draft: Draft, rows: Sequence[Row], texts: Collection[str]) -> 
     if columns and not (usual or data.image_column):
         if len(columns) > 1:
             raise ConfigError(
-                f"--data {data.train}: say which images to use with --data.image_column={' or '.join(columns)}; "
+                f"{draft.wording.data(data.train)}: say which images to use with "
+                f"{draft.wording.setting('data.image_column', *columns)}; "
                 "to use them all, join them into a list in the column `images`"
             )
         draft.decide("data.image_column", columns[0], "it holds images")
@@ -65,9 +66,10 @@ def note_images(draft: Draft, survey: Survey) -> None:
     """Say what all rows have shown about their images. Raise ConfigError if they have none."""
     config = draft.config()
     if not survey.image_tokens:
-        reason = survey.image_problem or survey.problem or "name their column with --data.image_column=NAME"
+        advice = f"name their column with {draft.wording.setting('data.image_column', 'NAME')}"
+        reason = survey.image_problem or survey.problem or advice
         key = f"data.image_column = {config.data.image_column!r}" if config.data.image_column else "data.images = true"
-        raise ConfigError(f"--data {config.data.train}: {key}, and no usable row has an image: {reason}")
+        raise ConfigError(f"{draft.wording.data(config.data.train)}: {key}, and no usable row has an image: {reason}")
     if survey.bad_images:
         draft.notes.append(f"Rows left out for their images: {survey.bad_images:,}, such as {survey.image_problem}.")
     if survey.image_tokens > MANY_TOKENS:

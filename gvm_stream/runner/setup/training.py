@@ -59,8 +59,8 @@ def decide_training(
         heldout = counts[share]
         if not 0 < heldout < len(checksums):
             raise DataError(
-                f"--data {config.data.train}: {len(checksums)} different prompts are too few to hold some out; "
-                "expected more, or other prompts as data.heldout (eval_data of train)"
+                f"{draft.wording.data(config.data.train)}: {len(checksums)} different prompts are too few to hold "
+                "some out; expected more, or other prompts as data.heldout (eval_data of train)"
                 + "".join(f". {note.rstrip('.')}" for note in draft.notes)
             )
     group = config.allocation.rollouts_per_prompt
