@@ -302,6 +302,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "wire.payload": {"works_of": "rollout_ids_of"},
     "commands.arguments": {"require_access": "files.require_access"},
     "runner.run": {
+        "Child": "runner.child.Child",
         **_folder("", "commands.arguments", "EXAMPLES example_file"),
         **_folder("", "runner.supervisor", "STATUS_INTERVAL_S MEASURED_BATCHES STOP_GRACE_S"),
     },
