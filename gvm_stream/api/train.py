@@ -139,7 +139,7 @@ def train(
             return float(response.strip(" .").split()[-1:] == [answer])
 
         rows = [{"prompt": f"What is {a} + {b}?", "answer": str(a + b)} for a in range(30) for b in range(30)]
-        result = gvm_stream.train("HuggingFaceTB/SmolLM2-135M-Instruct", rows, correct, steps=10, max_tokens=32)
+        result = gvm_stream.train("HuggingFaceTB/SmolLM2-135M-Instruct", rows, correct, steps=10, max_tokens=96)
         print(result.accuracy_before, result.accuracy_after)
         result.save_model("my-model")
         ```
