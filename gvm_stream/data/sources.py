@@ -36,6 +36,7 @@ from gvm_stream.data.limits import (
 from gvm_stream.data.sampling import RowSample
 from gvm_stream.data.tables import Header, csv_rows, sheet_names, sheet_rows
 from gvm_stream.data.template import template_columns
+from gvm_stream.data.totals import with_total_labels
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.installed import install_advice
 from gvm_stream.verify.reward_function import needs_gold
@@ -53,6 +54,8 @@ class RawRow(NamedTuple):
     answer_in_chat: bool = False
     """Whether the gold answer is the assistant's answer at the end of the conversation, because there is no answer
     column."""
+    total_label: str = ""
+    """The cell that marks the row as a total of other rows, such as "Total:"; empty for an ordinary row."""
 
 
 TEXTS = ("jsonl", "json", "csv", "tsv")
@@ -141,10 +144,15 @@ def read_rows(
     if problem := _column_problem(data, {**found, ANSWER_COLUMN: None} if optional else found, section):
         raise DataError(f"{where} {problem}{_table_advice(data, path, where, section)}")
     with_options, sample = bool(data.option_columns), RowSample[Row](ROWS_TO_CHECK_CHOICES, lambda row: row)
-    for number, given in chain(first, rows):
-        row = sample.add(completed(given)) if with_options else completed(given)
+    whole_prompt = "" if data.prompt_template or data.images or with_options else data.prompt_column
+    rows = ((number, completed(row)) for number, row in chain(first, rows))
+    for number, row, total in with_total_labels(rows, whole_prompt, data.answer_column):
+        if with_options and not total:
+            sample.add(row)
         verifier = cell(row, data.verifier_column) if data.verifier_column else None
-        yield RawRow(cell(row, data.prompt_column), cell(row, data.answer_column), verifier, number, row, in_chat)
+        yield RawRow(
+            cell(row, data.prompt_column), cell(row, data.answer_column), verifier, number, row, in_chat, total
+        )
     if with_options:
         _require_choice_answers(data, sample.rows(), where, section)
 

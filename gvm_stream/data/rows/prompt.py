@@ -42,6 +42,8 @@ def read_prompt(
 ) -> Prompt | Problem:
     """Return the prompt of a row, or the problem that makes the row unusable. Without an encoder, it has no tokens.
     `name` is that of the set of prompts if there are several. Raise DataError for a bad feature."""
+    if row.total_label:
+        return Problem("total_row", f"it reads {row.total_label!r}, so it seems to sum up other rows")
     given = row.prompt
     read = read_with_images(row, data, split, store) if data.images else read_question(row, data)
     if isinstance(read, Problem):
