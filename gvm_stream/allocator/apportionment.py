@@ -17,12 +17,27 @@ SLACK = 1e-9
 
 
 class Plan(NamedTuple):
+    """The group sizes that `Policy.plan` returns for the B prompts of a batch.
+
+    Example:
+
+    ```python
+    import numpy as np
+    from gvm_stream.allocator import Plan
+
+    plan = Plan(rollouts=np.array([4, 12]), price=np.nan)
+    ```
+
+    Args:
+        rollouts: Number of rollouts to launch for each prompt, [B]; with rules, the size of the first round.
+        price: Decrease of variance per token of the last rollout granted; NaN where no price is involved.
+        rules: Sequential and reference designs: the stopping rule of every group. None if a group ends after
+            `rollouts`.
+    """
+
     rollouts: Ints
-    """Number of rollouts to launch for each prompt, [B]; with rules, the size of the first round."""
     price: float
-    """Decrease of variance per token of the last rollout granted; NaN where no price is involved."""
     rules: tuple[StoppingRule, ...] | None = None
-    """Sequential and reference designs: the stopping rule of every group. None if a group ends after `rollouts`."""
 
 
 def allocate(

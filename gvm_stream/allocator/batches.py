@@ -45,18 +45,35 @@ class CommittedBatch(NamedTuple):
 
 
 class BatchAllocator:
-    """Tells a training loop how many rollouts its next prompts should get. The loop keeps its own batches:
+    """Tells a training loop with its own batches which prompts to sample, and how many rollouts each should get.
 
-        chosen = allocator.select(candidates, count)              # optional: indices of the prompts to sample
-        sizes = allocator.sizes(prompts)                          # [B], now; nothing is reserved
-        advantages, _ = allocator.commit(ids, rewards, tokens)    # [N] each, one id for each rollout
+    Example:
+
+    ```python
+    from gvm_stream.allocator import BatchAllocator, Settings
+
+    allocator = BatchAllocator(Settings(policy="elimination"), seed=0)
+    candidates = ["a", "b", "c", "d"]
+    for step in range(3):
+        prompts = [candidates[i] for i in allocator.select(candidates, count=2)]  # optional
+        sizes = allocator.sizes(prompts)
+        ids = [prompt for prompt, size in zip(prompts, sizes) for _ in range(size)]
+        rewards = [i % 2 for i in range(len(ids))]  # sample a response for each id, and score it
+        advantages = allocator.commit(ids, rewards, tokens=[20] * len(ids)).advantages
+        # Train here, on the mean of -advantages * log pi(response).
+    ```
 
     A prompt is known by any text that stays the same, and need not be added first. All methods may be called from
-    several threads. Of the settings, those that plan steps (`steps`, `prompts_per_step`, `shadow_uniform`) or
-    repeat failed attempts are not used.
+    several threads.
 
-    Raise ValueError for a policy that picks from all prompts or changes its plan during a group, and for
-    `retire_alpha`.
+    Args:
+        settings: The allocation policy, the budget and the limits. The settings that plan steps (`steps`,
+            `prompts_per_step`, `shadow_uniform`) or repeat failed attempts are not used.
+        seed: Seed of all random choices.
+        costs: Costs in seconds, as for `set_costs`.
+
+    Raises:
+        ValueError: For a policy that picks from all prompts or changes its plan during a group, and for `retire_alpha`.
     """
 
     def __init__(self, settings: Settings, *, seed: int, costs: Costs | None = None) -> None:
@@ -80,48 +97,88 @@ class BatchAllocator:
         self.set_costs(costs)
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
-        """Set the features of prompts, so that each gets its prior from similar prompts. Raise ValueError, without
-        changing anything, for bad features or unless the estimates are learned."""
+        """Set the features of prompts, so that each gets its prior from similar prompts.
+
+        Args:
+            prompts: Ids of prompts, which may be new.
+            features: Their features, in the same order.
+
+        Raises:
+            ValueError: For bad features, or unless the estimates are learned. Nothing has changed then.
+        """
         with self._lock:
             encoded = self._estimates.population.encode(features, len(prompts))
             self._planner.describe(np.array(self._positions(prompts), np.int64), encoded)
 
     def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
-        """Do the same as `OnlineAllocator.expect`, for these prompts or all that are known so far."""
+        """Take the outcomes of an evaluation before training as the first prior, as `OnlineAllocator.expect` does.
+
+        Args:
+            successes: Number of correct responses in the evaluation.
+            failures: Number of wrong responses.
+            prompts: Ids of the prompts that the evaluation stands for; None for all that are known so far.
+        """
         check_some_prompts(prompts)
         with self._lock:
             positions = range(len(self._prompts.ids)) if prompts is None else self._positions(prompts)
             self._planner.expect(np.array(positions, np.int64), successes, failures)
 
     def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
-        """Do the same as `OnlineAllocator.set_prompt_tokens`, also for prompts that are new."""
+        """Set the prompt lengths that `Costs` apply to.
+
+        Args:
+            prompts: Ids of prompts, which may be new.
+            tokens: For each prompt, the number of its tokens that other prompts do not share.
+
+        Raises:
+            ValueError: Unless each prompt has an integer of at least 0.
+        """
         counts = check_prompt_tokens(tokens, len(prompts))
         with self._lock:
             self._estimates.set_prompt_tokens(np.array(self._positions(prompts), np.int64), counts)
 
     def set_costs(self, costs: Costs | None) -> None:
-        """Have `select` choose by these seconds instead of by tokens. Raise ValueError for anything but `Costs`, and
-        for a policy that does not use them."""
+        """Have `select` choose by seconds instead of by tokens.
+
+        Args:
+            costs: The costs, or None to count tokens.
+
+        Raises:
+            ValueError: For anything but `Costs` or None, and for a policy that does not use costs.
+        """
         if check_costs(costs) and not self.settings.capabilities.uses_costs:
             raise ValueError(f"costs have no effect with policy {self.settings.policy!r}; expected elimination")
         self._planner.costs = costs
 
     def candidates_for(self, count: int) -> int:
-        """Return how many candidates to offer to `select` to get `count` prompts. With more candidates, even the best
-        prompts are sometimes skipped; with fewer, worse prompts have to be taken."""
+        """Return how many candidates to offer to `select`.
+
+        With more candidates, even the best prompts are sometimes skipped; with fewer, worse prompts have to be taken.
+
+        Args:
+            count: Number of prompts to be selected.
+        """
         return self._planner.selector.candidates_for(count)
 
     def select(
         self, candidates: Sequence[PromptId], count: int | None = None, *, strata: Sequence[str] | None = None
     ) -> Ints:
-        """Return the indices of the candidates to sample, in rising order. Only `elimination` prefers some to others.
+        """Choose the prompts to sample. Only `elimination` prefers some to others.
 
-        With `count`, exactly that many are returned, and each of the `strata` (a name for each candidate) keeps the
-        share that it has of the candidates. Without it, each candidate is drawn independently with its own probability,
-        so a loop may ask about one at a time. In the unbiased form, `commit` applies the weight from the last time that
-        a prompt was selected.
+        In the unbiased form, `commit` applies the weight from the last time that a prompt was selected.
 
-        Raise ValueError for a count out of reach, strata that do not fit, and a prompt that is not a text.
+        Args:
+            candidates: Ids of the prompts to choose from.
+            count: Exact number of prompts to choose. Without it, each candidate is drawn independently with its own
+                probability, so a loop may ask about one at a time.
+            strata: The name of a set for each candidate. Each set keeps the share that it has of the candidates. This
+                needs `count`.
+
+        Returns:
+            Indices into `candidates`, in rising order.
+
+        Raises:
+            ValueError: For a count out of reach, strata that do not fit, and a prompt that is not a text.
         """
         offered = len(candidates)
         if count is not None and not (hasattr(count, "__index__") and 0 <= count <= offered):
@@ -145,11 +202,20 @@ class BatchAllocator:
             return drawn.indices
 
     def sizes(self, prompts: Sequence[PromptId], total: int | None = None) -> Ints:
-        """Return the number of rollouts [B] that each prompt should get now.
+        """Plan the group sizes of these prompts.
 
-        With `total`, the sum is exactly that. Without, `budget` holds on average over the prompts that the loop asks
-        for, so it may ask for one at a time. The answer stays the same until more results are committed or other
-        prompts are asked for. Raise ValueError for a total out of reach, and for a prompt that is not a text.
+        Nothing is reserved. The answer stays the same until more results are committed or other prompts are asked for.
+
+        Args:
+            prompts: Ids of B prompts.
+            total: Exact sum of the sizes. Without it, `budget` holds on average over the prompts that the loop asks
+                for, so it may ask for one at a time.
+
+        Returns:
+            The number of rollouts that each prompt should get now, [B].
+
+        Raises:
+            ValueError: For a total out of reach, and for a prompt that is not a text.
         """
         min_rollouts, max_rollouts, count = self.settings.min_rollouts, self.settings.max_rollouts, len(prompts)
         if total is not None and not count * min_rollouts <= total <= count * max_rollouts:
@@ -180,12 +246,21 @@ class BatchAllocator:
         version: int | None = None,
         successes: ArrayLike | None = None,
     ) -> CommittedBatch:
-        """Learn from N finished rollouts: the prompt of each, its reward (NaN for no verdict), its number of generated
-        tokens and, if known, its squared gradient norm. All rollouts of a prompt must come in one call.
-        `successes` says which are right, if `Settings.success_threshold` does not.
+        """Learn from N finished rollouts. All rollouts of a prompt must come in one call.
 
-        `version` is the policy version that they were sampled from. Without it, every call counts as a new version.
-        Raise ValueError for arrays of other lengths and for values out of range. Nothing has changed then.
+        Args:
+            prompts: Id of each rollout's prompt, [N].
+            rewards: Rewards, [N]; NaN where there is no verdict.
+            tokens: Numbers of generated tokens, [N].
+            grad_sq_norms: Squared gradient norms, [N], if they are known.
+            version: Policy version that sampled the rollouts. Without it, every call counts as a new version.
+            successes: Which rollouts are right, [N], if `Settings.success_threshold` does not say so.
+
+        Returns:
+            Advantages and loss weights, [N] each. Use one of the two.
+
+        Raises:
+            ValueError: For arrays of other lengths and for values out of range. Nothing has changed then.
         """
         reward, length = np.asarray(rewards, np.float64), np.asarray(tokens)
         grad_sq_norm = None if grad_sq_norms is None else np.asarray(grad_sq_norms, np.float64)
@@ -237,8 +312,17 @@ class BatchAllocator:
             }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a saved state. The loop may have other prompts now: new ones start without results, and those
-        that it no longer asks for do not matter. Raise ValueError for a state that is not of this class."""
+        """Continue from a saved state.
+
+        The loop may have other prompts now: new ones start without results, and those that it no longer asks for do not
+        matter.
+
+        Args:
+            state: An earlier `state_dict()`.
+
+        Raises:
+            ValueError: For a state that is not of this class.
+        """
         if (found := state.get("format")) != STATE_FORMAT or "recent" not in state:
             raise ValueError(f"this is no state of a BatchAllocator (format {found}, expected {STATE_FORMAT})")
         with self._lock:

@@ -16,26 +16,74 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rollouts(Budget, frozen=True, kw_only=True, tag="rollouts"):
-    """A step takes `rollouts` per prompt on average, exactly but for the rounding of shadow-uniform groups."""
+    """A step takes `rollouts` per prompt on average, exactly but for the rounding of shadow-uniform groups.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Rollouts, Settings
+
+    settings = Settings(budget=Rollouts(rollouts=8))
+    ```
+
+    Args:
+        rollouts: Mean group size.
+    """
 
 
 class Tokens(Budget, frozen=True, kw_only=True, tag="tokens"):
-    """The expected cost of a step is at most `tokens` per prompt on average, or the cost of `min_rollouts` if that is
-    more. Before any response length is known, `rollouts` is the budget."""
+    """A budget in generated tokens.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Settings, Tokens
+
+    settings = Settings(budget=Tokens(tokens=4000, rollouts=8))
+    ```
+
+    Args:
+        rollouts: Mean group size before any response length is known, and the size of control groups.
+        tokens: Limit of a step's expected tokens per prompt, on average. A step takes more if `min_rollouts` cost more.
+    """
 
     tokens: float
 
 
 class Variance(Budget, frozen=True, kw_only=True, tag="variance"):
-    """A step takes the fewest tokens that bring its gradient variance down to `relative` times the variance that
-    `rollouts` rollouts for every prompt would give."""
+    """A step takes the fewest tokens that bring its gradient variance down to a target.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Settings, Variance
+
+    settings = Settings(budget=Variance(rollouts=8, relative=1.0))
+    ```
+
+    Args:
+        rollouts: Size of the equal groups that the target refers to.
+        relative: The target, as a multiple of the variance that these equal groups would give.
+    """
 
     relative: float = 1.0
 
 
 class Price(Budget, frozen=True, kw_only=True, tag="price"):
-    """A step takes every rollout that lowers the variance by at least `price` per token. Before any response length is
-    known, `rollouts` is the budget."""
+    """A step takes every rollout that lowers the variance by at least `price` per token.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Price, Settings
+
+    settings = Settings(budget=Price(price=1e-3, rollouts=8))
+    ```
+
+    Args:
+        rollouts: Mean group size before any response length is known, and the size of control groups.
+        price: Least decrease of variance per token. `OnlineAllocator.price` shows its scale under another budget.
+    """
 
     price: float
 

@@ -15,25 +15,41 @@ T = TypeVar("T", float, Floats)
 
 
 class Costs(msgspec.Struct, frozen=True, kw_only=True):
-    """Seconds by which one more of each delays training. Only their ratios matter. Where sampling and training take
-    turns, these are the plain times; where they overlap, those of the side that waits count for little.
+    """Seconds by which one more token, verdict or batch delays training.
 
-    Raise ValueError unless all are finite numbers of at least 0, and a rollout costs something.
+    Example:
+
+    ```python
+    from gvm_stream.allocator import BatchAllocator, Costs, Settings
+
+    costs = Costs(generated_token=0.02, prompt_token=0.002, trained_token=0.006)
+    allocator = BatchAllocator(Settings(policy="elimination"), seed=0, costs=costs)
+    allocator.set_prompt_tokens(["short", "long"], [40, 2000])
+    ```
+
+    Only their ratios matter. Where sampling and training take turns, these are the plain times; where they overlap,
+    those of the side that waits count for little.
+
+    Args:
+        generated_token: Decoding of a response token.
+        prompt_token: Prefill of a token that no other prompt of the batch shares, once for its group.
+        verdict: Judging of a response.
+        trained_token: Forward and backward pass of a prompt or response token that is trained on.
+        batch: What a batch costs whatever its size: optimiser steps, weight updates, the prefix that all prompts share.
+        trained_failures: Not seconds: the share of a trained group's rollouts without a positive advantage that are
+            trained on, too. It is 1 for GRPO, and 0 if only accepted rollouts or those above the baseline are trained
+            on.
+
+    Raises:
+        ValueError: Unless all are finite numbers of at least 0, and a rollout costs something.
     """
 
     generated_token: float
-    """Decoding of a response token."""
     prompt_token: float = 0.0
-    """Prefill of a token that no other prompt of the batch shares, once for its group."""
     verdict: float = 0.0
-    """Judging of a response."""
     trained_token: float = 0.0
-    """Forward and backward pass of a prompt or response token that is trained on."""
     batch: float = 0.0
-    """What a batch costs whatever its size: optimiser steps, weight updates, the prefix that all prompts share."""
     trained_failures: float = 1.0
-    """Not seconds: the share of a trained group's rollouts without a positive advantage that are trained on, too. It is
-    1 for GRPO, and 0 if only accepted rollouts or those above the baseline are trained on."""
 
     def __post_init__(self) -> None:
         if not (is_amount(self.trained_failures) and self.trained_failures <= 1):

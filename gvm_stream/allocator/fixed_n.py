@@ -46,18 +46,39 @@ class Finished(NamedTuple):
 
 
 class FixedGroups:
-    """An `OnlineAllocator` for a trainer that samples groups of `n` rollouts, and the same number of groups in every
-    step:
+    """An allocator for a trainer that samples groups of `n` rollouts, and the same number of groups in every step.
 
-        prompts = groups.step()                        # B ids, some of them repeated
-        finished = groups.finish(rewards, tokens)      # [B, n] each, for the oldest step that is not finished
+    Example:
 
-    B is `prompts_per_step` x `budget.rollouts` / n. With `max_lag` = 0 the two calls take turns; a trainer that samples
-    ahead may call `step` up to `max_lag` more times. Its policy version is the number of finished steps. The attribute
-    `allocator` has the other methods, such as `expect`, `set_costs` and `time_gain`.
+    ```python
+    import numpy as np
+    from gvm_stream.allocator import FixedGroups, Rollouts, Settings
 
-    Raise ValueError for settings that do not make equal groups, for fewer prompts than a step has, and for duplicate
-    prompts. Warn if a part of the policy has no effect: its number of prompts, or its second stage.
+    settings = Settings(prompts_per_step=2, budget=Rollouts(rollouts=8), min_rollouts=4)
+    groups = FixedGroups(settings, n=4, prompts=["a", "b", "c", "d"], seed=0)
+    for step in range(3):
+        prompts = groups.step()  # a prompt is repeated for each of its groups
+        rewards = np.array([[1.0, 0.0, 0.0, 1.0] for _ in prompts])  # sample and score n responses to each
+        advantages = groups.finish(rewards, tokens=np.full(rewards.shape, 20)).advantages
+        # Train here, on the mean of -advantages * log pi(response).
+    ```
+
+    A step has B = `prompts_per_step` x `budget.rollouts` / n groups. With `max_lag` = 0 the two calls take turns; a
+    trainer that samples ahead may call `step` up to `max_lag` more times. Its policy version is the number of finished
+    steps. The attribute `allocator` is an `OnlineAllocator` with the other methods, such as `expect`, `set_costs` and
+    `time_gain`. A warning says if a part of the policy has no effect: its number of prompts, or its second stage.
+
+    Args:
+        settings: The allocation policy, a budget in `Rollouts`, and the limits. `min_rollouts`, `max_rollouts` and
+            `budget.rollouts` must be multiples of `n`.
+        n: Number of rollouts in each of the trainer's groups.
+        prompts: Ids of all training prompts.
+        seed: Seed of all random choices.
+        costs: Costs in seconds, as for `OnlineAllocator.set_costs`.
+
+    Raises:
+        ValueError: For settings that do not make equal groups, for fewer prompts than a step has, and for duplicate
+            prompts.
     """
 
     def __init__(
@@ -90,17 +111,32 @@ class FixedGroups:
         """(policy version, work items) of the steps that are not finished, group by group."""
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
+        """Set the features of prompts, as `OnlineAllocator.describe` does.
+
+        Args:
+            prompts: Ids of training prompts.
+            features: Their features, in the same order.
+        """
         self.allocator.describe(prompts, features)
 
     def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
-        """Do the same as `OnlineAllocator.set_prompt_tokens`. Without it, prompts cost nothing."""
+        """Set the prompt lengths that `Costs` apply to. Without them, prompts cost nothing.
+
+        Args:
+            prompts: Ids of training prompts.
+            tokens: For each prompt, the number of its tokens that other prompts do not share.
+        """
         self.allocator.set_prompt_tokens(prompts, tokens)
 
     def step(self) -> list[PromptId]:
-        """Return the prompts of the next step's groups, with the groups of a prompt next to each other. The list is
-        empty after `settings.steps` steps.
+        """Plan the next step.
 
-        Raise ValueError if too many steps are unfinished, or if retired and quarantined prompts leave too few.
+        Returns:
+            The prompt of each of its B groups, with the groups of a prompt next to each other. The list is empty after
+            `settings.steps` steps.
+
+        Raises:
+            ValueError: If too many steps are unfinished, or if retired and quarantined prompts leave too few.
         """
         allocator = self.allocator
         if len(self._sampling) > allocator.settings.max_lag:
@@ -120,13 +156,21 @@ class FixedGroups:
     def finish(
         self, rewards: Floats, tokens: Ints, *, entropies: Floats | None = None, successes: ArrayLike | None = None
     ) -> Finished:
-        """Take the rewards [B, n], NaN where there is no verdict, and the response tokens [B, n] of the oldest
-        unfinished step. Return its advantages and weights. `entropies` [B, n] are the means of -log pi over the tokens
-        of a response, for the policies that choose prompts by them. `successes` [B, n] says which are right, if
-        `Settings.success_threshold` does not.
+        """Learn from the rollouts of the oldest unfinished step.
 
-        Raise ValueError if there is no such step, for another shape, and for values that `OnlineAllocator.tell` does
-        not take. Nothing has changed then.
+        Args:
+            rewards: Rewards, [B, n]; NaN where there is no verdict.
+            tokens: Numbers of response tokens, [B, n].
+            entropies: Means of -log pi over the tokens of a response, [B, n], for the policies that choose prompts by
+                them.
+            successes: Which rollouts are right, [B, n], if `Settings.success_threshold` does not say so.
+
+        Returns:
+            Advantages [B, n] and loss weights [B]. Use one of the two.
+
+        Raises:
+            ValueError: If there is no such step, for another shape, and for values that `OnlineAllocator.tell` does not
+                take. Nothing has changed then.
         """
         if not self._sampling:
             raise ValueError("there is no step to finish")
@@ -166,11 +210,18 @@ class FixedGroups:
         )
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the state as plain data with bytes in it, for pickle, msgpack or `torch.save`."""
         return self.allocator.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a saved state, given the same settings, prompts and seed. `step` begins with the oldest step
-        that was not finished. Raise ValueError if the state does not fit."""
+        """Continue from a saved state. `step` begins with the oldest step that was not finished.
+
+        Args:
+            state: The `state_dict()` of an instance with the same settings, prompts and seed.
+
+        Raises:
+            ValueError: If the state does not fit.
+        """
         self.allocator.load_state_dict(state)
         self.allocator.redo_uncommitted()
         self._sampling.clear()

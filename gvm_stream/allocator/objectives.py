@@ -16,29 +16,76 @@ from gvm_stream.allocator.policies.base import Coefficient
 
 
 class Own(msgspec.Struct, frozen=True, tag="own"):
-    """The estimator's own objective, with weights of 1: f(p) = p with `rloo` and `reinforce`, log p with `raft`."""
+    """The estimator's own objective, with weights of 1: f(p) = p with `rloo` and `reinforce`, log p with `raft`.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Own, Settings
+
+    settings = Settings(objective=Own())
+    ```
+    """
 
 
 class Mean(msgspec.Struct, frozen=True, tag="mean"):
-    """The mean reward: f(p) = p."""
+    """The mean reward: f(p) = p.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Mean, Settings
+
+    settings = Settings(objective=Mean(), coefficient="raft")
+    ```
+    """
 
 
 class Log(msgspec.Struct, frozen=True, tag="log", kw_only=True):
-    """The log-likelihood of a success, f(p) = log p: hard prompts count more. Raise ValueError for a bad cap."""
+    """The log-likelihood of a success, f(p) = log p: hard prompts count more.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Log, Settings
+
+    settings = Settings(objective=Log(cap=8))
+    ```
+
+    Args:
+        cap: Upper limit of f'(p) = 1/p. A usual group cannot distinguish rates below 1/cap from each other, nor from 0.
+
+    Raises:
+        ValueError: Unless the cap is above 0.
+    """
 
     cap: float = 16.0
-    """Upper limit of f'(p) = 1/p. A usual group cannot distinguish rates below 1/cap from each other, nor from 0."""
 
     def __post_init__(self) -> None:
         _check_cap(self.cap)
 
 
 class Power(msgspec.Struct, frozen=True, tag="power", kw_only=True):
-    """An objective between `Mean` and `Log`: f(p) = p^a. Raise ValueError unless 0 < a < 1, and for a bad cap."""
+    """An objective between `Mean` and `Log`: f(p) = p^a.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Power, Settings
+
+    settings = Settings(objective=Power(a=0.5))
+    ```
+
+    Args:
+        a: The exponent. The lower it is, the more hard prompts count.
+        cap: Upper limit of f'(p) = a p^(a-1). With a = 0.5 it is reached at p = 1/16, like that of `Log`.
+
+    Raises:
+        ValueError: Unless 0 < a < 1 and the cap is above 0.
+    """
 
     a: float = 0.5
     cap: float = 2.0
-    """Upper limit of f'(p) = a p^(a-1). With a = 0.5 it is reached at p = 1/16, like that of `Log`."""
 
     def __post_init__(self) -> None:
         if not 0 < self.a < 1:

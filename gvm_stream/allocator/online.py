@@ -65,12 +65,38 @@ _KEPT = TellResult(Reception.ACCEPTED, kept=True)
 
 
 class OnlineAllocator:
-    """Plans batches of groups, issues their rollouts, and learns from the outcomes."""
+    """Plans batches of groups, issues their rollouts, and learns from the outcomes.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Disposition, OnlineAllocator, Scored, Settings
+
+    allocator = OnlineAllocator(Settings(prompts_per_step=2, max_lag=0), seed=0)
+    allocator.add(["a", "b", "c", "d"])
+    for step in range(3):
+        while (groups := allocator.batch(step)) is None:
+            for item in allocator.ask(slots=8, version=step):
+                reward = float(item.index % 2)  # sample a response to item.prompt, and score it
+                outcome = Scored(reward=reward, tokens=20, seconds=0.1, oldest_version=step)
+                allocator.tell(item.rollout_id, item.attempt, outcome)
+        # Train here. A rollout's loss is -group.weight * member.coefficient * log pi(response).
+        trained = [member.rollout_id for group in groups for member in group.members]
+        allocator.commit(step, step + 1, {Disposition.TRAINED: trained})
+    ```
+
+    Use it where outcomes arrive one by one. `BatchAllocator` and `FixedGroups` take whole batches as arrays.
+
+    Args:
+        settings: The allocation policy, the budget and the limits.
+        seed: Seed of all random choices.
+        policy: An allocation policy to use instead of the one that the settings name.
+        costs: Costs in seconds, as for `set_costs`.
+    """
 
     def __init__(
         self, settings: Settings, *, seed: int, policy: Policy | None = None, costs: Costs | None = None
     ) -> None:
-        """Use `policy`, if it is given, instead of the one that the settings name. For `costs` see `set_costs`."""
         self.settings = settings
         self.estimates = settings.make_estimates()
         self.prompts = Prompts(seed, self.estimates.grow, self.estimates.reset, settings.make_retirement())
@@ -99,14 +125,20 @@ class OnlineAllocator:
         frequency: float = 1.0,
         stratum: str = "",
     ) -> None:
-        """Add prompts, which take part from the next epoch on. `group_costs` says what a group of each prompt costs
-        before its first rollout, in generated tokens, for policies that choose how many prompts share a step. Prompts
-        with `frequency` 2 are sampled twice as often as those with 1. `elimination` moves groups only between prompts
-        of the same frequency and `stratum`, so each such set keeps its share.
+        """Add prompts, which take part from the next epoch on.
 
-        Raise ValueError for a prompt that exists already or is not a string, for a frequency that is not above 0 or
-        with a policy that chooses the prompts itself, and unless the costs are as many finite numbers of at least 0. No
-        prompt has been added then.
+        Args:
+            prompts: Ids of the new prompts.
+            group_costs: What a group of each prompt costs before its first rollout, in generated tokens, for policies
+                that choose how many prompts share a step.
+            frequency: Prompts with 2 are sampled twice as often as those with 1.
+            stratum: Name of a set of prompts that keeps its share of the groups: `elimination` moves groups only
+                between prompts of the same frequency and stratum.
+
+        Raises:
+            ValueError: If a prompt exists already or is not a string, if the frequency is not above 0 or is given to a
+                policy that chooses the prompts itself, or unless each prompt has a finite cost of at least 0. No prompt
+                has been added then.
         """
         if frequency != 1 and self.planner.capabilities.picks_prompts:
             raise ValueError(f"frequency = {frequency:g}: policy {self.settings.policy!r} chooses the prompts itself")
@@ -121,51 +153,96 @@ class OnlineAllocator:
         self.estimates.set_group_costs(first, costs)
 
     def describe(self, prompts: Sequence[PromptId], features: Features) -> None:
-        """Give features of prompts that were added, so that each gets its prior from prompts like it.
+        """Set the features of prompts, so that each gets its prior from similar prompts.
 
-        Raise ValueError for an unknown prompt, for bad features, or unless the estimates are learned.
-        Nothing has changed then.
+        Args:
+            prompts: Ids of prompts that were added.
+            features: Their features, in the same order.
+
+        Raises:
+            ValueError: For an unknown prompt, for bad features, or unless the estimates are learned. Nothing has
+                changed then.
         """
         population = self.estimates.population
         positions = self._positions(prompts, "features")
         self.planner.describe(positions, population.encode(features, len(positions)))
 
     def expect(self, successes: float, failures: float, prompts: Sequence[PromptId] | None = None) -> None:
-        """Take the outcomes of an evaluation before training as the first prior of these prompts, or of all. Call it
-        after `describe`. Calls add up, and other prompts follow until they get outcomes of their own. Raise ValueError
-        for bad counts, no prompt or an unknown one, or unless the estimates are learned."""
+        """Take the outcomes of an evaluation before training as the first prior.
+
+        Call it after `describe`. Calls add up, and other prompts follow until they get outcomes of their own.
+
+        Args:
+            successes: Number of correct responses in the evaluation.
+            failures: Number of wrong responses.
+            prompts: Ids of the prompts that the evaluation stands for; None for all.
+
+        Raises:
+            ValueError: For bad counts, no prompt or an unknown one, or unless the estimates are learned.
+        """
         check_some_prompts(prompts)
         positions = np.arange(len(self.prompts.ids)) if prompts is None else self._positions(prompts, "outcomes")
         self.planner.expect(positions, successes, failures)
 
     def set_prompt_tokens(self, prompts: Sequence[PromptId], tokens: Iterable[int]) -> None:
-        """Give for each prompt the number of its tokens that other prompts do not share, which `Costs` apply to. Raise
-        ValueError for an unknown prompt, and unless the numbers are as many integers of at least 0."""
+        """Set the prompt lengths that `Costs` apply to.
+
+        Args:
+            prompts: Ids of prompts that were added.
+            tokens: For each prompt, the number of its tokens that other prompts do not share.
+
+        Raises:
+            ValueError: For an unknown prompt, or unless each prompt has an integer of at least 0.
+        """
         counts = check_prompt_tokens(tokens, len(prompts))
         self.estimates.set_prompt_tokens(self._positions(prompts, "tokens"), counts)
 
     def set_costs(self, costs: Costs | None, *, allocate: bool = True) -> None:
-        """Give the costs in seconds from now on, by which `time_gain` is measured. With `allocate`, `elimination` also
-        chooses prompts and group sizes by them instead of by tokens. Raise ValueError for anything but `Costs`."""
+        """Set the costs in seconds, by which `time_gain` is measured from now on.
+
+        Args:
+            costs: The costs, or None to count tokens.
+            allocate: Whether `elimination` also chooses prompts and group sizes by them instead of by tokens.
+
+        Raises:
+            ValueError: For anything but `Costs` or None.
+        """
         self.monitor.costs, self.planner.costs = check_costs(costs), costs if allocate else None
 
     def draw_from(self, source: Iterable[PromptId], window: int) -> None:
-        """Take prompts from `source`, which may be endless, as steps need them. The newest `window` prompts are held,
-        or more if more have open groups.
+        """Take prompts from a stream as steps need them.
 
         Each prompt is sampled once, in the order of the source. When the source ends, epochs over the prompts held
         follow. A policy that selects its prompts chooses among those held. After `load_state_dict`, give the same
-        source again: the prompts that had been taken from it are skipped. Raise ValueError for a window below 1.
+        source again: the prompts that had been taken from it are skipped.
+
+        Args:
+            source: Ids of prompts. It may be endless.
+            window: Number of the newest prompts that are held. More are held if more have open groups.
+
+        Raises:
+            ValueError: For a window below 1.
         """
         self.prompts.draw_from(source, window)
 
     def start(self, version: int) -> None:
-        """Set the policy version that sampling starts from."""
+        """Set the policy version that sampling starts from.
+
+        Args:
+            version: Version of the first weights. Without this call it is 0.
+        """
         self._versions[-1] = self._scheduler.version = version
 
     def quarantine(self, prompt: PromptId, *, temporary: bool = False) -> None:
-        """Stop sampling this prompt, for good or, if `temporary`, for as long as after a failed group. Rollouts that
-        are running continue. Raise KeyError for an unknown prompt."""
+        """Stop sampling a prompt. Rollouts that are running continue.
+
+        Args:
+            prompt: Id of the prompt.
+            temporary: Whether it gets another try later, as after a failed group.
+
+        Raises:
+            KeyError: For an unknown prompt.
+        """
         position = self.prompts.position[prompt]
         self.prompts.readmission.begin(self.prompts, position)
         if not temporary:
@@ -174,11 +251,19 @@ class OnlineAllocator:
     # --- ask / tell / close ---
 
     def ask(self, slots: int, version: int) -> list[WorkItem]:
-        """Return up to `slots` work items for a sampler that has policy `version`. There are fewer if `max_lag` or the
-        end of the run allows no more.
+        """Return the next rollouts to generate.
 
-        Raise ValueError for a negative number of slots, and the errors that the policy and the source of prompts raise
-        when a batch is planned.
+        Errors that the allocation policy or the source of prompts raise while a batch is planned are passed on.
+
+        Args:
+            slots: Number of rollouts that the sampler has room for.
+            version: Policy version of the sampler.
+
+        Returns:
+            Up to `slots` work items. There are fewer if `max_lag` or the end of the run allows no more.
+
+        Raises:
+            ValueError: For a negative number of slots.
         """
         if slots < 0:
             raise ValueError(f"{slots} slots were asked for, expected 0 or more")
@@ -205,8 +290,14 @@ class OnlineAllocator:
         return items
 
     def rest_of_group(self, item: WorkItem) -> list[WorkItem]:
-        """Return the work items that complete the group of `item`, which must be the last one that `ask` has returned.
-        Rewards that compare the rollouts of a group need all of them in one place."""
+        """Issue the rest of a group. Rewards that compare the rollouts of a group need all of them in one place.
+
+        Args:
+            item: The last work item that `ask` has returned.
+
+        Returns:
+            The work items that complete its group.
+        """
         if item.attempt:
             items = []
             while self._retry and self._retry[0][-1].group == item.group:
@@ -216,7 +307,14 @@ class OnlineAllocator:
         return self.ask(group.target - len(group.rollout_ids), item.min_version)
 
     def can_issue(self, version: int) -> bool:
-        """Return False if `ask` would find nothing for a sampler with policy `version` and would change nothing."""
+        """Return whether it is worth calling `ask`.
+
+        Args:
+            version: Policy version of the sampler.
+
+        Returns:
+            False if `ask` would find nothing and change nothing.
+        """
         if self._ended:
             return False
         if self._retry and self._retry[0][-1].min_version <= version:
@@ -226,24 +324,52 @@ class OnlineAllocator:
         return self._next_step() is not None
 
     def assist(self, group: int) -> None:
-        """Note that the rollouts of an open group are given a part of the answer, so that its successes and failures do
-        not count in the estimate of the prompt. Raise KeyError for a group that is not known (any more)."""
+        """Note that the rollouts of a group are given a part of the answer, so that its successes and failures do not
+        count in the estimate of the prompt.
+
+        Args:
+            group: `WorkItem.group` of an open group.
+
+        Raises:
+            KeyError: For a group that is not known (any more).
+        """
         self._scheduler.groups[group].assisted = True
 
     def tell(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
-        """Take the outcome of an attempt. Outcomes may come in any order, twice, or late; those that do not count are
-        recorded in the ledger and otherwise ignored.
+        """Take the outcome of an attempt.
 
-        Raise ValueError for a reward that is not finite or outside the declared range, a negative number of tokens or
-        seconds, a squared norm that is not a finite number of at least 0, versions out of order, or numbers of other
-        types than Python's (numpy's would only be refused when the state is saved). Nothing has changed then.
+        Outcomes may come in any order, twice, or late. Those that do not count are recorded in the ledger and otherwise
+        ignored.
+
+        Args:
+            rollout_id: `rollout_id` of the work item.
+            attempt: `attempt` of the work item.
+            outcome: `Scored`, or else `Unscorable`, `Cancelled`, `Failed` or `Expired`.
+
+        Returns:
+            Whether the outcome counted, the groups that it closed, and the rollouts to cancel.
+
+        Raises:
+            ValueError: For a reward that is not finite or outside the declared range, a negative number of tokens or
+                seconds, a squared norm that is not a finite number of at least 0, versions out of order, or numbers of
+                other types than Python's (numpy's would only be refused when the state is saved). Nothing has changed
+                then.
         """
         if problem := outcome_problem(outcome, self.settings.reward_range):
             raise ValueError(f"rollout {rollout_id}: {problem}")
         return self._take(rollout_id, attempt, outcome)
 
     def take(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
-        """`tell` without validation, for an outcome that has passed `outcome_check.outcome_problem`."""
+        """Do the same as `tell`, without validation.
+
+        Args:
+            rollout_id: `rollout_id` of the work item.
+            attempt: `attempt` of the work item.
+            outcome: An outcome that has passed `outcome_check.outcome_problem`.
+
+        Returns:
+            The same as `tell`.
+        """
         receipt = self.ledger.finish(rollout_id, attempt, outcome)
         reception, item = receipt.reception, receipt.item
         if item is None:
@@ -265,10 +391,17 @@ class OnlineAllocator:
         return has_attempts_left(item, outcome, self.settings.max_attempts) and self._scheduler.is_open(item.group)
 
     def observe_grad_sq_norm(self, rollout_id: int, grad_sq_norm: float) -> bool:
-        """Take the squared gradient norm of a scored rollout, measured later than its verdict but before its batch is
-        committed. Return False if the rollout is not known (any more), or if its squared norm was known already.
+        """Take a squared gradient norm that was measured after the rollout's verdict.
 
-        Raise ValueError for a squared norm that is not a finite number of at least 0.
+        Args:
+            rollout_id: A scored rollout whose batch is not committed yet.
+            grad_sq_norm: ||grad log pi(response)||^2, or a proxy, in any unit.
+
+        Returns:
+            False if the rollout is not known (any more), or if its squared norm was known already.
+
+        Raises:
+            ValueError: For a squared norm that is not a finite number of at least 0.
         """
         if problem := grad_sq_norm_problem(grad_sq_norm):
             raise ValueError(f"rollout {rollout_id}: {problem}")
@@ -278,7 +411,15 @@ class OnlineAllocator:
         """End a group without training on it, for example because it is too late. The estimates still learn from its
         finished rollouts.
 
-        Raise KeyError for a group that is not open.
+        Args:
+            group: `WorkItem.group` of an open group.
+            reason: Why it is dropped, for people to read.
+
+        Returns:
+            The groups that this closed, and the rollouts to cancel.
+
+        Raises:
+            KeyError: For a group that is not open.
         """
         return TellResult(Reception.ACCEPTED, False, self._scheduler.drop(group, reason))
 
@@ -290,20 +431,39 @@ class OnlineAllocator:
     # --- batches ---
 
     def batch(self, step: int) -> tuple[ClosedGroup, ...] | None:
-        """Return the closed groups of a batch in the order of the plan, or None while the batch is not complete. Groups
-        without a single scored rollout are left out."""
+        """Return a batch to train on, once all its groups have ended.
+
+        Args:
+            step: Number of the batch, from 0.
+
+        Returns:
+            The closed groups in the order of the plan, or None while the batch is not complete. Groups without a single
+            scored rollout are left out.
+        """
         return self._scheduler.batch(step)
 
     def prompts_in(self, step: int) -> int:
-        """Return the number of prompts in a batch. Raise KeyError unless it is planned and not committed."""
+        """Return the number of prompts in a batch.
+
+        Args:
+            step: Number of the batch, from 0.
+
+        Raises:
+            KeyError: Unless the batch is planned and not committed.
+        """
         return len(self._scheduler.batches[step].groups)
 
     def commit(self, step: int, version: int, dispositions: Mapping[Disposition, Iterable[int]]) -> None:
-        """Record that the learner has finished batch `step` and that its policy is `version`. `dispositions` names
-        every rollout of the batch once.
+        """Record that the learner has finished a batch, so that another one may be sampled.
 
-        Raise ValueError if the batch is not the next one or not complete, the version goes backwards, a disposition is
-        `PENDING`, or the dispositions do not match the batch. Nothing has changed then.
+        Args:
+            step: Number of the batch. Batches are committed in order.
+            version: Policy version of the learner after the batch.
+            dispositions: Rollout ids by what became of them. Every rollout of the batch is named once.
+
+        Raises:
+            ValueError: If the batch is not the next one or not complete, the version goes backwards, a disposition is
+                `PENDING`, or the dispositions do not match the batch. Nothing has changed then.
         """
         groups = self.batch(step)
         if step != self.committed_steps or groups is None:
@@ -327,13 +487,29 @@ class OnlineAllocator:
     # --- monitoring ---
 
     def evidence(self, prompt: PromptId) -> tuple[int, int]:
-        """Return the numbers of (successes, failures) in the groups of a prompt, without those that were assisted. They
-        start anew when the prompt is retired or its acceptance rate changes at once. Raise KeyError for an unknown
-        prompt."""
+        """Count the outcomes of a prompt's groups, without those that were assisted.
+
+        Args:
+            prompt: Id of the prompt.
+
+        Returns:
+            The numbers of (successes, failures). They start anew when the prompt is retired or its acceptance rate
+            changes at once.
+
+        Raises:
+            KeyError: For an unknown prompt.
+        """
         return self.estimates.evidence(self.prompts.position[prompt])
 
     def explain(self, prompt: PromptId) -> Explanation:
-        """Return a prompt's estimates and the inputs of its group size. Raise KeyError for an unknown prompt."""
+        """Return a prompt's estimates and the inputs of its group size.
+
+        Args:
+            prompt: Id of the prompt.
+
+        Raises:
+            KeyError: For an unknown prompt.
+        """
         return self.monitor.explain(prompt, self._scheduler.groups.values(), self._scheduler.version)
 
     def census(self) -> Census:
@@ -412,8 +588,14 @@ class OnlineAllocator:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a saved state, given the same settings and seed. Prompts need not be added again; if they were,
-        they must be the saved ones. Raise ValueError if the state does not fit."""
+        """Continue from a saved state. Prompts need not be added again; if they were, they must be the saved ones.
+
+        Args:
+            state: The `state_dict()` of an allocator with the same settings and seed.
+
+        Raises:
+            ValueError: If the state does not fit.
+        """
         if (found := state.get("format")) != STATE_FORMAT:
             raise ValueError(f"allocator state of format {found}, expected {STATE_FORMAT}")
         self.prompts.load_state_dict(state["roster"])

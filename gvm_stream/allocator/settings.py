@@ -26,68 +26,95 @@ OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """Settings of an `OnlineAllocator`. Construction raises ValueError, which names values that do not fit together."""
+    """Settings of `OnlineAllocator`, `BatchAllocator` and `FixedGroups`.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Rollouts, Settings
+
+    # Sample solved and hopeless prompts rarely, and give the others 8 rollouts on average.
+    settings = Settings(policy="elimination", budget=Rollouts(rollouts=8), min_rollouts=4, max_rollouts=16)
+    ```
+
+    Args:
+        policy: Name of the allocation policy, or `module:Class` for your own `Policy`. `neyman` sizes groups to
+            minimise the gradient variance, `elimination` selects prompts, and `uniform` treats all prompts alike.
+        options: Hyper-parameters of the policy. Those that are left out have their published defaults.
+        design: One of the designs of the policy; None selects its default.
+        coefficient: Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the
+            rollouts.
+        objective: How prompts are weighted by their acceptance rates: `Own`, `Mean`, `Log` or `Power`.
+        budget: What a batch may spend: `Rollouts`, `Tokens`, `Variance` or `Price`.
+        prompts_per_step: Number of prompts sampled in a training batch, unless the policy chooses that number.
+        min_rollouts: Smallest group size. It is at least 2 with `rloo`, whose baseline needs a second rollout.
+        max_rollouts: Largest group size.
+        keep: Greatest number of rollouts of a group to train on; None for all. Half of them are successes and half
+            failures where there are enough of both. The gradient stays unbiased.
+        shadow_uniform: Share of groups that serve as controls: they get the mean group size whatever the policy says,
+            so that its gain can be measured.
+        estimates: `counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior
+            for each prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for
+            `elimination`, unless `memory_versions`, `learn_prior` or `change_point` is set.
+        memory_versions: Numbers of policy versions after which the fast and the slow counts of earlier groups have
+            decayed to 1/e.
+        prior: Beta prior (successes, failures) of acceptance rates. The learned prior starts from it.
+        learn_prior: True to fit the prior to the prompts seen (empirical Bayes).
+        change_point: Threshold for a change of a prompt's acceptance rate. A group resets the prompt's counts if its
+            log Bayes factor (the prompt's posterior against the prior) is below minus this value; 0 for never.
+        max_tokens: Maximum response length in tokens; None if there is no limit.
+        reward_range: Rewards outside this range are refused; None accepts any finite number.
+        retire_alpha: A prompt is retired once a confidence sequence of this level shows that its acceptance rate is
+            below `dead_below` or above `solved_above`; 0 for never.
+        dead_below: Acceptance rate below which `retire_alpha` retires a prompt as hopeless.
+        solved_above: Acceptance rate above which `retire_alpha` retires a prompt as solved.
+        readmit_versions: Number of policy versions after which a retired prompt comes back.
+        on_close: Treatment of rollouts that are still running when a group ends early: they are cancelled, or they are
+            waited for and used for the estimates only.
+        rounds_ahead: Sequential design: number of rounds launched before it is known whether they are needed. They keep
+            idle samplers busy, but waste tokens.
+        max_lag: Maximum off-policy lag: the number of training batches that the oldest token of a rollout may be
+            behind.
+        max_attempts: Number of attempts at a rollout before it counts as failed.
+        steps: Total number of training batches; None for no end.
+        success_threshold: Minimum reward that counts as a success, for rollouts without an explicit `success`; None for
+            0.5.
+        truncated_last: True to give a truncated rollout that is marked as a failure at most the lowest reward among the
+            complete rollouts of its group.
+
+    Raises:
+        ValueError: For values that are out of range or do not fit together. The message names them.
+    """
 
     policy: str = "neyman"
     options: dict[str, Any] = {}
-    """Hyper-parameters of the policy. Those that are left out have their published defaults."""
     design: Design | None = None
-    """One of the designs of the policy; None selects its default."""
     coefficient: Coefficient = "rloo"
-    """Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the rollouts."""
     objective: Objective = Own()
     budget: AnyBudget = Rollouts(rollouts=8.0)
     prompts_per_step: int = 32
-    """Number of prompts sampled in a training batch, unless the policy chooses that number."""
     min_rollouts: int = 2
     max_rollouts: int = 32
     keep: int | None = None
-    """Greatest number of rollouts of a group to train on; None for all. Half of them are successes and half failures
-    where there are enough of both. The gradient stays unbiased."""
     shadow_uniform: float = 0.05
-    """Share of groups that serve as controls: they get the mean group size whatever the policy says, so that its gain
-    can be measured."""
     estimates: Literal["auto", "counts", "learned"] = "auto"
-    """`counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior for each
-    prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for `elimination`,
-    unless one of `OF_COUNTS` is set."""
     memory_versions: tuple[float, float] = (16.0, 128.0)
-    """Numbers of policy versions after which the fast and the slow counts of earlier groups have decayed to 1/e."""
     prior: tuple[float, float] = (0.5, 0.5)
-    """Beta prior (successes, failures) of acceptance rates. The learned prior starts from it."""
     learn_prior: bool = True
-    """True to fit the prior to the prompts seen (empirical Bayes)."""
     change_point: float = 3.0
-    """Threshold for a change of a prompt's acceptance rate. A group resets the prompt's counts if its log Bayes factor
-    (the prompt's posterior against the prior) is below minus this value; 0 for never."""
     max_tokens: int | None = None
-    """Maximum response length in tokens; None if there is no limit."""
     reward_range: tuple[float, float] | None = None
-    """Rewards outside this range are refused; None accepts any finite number."""
     retire_alpha: float = 0.0
-    """A prompt is retired once a confidence sequence of this level shows that its acceptance rate is below `dead_below`
-    or above `solved_above`; 0 for never."""
     dead_below: float = 0.02
     solved_above: float = 0.98
     readmit_versions: int = 200
-    """Number of policy versions after which a retired prompt comes back."""
     on_close: Literal["cancel", "drain"] = "cancel"
-    """Treatment of rollouts that are still running when a group ends early: they are cancelled, or they are waited
-    for and used for the estimates only."""
     rounds_ahead: int = 0
-    """Sequential design: number of rounds launched before it is known whether they are needed. They keep idle samplers
-    busy, but waste tokens."""
     max_lag: int = 1
-    """Maximum off-policy lag: the number of training batches that the oldest token of a rollout may be behind."""
     max_attempts: int = 5
-    """Number of attempts at a rollout before it counts as failed."""
     steps: int | None = None
-    """Total number of training batches; None for no end."""
     success_threshold: float | None = None
-    """Minimum reward that counts as a success, for rollouts without an explicit `success`; None for 0.5."""
     truncated_last: bool = False
-    """True to give a truncated rollout that is marked as a failure at most the lowest reward among the complete
-    rollouts of its group."""
 
     def __post_init__(self) -> None:
         self.check()
@@ -143,7 +170,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.capabilities_of(self.make_policy())
 
     def capabilities_of(self, policy: Policy) -> Capabilities:
-        """Return the same for a policy that stands in for the named one."""
+        """Return what another policy does, in the design that these settings choose.
+
+        Args:
+            policy: The policy that stands in for the named one.
+        """
         declared = policy.capabilities()
         return replace(declared, design=self.design or declared.design)
 
@@ -182,8 +213,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         (policy.plan if design == "planned" else policy.plan_rounds)(view, self.budget)
 
     def succeeded(self, rewards: Floats, successes: ArrayLike | None = None) -> Bools:
-        """Return `successes` if they are given, or else which rewards reach the threshold. Raise ValueError unless
-        there is a truth value for each reward."""
+        """Decide which rollouts are successes.
+
+        Args:
+            rewards: Rewards, of any shape.
+            successes: A truth value for each reward, if they are known.
+
+        Returns:
+            `successes` if they are given, or else which rewards reach the threshold.
+
+        Raises:
+            ValueError: If `successes` does not have a truth value for each reward.
+        """
         if successes is None:
             return rewards >= (SUCCESS_REWARD if self.success_threshold is None else self.success_threshold)
         stated = np.asarray(successes)

@@ -25,11 +25,29 @@ Counts = tuple[int, int]
 
 
 class StoppingRule(msgspec.Struct, frozen=True, dict=True):
-    """Base class of stopping rules. A rule samples at most `max_rounds` rounds of `round_size` rollouts, and between
-    rounds it may stop depending on the counts. Subclasses define when in `enough`, and have a tag of their own, by
-    which `msgspec.convert(data, Rule | PosteriorRule)` tells them apart.
+    """Base class of rules that sample a group in rounds, and may stop between rounds depending on the counts.
 
-    Raise ValueError for sizes below 1.
+    Example:
+
+    ```python
+    from gvm_stream.allocator import StoppingRule
+
+    class FirstSuccess(StoppingRule, frozen=True, tag="first_success"):
+        def enough(self, counts):
+            return counts[0] > 0
+
+    assert FirstSuccess(round_size=4, max_rounds=8).stops((1, 3))
+    ```
+
+    Subclasses define `enough`, and have a tag of their own, by which `msgspec.convert(data, Rule | PosteriorRule)`
+    tells them apart.
+
+    Args:
+        round_size: Number of rollouts in a round.
+        max_rounds: Largest number of rounds.
+
+    Raises:
+        ValueError: For sizes below 1.
     """
 
     round_size: int
@@ -41,11 +59,19 @@ class StoppingRule(msgspec.Struct, frozen=True, dict=True):
 
     def enough(self, counts: Counts) -> bool:
         """Return True if no further round is wanted after these counts. The result must depend only on the counts and
-        on the rule's fields, which are fixed before the first rollout: the estimates below rely on this."""
+        on the rule's fields, which are fixed before the first rollout: the estimates below rely on this.
+
+        Args:
+            counts: Numbers of (successes, failures) so far.
+        """
         raise NotImplementedError
 
     def stops(self, counts: Counts) -> bool:
-        """Return True if sampling ends with these counts at the end of a round."""
+        """Return True if sampling ends with these counts at the end of a round.
+
+        Args:
+            counts: Numbers of (successes, failures) so far.
+        """
         return sum(counts) >= self.round_size * self.max_rounds or self.enough(counts)
 
     @cached_property
@@ -54,12 +80,26 @@ class StoppingRule(msgspec.Struct, frozen=True, dict=True):
         return self._count_paths(())
 
     def q_hat(self, counts: Counts) -> float:
-        """Return an unbiased estimate of p(1-p) from the counts at the end. Raise KeyError for counts that the rule
-        cannot end with, and ValueError for rules that can end with a single rollout, because the estimate needs two."""
+        """Return an unbiased estimate of p(1-p).
+
+        Args:
+            counts: Final numbers of (successes, failures).
+
+        Raises:
+            KeyError: If the rule cannot end with these counts.
+            ValueError: If the rule can end with a single rollout, because the estimate needs two.
+        """
         return self._begin_with_both.get(counts, 0) / self.ends[counts]
 
     def p_hat(self, counts: Counts) -> float:
-        """Return an unbiased estimate of p from the final counts. Raise KeyError if the rule cannot end with them."""
+        """Return an unbiased estimate of p.
+
+        Args:
+            counts: Final numbers of (successes, failures).
+
+        Raises:
+            KeyError: If the rule cannot end with these counts.
+        """
         return self._begin_with_success.get(counts, 0) / self.ends[counts]
 
     @cached_property
@@ -95,7 +135,22 @@ class StoppingRule(msgspec.Struct, frozen=True, dict=True):
 class Rule(StoppingRule, frozen=True, tag="counts"):
     """Stops after a round once there are at least `successes` successes and `failures` failures.
 
-    Example: `Rule(8, 4, 2, 2)` is the balanced rule of Reinforce-Ada (arXiv 2510.04996) with its defaults.
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Rule
+
+    rule = Rule(round_size=8, max_rounds=4, successes=2, failures=2)
+    assert rule.stops((2, 6)) and not rule.stops((1, 7))
+    ```
+
+    This is the balanced rule of Reinforce-Ada (arXiv 2510.04996) with its defaults.
+
+    Args:
+        round_size: Number of rollouts in a round.
+        max_rounds: Largest number of rounds.
+        successes: Number of successes to wait for.
+        failures: Number of failures to wait for.
     """
 
     max_rounds: int = 1
@@ -114,12 +169,29 @@ class Rule(StoppingRule, frozen=True, tag="counts"):
 class PosteriorRule(StoppingRule, frozen=True, tag="posterior"):
     """Sequential Neyman allocation: stops once another round is not worth its price.
 
+    Example:
+
+    ```python
+    from gvm_stream.allocator import PosteriorRule
+
+    rule = PosteriorRule(round_size=4, max_rounds=8, a=0.5, b=0.5, threshold=0.005)
+    assert rule.stops((0, 4)) and not rule.stops((2, 2))
+    ```
+
     Let the posterior from earlier groups be Beta(a, b), and n = s + f the number of rollouts in this group. The
     leave-one-out gradient then has the variance w^2 E q / (n-1), where E is the squared norm of a score and q = p(1-p).
     A round of M rollouts lowers it by w^2 E q / ((n-1)(n+M-1)) per rollout. For q the rule takes the posterior mean
     AB / ((A+B)(A+B+1)), with A = a+s and B = b+f. Sampling stops when this is at most `threshold` (n-1)(n+M-1).
-    `threshold` = price per token x tokens per rollout / (w^2 E) is fixed before sampling. Raise ValueError unless a, b
-    and threshold are finite and above 0.
+
+    Args:
+        round_size: Number of rollouts in a round.
+        max_rounds: Largest number of rounds.
+        a: Beta parameter of the successes.
+        b: Beta parameter of the failures.
+        threshold: Price per token x tokens per rollout / (w^2 E), fixed before sampling.
+
+    Raises:
+        ValueError: Unless a, b and threshold are finite and above 0.
     """
 
     a: float
@@ -133,8 +205,17 @@ class PosteriorRule(StoppingRule, frozen=True, tag="posterior"):
 
     @staticmethod
     def near(round_size: int, max_rounds: int, a: float, b: float, threshold: float) -> PosteriorRule:
-        """Return the rule with a, b and threshold rounded to a grid of 10 % steps; the threshold may be 0 or infinite.
-        Instances are shared, so that the paths of most groups have been counted already."""
+        """Return the rule with a, b and threshold rounded to a grid of 10 % steps.
+
+        Instances are shared, so that the paths of most groups have been counted already.
+
+        Args:
+            round_size: Number of rollouts in a round.
+            max_rounds: Largest number of rounds.
+            a: Beta parameter of the successes.
+            b: Beta parameter of the failures.
+            threshold: As for the class, but it may be 0 or infinite.
+        """
         threshold = min(max(threshold, 1e-12), 1.0)  # below this range no group stops early, above it every one does
         grid = [round(log(value) / _STEP) for value in (a, b, threshold)]
         return _posterior_rule(round_size, max_rounds, *grid)
@@ -216,8 +297,29 @@ def pool_baseline(keep: int) -> Weights:
 
 
 def implied_objective(rule: StoppingRule, p: float, weights: Weights = leave_one_out) -> float:
-    """Return c(p), the factor by which the estimator `weights` under `rule` scales the gradient of a prompt with
-    success probability `p`. The result is exact. Raise ValueError unless 0 < p < 1."""
+    """Compute exactly how an estimator under a stopping rule scales the gradient of a prompt.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Rule, implied_objective
+
+    assert round(implied_objective(Rule(8), p=0.1), 9) == 1  # a fixed group size is unbiased
+    assert implied_objective(Rule(8, 4, 2, 2), p=0.1) > 1  # this rule gives hard prompts more weight
+    ```
+
+    Args:
+        rule: The stopping rule.
+        p: Success probability of the prompt.
+        weights: The estimator. It maps the rule and the final counts to the total weights on successes and on failures.
+            The default is RLOO.
+
+    Returns:
+        The factor c(p), which is 1 for an unbiased estimator.
+
+    Raises:
+        ValueError: Unless 0 < p < 1.
+    """
     if not 0 < p < 1:
         raise ValueError(f"p = {p} must lie between 0 and 1")
     total = 0.0

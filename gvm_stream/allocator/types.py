@@ -79,26 +79,42 @@ class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metacl
 
 
 class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclass=StoredFields):
-    """A rollout with a verdict. A response that was truncated at `max_tokens` is scored, too."""
+    """A rollout with a verdict. A response that was truncated at `max_tokens` is scored, too.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Scored
+
+    outcome = Scored(reward=1.0, tokens=120, seconds=2.5, oldest_version=0)
+    ```
+
+    Args:
+        reward: A finite number, within `Settings.reward_range` if that is set.
+        tokens: Number of response tokens generated.
+        seconds: Time that the rollout took.
+        oldest_version: Policy version that sampled the oldest of its tokens.
+        newest_version: Policy version that sampled the newest of its tokens; None if it is `oldest_version`.
+        truncated: Whether the response was cut off at the token limit.
+        energy: Squared gradient norm of the response, if it is known. This is the stored name of `grad_sq_norm`; the
+            constructor takes either.
+        extra_cost: Further cost of the rollout, such as the time of its tool calls, expressed in tokens. The allocator
+            plans with the sum of both.
+        entropy: Mean of -log pi over its tokens, in nats, an estimate of the policy's entropy there; None if it is
+            unknown.
+        success: Whether the response is right. None leaves it to `Settings.success_threshold`.
+    """
 
     reward: float
     tokens: int
-    """Number of response tokens generated."""
     seconds: float
     oldest_version: int
-    """Policy version that sampled the oldest of its tokens."""
     newest_version: int | None = None
-    """Policy version that sampled the newest of its tokens; None if it is `oldest_version`."""
     truncated: bool = False
     energy: float | None = None
-    """Stored name of `grad_sq_norm`; the constructor takes either."""
     extra_cost: float = 0.0
-    """Further cost of the rollout, such as the time of its tool calls, expressed in tokens. The allocator plans with
-    the sum of both."""
     entropy: float | None = None
-    """Mean of -log pi over its tokens, in nats, an estimate of the policy's entropy there; None if it is unknown."""
     success: bool | None = None
-    """Whether the response is right. None leaves it to `Settings.success_threshold`."""
 
     _stored_as: ClassVar = {"grad_sq_norm": "energy"}
     if TYPE_CHECKING:
@@ -111,7 +127,21 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
 
 
 class Unscorable(Struct, tag="unscorable", frozen=True, kw_only=True, gc=False):
-    """A rollout that the verifier could not score. This never counts as a wrong answer."""
+    """A rollout that the verifier could not score. This never counts as a wrong answer.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Unscorable
+
+    outcome = Unscorable(reason="the verifier timed out", tokens=120, seconds=2.5)
+    ```
+
+    Args:
+        reason: The cause, for people to read.
+        tokens: Number of response tokens generated.
+        seconds: Time that the rollout took.
+    """
 
     reason: str
     tokens: int
@@ -119,26 +149,66 @@ class Unscorable(Struct, tag="unscorable", frozen=True, kw_only=True, gc=False):
 
 
 class Cancelled(Struct, tag="cancelled", frozen=True, kw_only=True, gc=False):
+    """A rollout that the caller stopped, for example because `TellResult.cancel` named it.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Cancelled
+
+    outcome = Cancelled(reason="its group has ended", tokens=40)
+    ```
+
+    Args:
+        reason: The cause, for people to read.
+        tokens: Number of tokens generated before the cancellation took effect.
+    """
+
     reason: str
     tokens: int = 0
-    """Number of tokens generated before the cancellation took effect."""
 
 
 class Failed(Struct, tag="failed", frozen=True, kw_only=True, gc=False):
-    """A rollout that the engine or the producer could not generate."""
+    """A rollout that the engine or the producer could not generate.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Failed
+
+    outcome = Failed(reason="out of memory")
+    ```
+
+    Args:
+        reason: The cause, for people to read.
+        tokens: Number of tokens generated before the failure.
+    """
 
     reason: str
     tokens: int = 0
 
 
 class Expired(Struct, tag="expired", frozen=True, kw_only=True, gc=False):
-    """A rollout whose owner died or made no progress."""
+    """A rollout whose owner died or made no progress.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Expired
+
+    outcome = Expired(reason="the sampler does not answer")
+    ```
+
+    Args:
+        reason: The cause, for people to read.
+        tokens: Last known number of tokens of the rollout.
+        interrupted: True if the rollout cannot be the cause, as when a run is stopped. It is attempted again, however
+            often.
+    """
 
     reason: str
     tokens: int = 0
-    """Last known number of tokens of the rollout."""
     interrupted: bool = False
-    """True if the rollout cannot be the cause, as when a run is stopped. It is attempted again, however often."""
 
 
 Outcome = Scored | Unscorable | Cancelled | Failed | Expired

@@ -37,8 +37,48 @@ __all__ = ["STATE", "AsyncGRPOTrainer", "GRPOTrainer"]
 
 
 class GRPOTrainer(trl.GRPOTrainer):
-    """TRL's data loader sets the pace of steps and epochs. Its rows are replaced by the allocator's just before they
-    are sampled. Every process has the same allocator, which is told the rewards of all processes."""
+    """TRL's `GRPOTrainer`, with an allocator that gives the rollouts to the prompts that need them.
+
+    Example:
+
+    ```python
+    from datasets import Dataset
+    from gvm_stream.allocator import Settings
+    from gvm_stream.integrations.trl import GRPOTrainer
+
+    def correct(completions, answer, **kwargs):
+        return [float(text.split()[:1] == [gold]) for text, gold in zip(completions, answer)]
+
+    rows = [{"prompt": f"{n} * 17 =", "answer": str(n * 17)} for n in range(100)]
+    trainer = GRPOTrainer(
+        model="Qwen/Qwen2.5-0.5B-Instruct",
+        reward_funcs=correct,
+        train_dataset=Dataset.from_list(rows),
+        allocation=Settings(policy="elimination", min_rollouts=4),
+    )
+    trainer.train()
+    ```
+
+    TRL's data loader sets the pace of steps and epochs. Its rows are replaced by the allocator's just before they are
+    sampled. Every process has the same allocator, which is told the rewards of all processes.
+
+    Args:
+        model: A hub name, a folder or a loaded model, as in TRL.
+        reward_funcs: One or several reward functions, as in TRL.
+        args: TRL's configuration. `num_generations` is the size of a group, and a prompt may get several groups. The
+            default is TRL's, with groups of `allocation.min_rollouts` and 8 prompts for each process.
+        train_dataset: The training rows. A stream is refused, because the allocator comes back to rows.
+        *more: Further positional arguments of TRL's trainer.
+        allocation: Settings of the allocator. Its budget is the mean number of rollouts of a prompt. The budget and the
+            limits must be multiples of `num_generations`. By default a prompt gets two groups on average.
+        label_columns: Columns with categories, such as task or level. Learned estimates use them beside the text of the
+            prompts.
+        success: Name of the reward function that says whether a rollout is a success; None for the total reward.
+        **options: Further keyword arguments of TRL's trainer.
+
+    Raises:
+        ValueError: For options that do not fit the allocation.
+    """
 
     def __init__(
         self,
@@ -52,9 +92,6 @@ class GRPOTrainer(trl.GRPOTrainer):
         success: str | None = None,
         **options: Any,
     ) -> None:
-        """`allocation.budget` is the mean number of rollouts of a prompt; without `allocation`, it is two groups.
-        Learned estimates use the text of the prompts and the categories in `label_columns`. `success` names the
-        reward function that says whether a rollout is a success. Raise ValueError for options that do not fit."""
         args = args or _default_args(model, allocation or Settings(min_rollouts=4))
         self._settings = settings = _settings(args, allocation)
         if not isinstance(train_dataset, Dataset):

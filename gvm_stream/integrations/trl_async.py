@@ -107,6 +107,44 @@ class Loop(AsyncRolloutLoop):
 
 
 class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
+    """TRL's `AsyncGRPOTrainer`, with groups of different size. Like TRL's, it needs a running vLLM server.
+
+    Example:
+
+    ```python
+    from datasets import load_dataset
+    from trl import AsyncGRPOConfig
+    from trl.rewards import accuracy_reward
+    from gvm_stream.allocator import Rollouts, Settings
+    from gvm_stream.integrations.trl import AsyncGRPOTrainer
+
+    if __name__ == "__main__":
+        trainer = AsyncGRPOTrainer(
+            model="Qwen/Qwen2.5-0.5B-Instruct",
+            reward_funcs=accuracy_reward,
+            args=AsyncGRPOConfig(num_generations=16),
+            train_dataset=load_dataset("json", data_files="train.jsonl", split="train"),  # prompt, solution
+            allocation=Settings(policy="elimination", budget=Rollouts(rollouts=8)),
+        )
+        trainer.train()
+    ```
+
+    Args:
+        model: The model, as in TRL.
+        reward_funcs: One or several reward functions, as in TRL.
+        args: TRL's configuration. `num_generations` is the largest group size.
+        *more: Further positional arguments of TRL's trainer.
+        allocation: Settings of the allocator. Its budget is the mean number of rollouts of a prompt. Without
+            `allocation`, that is half of `num_generations`.
+        label_columns: Columns with categories, such as task or level. Learned estimates use them beside the text of the
+            prompts.
+        success: Name of the reward function that says whether a rollout is a success; None for the total reward.
+        **options: Further keyword arguments of TRL's trainer.
+
+    Raises:
+        ValueError: For options that do not fit the allocation.
+    """
+
     loop_cls = Loop
 
     def __init__(
@@ -120,9 +158,6 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         success: str | None = None,
         **options: Any,
     ) -> None:
-        """`allocation.budget` is the mean number of rollouts of a prompt; without `allocation`, it is half of
-        `args.num_generations`, which is the greatest number. `label_columns` and `success` are as in
-        `GRPOTrainer`."""
         args = args or trl.AsyncGRPOConfig()
         max_rollouts = args.num_generations
         settings = allocation or Settings(budget=Rollouts(rollouts=max(max_rollouts / 2, 2)), max_rollouts=max_rollouts)

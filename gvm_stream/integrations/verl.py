@@ -146,7 +146,25 @@ def weighted(compute: Callable[..., KVBatchMeta], estimator: str, batch: KVBatch
 
 
 class Manager(AgentLoopManagerTQ):
-    """Says how many rollouts each prompt of a training batch gets."""
+    """Says how many rollouts each prompt of a training batch gets. verl creates it, beside a `Sampler`.
+
+    Example:
+
+    ```text
+    +actor_rollout_ref.rollout.agent.agent_loop_manager_class=gvm_stream.integrations.verl.Manager
+    +trainer.v1.sampler.sampler_kwargs.policy=elimination
+    algorithm.adv_estimator=gvm_stream
+    ```
+
+    Args:
+        config: verl's configuration. `actor_rollout_ref.rollout.n` is the mean group size, and
+            `trainer.v1.sampler.sampler_kwargs` has fields of `Settings`.
+        *args: Further positional arguments of verl's manager.
+        **options: Further keyword arguments of verl's manager.
+
+    Raises:
+        ValueError: For an option of verl that cannot go with the allocator.
+    """
 
     def __init__(self, config: Any, *args: Any, **options: Any) -> None:
         super().__init__(config, *args, **options)
@@ -161,6 +179,11 @@ class Manager(AgentLoopManagerTQ):
             Run.prompt_of = state["prompt_of"]
 
     def generate_sequences(self, prompts: TensorDict) -> None:
+        """Start the rollouts of a batch, with the allocator's group sizes unless it is for validation.
+
+        Args:
+            prompts: verl's batch, with one row for each prompt.
+        """
         if "validate" not in prompts:
             names = introduce(prompts)
             Run.prompt_of.update(zip(prompts["uid"], names, strict=True))
@@ -248,11 +271,29 @@ class Learning(ReplayBuffer):
 
 
 class Sampler(Learning):
-    """Sampler for `trainer.v1.trainer_mode=sync`."""
+    """Tells the allocator the rewards of each batch in verl's synchronous mode. verl creates it, beside a `Manager`.
+
+    Example:
+
+    ```text
+    trainer.v1.trainer_mode=sync
+    trainer.v1.sampler.custom_sampler.path=pkg://gvm_stream.integrations.verl
+    trainer.v1.sampler.custom_sampler.name=Sampler
+    ```
+    """
 
 
 class SamplerAsync(Learning, ReplayBufferAsync):
-    """Sampler for the asynchronous trainer modes."""
+    """The same as `Sampler`, for the modes `colocate_async` and `separate_async`.
+
+    Example:
+
+    ```text
+    trainer.v1.trainer_mode=separate_async
+    trainer.v1.sampler.custom_sampler.path=pkg://gvm_stream.integrations.verl
+    trainer.v1.sampler.custom_sampler.name=SamplerAsync
+    ```
+    """
 
 
 @register_adv_est(OWN_ESTIMATOR)

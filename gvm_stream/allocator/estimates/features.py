@@ -32,18 +32,33 @@ Tokens = str | Sequence[int] | npt.NDArray[np.integer[Any]]
 
 @dataclass(frozen=True, kw_only=True)
 class Features:
-    """Features of N prompts, with one entry for each in every field that is given. How much each of them says about
-    acceptance rate and cost is learned."""
+    """Features of N prompts, from which the allocator learns to predict acceptance rates and costs.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import BatchAllocator, Features, Settings
+
+    allocator = BatchAllocator(Settings(policy="elimination"), seed=0)
+    allocator.describe(["a", "b"], Features(tokens=["2 + 3 =", "47 * 86 ="], labels={"level": ["easy", "hard"]}))
+    ```
+
+    Every field that is given has one entry for each prompt.
+
+    Args:
+        labels: Categories by name, such as task or level; None where a prompt has none.
+        vectors: Numbers [N] or vectors [N, D] by name, such as an embedding, in any unit.
+        tokens: Token ids of each prompt, or its text. They give the length, too.
+        length: Length of each prompt, [N].
+        pass_rate: Earlier acceptance rates from 0 to 1; None where a prompt has none. They are trusted until outcomes
+            disagree.
+    """
 
     labels: Mapping[str, Sequence[Label]] = field(default_factory=dict)
-    """Categories by name, such as task or level; None where a prompt has none."""
     vectors: Mapping[str, npt.ArrayLike] = field(default_factory=dict)
-    """Numbers [N] or vectors [N, D] by name, such as an embedding, in any unit."""
     tokens: Sequence[Tokens] | None = None
-    """Token ids of each prompt, or its text. They give the length, too."""
     length: npt.ArrayLike | None = None
     pass_rate: Sequence[float | None] | Floats | None = None
-    """Earlier acceptance rates from 0 to 1; None where a prompt has none. They are trusted until outcomes disagree."""
 
 
 class Encoded(NamedTuple):

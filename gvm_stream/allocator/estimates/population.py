@@ -7,9 +7,9 @@ choice of the prompts to sample does not bias them (see `OnlinePrior`). A small 
 either solved or hopeless.
 
 As the policy learns, logit m and the logarithm of the cost follow a trend that all prompts share, and logit m another
-one for each label. Their time is the logarithm of the policy version, because learning slows down. It passes
-only as far as the sampled prompts are new: those with counts of their own say little about the prior, which would
-then wander.
+one for each label. Their time is t = log(1 + v / FIRST_VERSIONS) after v policy versions, because learning slows down.
+A fit advances the trends by dt * mean(w^2) over its prompts, where w = k / (k + n) is the weight of the prior for a
+prompt with n outcomes of its own. Prompts with many outcomes say little about the prior, which would otherwise wander.
 """
 
 from __future__ import annotations

@@ -88,7 +88,11 @@ class PromptStats:
     """None unless costs in seconds were given."""
 
     def group_seconds(self, rollouts: int) -> Floats:
-        """Return the expected seconds of a group of this size; without `time`, its expected tokens."""
+        """Return the expected seconds [B] of a group of each prompt; without `time`, its expected tokens.
+
+        Args:
+            rollouts: Size of the group.
+        """
         if self.time is None:
             return self.group_cost + rollouts * self.cost
         all_fail = self.posterior.moment(0, rollouts)
@@ -105,7 +109,11 @@ class PromptStats:
         return between if self.grades is None else self.grades.gap * between + self.grades.within
 
     def variance(self, alpha: float = 1e-3) -> Floats:
-        """Return w^2 E[V], the posterior mean of the estimator's variance per rollout. `alpha` damps that of raft."""
+        """Return w^2 E[V], the posterior mean of the estimator's variance per rollout, [B].
+
+        Args:
+            alpha: Damping of the variance of `raft`.
+        """
         if self.coefficient == "raft":
             v = raft_variance(self.posterior, self.grad_sq_norm_success, alpha)
         elif self.coefficient == "reinforce":
@@ -120,7 +128,11 @@ class PromptStats:
         return self.weight**2 * v
 
     def take(self, indices: Ints) -> PromptStats:
-        """Return the statistics of the prompts at `indices`."""
+        """Return the statistics of some of the prompts.
+
+        Args:
+            indices: Their indices in the arrays of this object.
+        """
         rows = ("prompts", "grad_sq_norm_success", "grad_sq_norm_failure", "cost", "weight", "groups")
         taken = {name: getattr(self, name)[indices] for name in rows}
         for name in ("group_cost", "entropy", "prompt_tokens"):
@@ -129,7 +141,11 @@ class PromptStats:
         return replace(self, posterior=self.posterior.take(indices), grades=grades, **taken)
 
     def charged(self, budget: AnyBudget) -> Floats:
-        """Return the cost [B] charged for a rollout, in tokens. With a budget in rollouts, it is the same for all."""
+        """Return the cost [B] charged for a rollout, in tokens.
+
+        Args:
+            budget: The budget. If it is in rollouts, the cost is the same for all prompts.
+        """
         return np.full_like(self.cost, self.cost.mean()) if isinstance(budget, Rollouts) else self.cost
 
     @property
@@ -156,36 +172,48 @@ class Outcomes:
 
 @dataclass(frozen=True, kw_only=True)
 class Capabilities:
-    """What a policy does besides planning group sizes. Front ends read this, never the policy's name or class."""
+    """What a policy does besides planning group sizes. Front ends read this, never the policy's name or class.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Settings
+
+    assert Settings(policy="elimination").capabilities.draws_prompts
+    ```
+
+    Args:
+        design: The design in use: the policy's default, unless `Settings.design` names another.
+        picks_prompts: `select` picks the prompts of a batch from the whole pool.
+        draws_prompts: Prompts are drawn from candidates with their own sampling probabilities. Only for subclasses of
+            `Elimination`.
+        curriculum: The draw has no importance weights, so it changes the objective, and its gain is measured in signal.
+        sets_prompt_count: `prompts_of_step` decides how many prompts share a batch.
+        two_stage: `second_stage` plans further rollouts after a pilot.
+        refills: `refill` replaces finished groups by those of other prompts.
+        equal_sizes: All groups of a batch have the same size.
+        is_control: The policy is uniform allocation itself, so it needs no control groups.
+        counts_rollouts: Of any budget, only the number of rollouts is read.
+        own_rounds: The policy's options set its rounds, in every design and whatever the budget is.
+        needs_entropies: Prompts are ranked by the entropies of their responses.
+        uses_costs: `PromptStats.time` takes the place of tokens where it is given.
+        learned_estimates: `estimates = "auto"` means the learned estimates.
+    """
 
     design: Design = "planned"
-    """The design in use: the policy's default, unless `Settings.design` names another."""
     picks_prompts: bool = False
-    """`select` picks the prompts of a batch from the whole pool."""
     draws_prompts: bool = False
-    """Prompts are drawn from candidates with their own sampling probabilities. Only for subclasses of `Elimination`."""
     curriculum: bool = False
-    """The draw has no importance weights, so it changes the objective, and its gain is measured in signal."""
     sets_prompt_count: bool = False
-    """`prompts_of_step` decides how many prompts share a batch."""
     two_stage: bool = False
-    """`second_stage` plans further rollouts after a pilot."""
     refills: bool = False
-    """`refill` replaces finished groups by those of other prompts."""
     equal_sizes: bool = False
-    """All groups of a batch have the same size."""
     is_control: bool = False
-    """The policy is uniform allocation itself, so it needs no control groups."""
     counts_rollouts: bool = False
-    """Of any budget, only the number of rollouts is read."""
     own_rounds: bool = False
-    """The policy's options set its rounds, in every design and whatever the budget is."""
     needs_entropies: bool = False
-    """Prompts are ranked by the entropies of their responses."""
     uses_costs: bool = False
-    """`PromptStats.time` takes the place of tokens where it is given."""
     learned_estimates: bool = False
-    """`estimates = "auto"` means the learned estimates."""
 
     @property
     def changes_plan(self) -> bool:
@@ -194,7 +222,27 @@ class Capabilities:
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Base class of policies. The fields are hyper-parameters. Override the methods that differ."""
+    """Base class of allocation policies. The fields are hyper-parameters. Override the methods that differ.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import OnlineAllocator, Policy, Settings
+
+    class Tempered(Policy, frozen=True, kw_only=True):
+        exponent: float = 0.5
+
+        def values(self, view):
+            return view.variance() ** self.exponent
+
+    allocator = OnlineAllocator(Settings(), seed=0, policy=Tempered(exponent=0.25))
+    allocator.add(["a", "b"])
+    items = allocator.ask(slots=16, version=0)
+    ```
+
+    Most policies need only `values`. `Settings.policy` names a policy as `module:Class`, or by the name that `register`
+    has given it.
+    """
 
     designs: ClassVar[tuple[Design, ...]] = ("planned",)
     """Designs in which the policy can be used, the default first."""
@@ -219,11 +267,23 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         )
 
     def values(self, view: PromptStats) -> Floats:
-        """Return the values [B], finite and >= 0. With n rollouts a prompt has the variance value / (n - offset)."""
+        """Say how much each prompt needs rollouts. `plan` minimises the sum of value / (n - offset) over the prompts.
+
+        Args:
+            view: Estimates for the B prompts of the batch.
+
+        Returns:
+            The values [B], finite and at least 0. With n rollouts a prompt has the variance value / (n - offset).
+        """
         raise NotImplementedError
 
     def plan(self, view: PromptStats, budget: AnyBudget) -> Plan:
-        """Return the rollouts of every prompt, before the first one is launched."""
+        """Return the rollouts of every prompt, before the first one is launched.
+
+        Args:
+            view: Estimates for the B prompts of the batch.
+            budget: The budget per prompt.
+        """
         return allocate(
             self.values(view),
             view.cost,
@@ -234,30 +294,67 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         )
 
     def plan_rounds(self, view: PromptStats, budget: AnyBudget) -> Plan:
-        """Return the plan for the sequential and reference designs: a first round, and a rule for each prompt."""
+        """Return the plan for the sequential and reference designs: a first round, and a rule for each prompt.
+
+        Args:
+            view: Estimates for the B prompts of the batch.
+            budget: The budget per prompt.
+        """
         raise NotImplementedError
 
     def second_stage(self, view: PromptStats, pilot: tuple[Outcomes, ...], budget: AnyBudget) -> Ints | None:
-        """Return the further rollouts [B] once the planned ones of *all* prompts of the step have ended, or None if
-        there is no second stage. With a second stage, the first one is a pilot, which is not trained on."""
+        """Plan further rollouts once the planned ones of all prompts of the step have ended.
+
+        Args:
+            view: Estimates for the B prompts of the batch.
+            pilot: Each prompt's outcomes in the first stage. They are not trained on if there is a second stage.
+            budget: The budget per prompt.
+
+        Returns:
+            The numbers of further rollouts [B], or None if there is no second stage.
+        """
         return None
 
     def between_prompts(self, view: PromptStats) -> Floats:
         """Return the variance [B] that a prompt leaves in the mean over prompts whatever its number of rollouts,
-        because prompts are chosen at random. It matters to policies that decide how many prompts share a step."""
+        because prompts are chosen at random. It matters to policies that decide how many prompts share a step.
+
+        Args:
+            view: Estimates for the B prompts of the batch.
+        """
         return np.zeros(len(view.prompts))
 
     def prompts_of_step(self, view: PromptStats, budget: AnyBudget, prompts: int) -> tuple[int, AnyBudget]:
-        """Return how many prompts like these should share a step, and the budget of each. The step has the budget of
-        `prompts` prompts."""
+        """Decide how many prompts like these should share a step.
+
+        Args:
+            view: Estimates for typical prompts.
+            budget: The budget per prompt.
+            prompts: The step has the budget of this many prompts.
+
+        Returns:
+            The number of prompts, and the budget of each.
+        """
         return prompts, budget
 
     def select(self, view: PromptStats, count: int) -> Ints | None:
-        """Return the positions of `count` prompts to sample, given a view of all; None for the order of the epoch."""
+        """Choose the prompts of a batch.
+
+        Args:
+            view: Estimates for all prompts.
+            count: Number of prompts to choose.
+
+        Returns:
+            The positions of the prompts to sample, or None for the order of the epoch.
+        """
         return None
 
     def objective_factors(self, posterior: Posterior) -> Floats | float:
-        """Return factors [B] on the weights that the prompts have in the objective."""
+        """Return factors [B] on the weights that the prompts have in the objective.
+
+        Args:
+            posterior: Posterior of the acceptance rates of B prompts.
+        """
         return 1.0
 
     def unwrapped(self) -> Policy:
@@ -265,12 +362,23 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self
 
     def refill(self, outcomes: Outcomes, tried: int) -> bool:
-        """Return True if this group should be dropped and another prompt sampled in its place. `tried` is the number
-        of groups that were dropped for this place so far."""
+        """Return True if a group should be dropped and another prompt sampled in its place.
+
+        Args:
+            outcomes: The scored rollouts of the group.
+            tried: Number of groups that were dropped for this place so far.
+        """
         return False
 
     def coefficients(self, outcomes: Outcomes) -> Floats | None:
-        """Reference designs: return the coefficients [n] of a prompt's scores, or None for those of the design."""
+        """Weight the rollouts of a group in a reference design.
+
+        Args:
+            outcomes: The n scored rollouts of the group.
+
+        Returns:
+            The coefficient of each rollout's grad log pi, [n], or None for those of the design.
+        """
         return None
 
 
@@ -281,7 +389,27 @@ P = TypeVar("P", bound=type[Policy])
 
 
 def register(name: str) -> Callable[[P], P]:
-    """Return a class decorator that makes a policy known by `name`. It raises ValueError if the name is taken."""
+    """Make a policy known by a name.
+
+    Example:
+
+    ```python
+    from gvm_stream.allocator import Policy, Settings, register
+
+    @register("hard_first")
+    class HardFirst(Policy, frozen=True, kw_only=True):
+        def values(self, view):
+            return 1 - view.posterior.mean()
+
+    settings = Settings(policy="hard_first")
+    ```
+
+    Args:
+        name: The name for `Settings.policy`.
+
+    Returns:
+        A class decorator, which raises ValueError if the name is taken.
+    """
 
     def add(policy: P) -> P:
         if name in POLICIES:
