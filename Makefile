@@ -11,10 +11,11 @@ RUNNABLE := .venv/ready-to-run
 READY := .venv/ready
 WITH_VLLM := .venv/ready-with-vllm
 UV := build/uv/bin/uv
+MKDOCS := build/mkdocs/bin/mkdocs
 
 .PHONY: run test test-fast test-most test-vllm test-slow test-simulation test-matrix test-slurm test-gpu-day
 .PHONY: test-newest test-oldest test-newest-python test-conda test-pinned test-images constraints
-.PHONY: test-verl test-other-releases check ops-check ops-tools ops-files ops-programs clean
+.PHONY: docs test-notebook test-verl test-other-releases check ops-check ops-tools ops-files ops-programs clean
 
 run: $(RUNNABLE)
 	$(BIN)/gvm-stream run examples/arithmetic.toml
@@ -43,12 +44,16 @@ test-vllm: $(WITH_VLLM)
 test-slow: $(WITH_VLLM)
 	$(BIN)/pytest -m slow
 
+# Executes examples/smollm2.ipynb, which trains that model and exports it.
+test-notebook: $(READY)
+	$(BIN)/python ops/check_notebook.py
+
 # Runs of thousands of batches in virtual time, and many short ones, with faults and without a model: 20 minutes.
 test-simulation: $(READY)
 	$(BIN)/python -m benchmarks.simulation --seeds 18 --batches 3000
 	$(BIN)/python -m benchmarks.simulation --first 18 --seeds 1000 --batches 20
 
-# The whole life of a run for every pair of settings; writes the tables of docs/models.md. Half an hour.
+# The whole life of a run for every pair of settings; writes the tables of docs/compatibility.md. Half an hour.
 test-matrix: $(WITH_VLLM)
 	$(BIN)/pytest -m matrix tests/end_to_end/test_matrix.py
 
@@ -97,6 +102,15 @@ test-images: $(READY)
 	ops/install.sh images
 	$(BIN)/python ops/check_images.py
 
+# The manual as a site. Its search needs a server.
+docs: $(MKDOCS)
+	$(MKDOCS) build
+	@echo "To read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
+
+$(MKDOCS):
+	$(PYTHON) -m venv build/mkdocs
+	build/mkdocs/bin/pip install --quiet --no-compile mkdocs==1.6.1 mkdocs-material==9.8.3
+
 constraints: $(UV)
 	$(PYTHON) ops/constraints.py $(UV)
 
@@ -111,7 +125,7 @@ check: $(WITH_VLLM)
 
 # Deployment files go through the tools they are for, pages through a browser, figures to the trackers; a real Prometheus
 # scrapes a real run and is asked every query of the dashboards and alerts.
-OPS_TESTS := tests/metrics tests/end_to_end/test_ops.py tests/commands/test_report_page.py
+OPS_TESTS := tests/metrics tests/end_to_end/test_ops.py tests/display/test_report_page.py
 ops-check: ops-files ops-programs
 	GVM_STREAM_OPS_CHECK=1 $(BIN)/pytest --quiet $(OPS_TESTS)
 

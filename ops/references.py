@@ -55,20 +55,55 @@ PUBLIC: dict[str, str] = {
 CONFIGURATION = """\
 A run reads one TOML file. Any key can be overridden on the command line, as in `--run.steps=50`, and
 `gvm-stream config RUN.toml` prints the values that result. Relative paths of data, model, keys and reward functions
-refer to the folder of the file if they exist there. [Some keys](stream.md#resuming) cannot change when a run is
-resumed. The options of policies have further bounds, which an error message states.
+refer to the folder of the file if they exist there. [Some keys](operating.md#resuming) cannot change when a run is
+resumed. The options of policies have further bounds, which an error message states. A configuration may have up to
+2 MiB and 32 levels of nesting, and its chat template up to 1 MiB.
+
+## The keys that matter most
+
+Most runs need no others. The defaults on this page are those of a file without a recipe; `init` and `train`
+[choose many values themselves](training.md#what-is-chosen-for-you).
 """
+MAIN_KEYS = {
+    "model.path": "The [model](data.md#models) to train: a folder or a hub name.",
+    "data.train": "The [training prompts](data.md#your-data).",
+    "data.heldout": "The evaluation prompts. Without them, a share of the training rows is held out.",
+    "data.prompt_column": "The column with the prompt.",
+    "data.answer_column": "The column with the gold answer.",
+    "data.system": "The system message, which should say how to write the answer.",
+    "verifier.kind": "The [built-in check](rewards.md#built-in-verifiers) of answers.",
+    "verifier.functions": "Your own [reward functions](rewards.md#your-own-function), with their weights.",
+    "run.recipe": "The [method](training.md#recipes), such as `recommended` or `grpo`.",
+    "run.dir": "Where checkpoints, logs and the report go.",
+    "run.steps": "The number of batches. There are [other budgets](training.md#budgets).",
+    "sampling.max_tokens": "The longest response. Truncated ones get the lowest reward.",
+    "sampling.temperature": "The temperature of rollouts.",
+    "allocation.prompts_per_step": "The prompts in a [batch](training.md#batch-size-and-learning-rate).",
+    "allocation.rollouts_per_prompt": "The mean group size.",
+    "allocation.max_lag": "How many batches sampling may run ahead of training. 0 is on-policy.",
+    "learner.lr": "The learning rate. Begin with 5e-6, or ten times that with LoRA.",
+    "learner.mini_batches": "The optimiser steps on each batch.",
+    "learner.kl_coefficient": "The weight of the [KL penalty](losses.md#kl-penalty-and-entropy-bonus).",
+    "learner.lora_rank": "The rank of a [LoRA adapter](data.md#lora). 0 trains all weights.",
+    "learner.micro_batch_tokens": "The tokens in one forward pass. Lower it to save memory.",
+    "learner.device": "Where to train. `auto` takes a GPU if there is one.",
+    "producer.engine": "The [inference engine](scaling.md#engines). Use `vllm` on GPUs.",
+    "eval.prompts": "The size of an [evaluation](training.md#evaluation).",
+    "eval.every_steps": "The batches between evaluations.",
+}
+SECTION = re.compile(r"^(Examples?|Args|Attributes|Returns|Yields|Raises|Notes?):$", re.MULTILINE)
+"""The heading of a section in a docstring of Google's style."""
 API = """\
 ## What is public
 
 Later versions keep these working:
 
 - the Python names on this page, at the import paths of its headings;
-- the [commands](usage.md#commands) of `gvm-stream`, with their options and exit statuses;
+- the [commands](training.md#commands) of `gvm-stream`, with their options and exit statuses;
 - the [configuration keys](configuration.md);
 - the names and labels of [metrics](metrics.md), and the keys of [`report.json`](report.md);
-- the HTTP [routes](deployment.md#endpoints) of the processes;
-- the [stored formats](stream.md#what-is-on-disk) of runs, allocator states and checkpoints.
+- the HTTP [routes](operating.md#trackers-and-endpoints) of the processes;
+- the [stored formats](operating.md#stored-formats) of runs, allocator states and checkpoints.
 
 **Everything else is internal** and may change. `gvm_stream/compat/aliases.py` lists further spellings of paths and
 names that are still accepted. The fields of a class are also the arguments of its constructor; a subclass has those
@@ -76,7 +111,7 @@ of its bases, too. [extending.md](extending.md) shows the base classes in use.
 """
 REPORT = """\
 The allocator writes `RUN/report.json` when a run ends, also when it failed or was interrupted. `TrainResult.report` is
-the same as a dict, and [`gvm-stream report`](watching.md#gvm-stream-report-run) shows it as a page. Its type in Python
+the same as a dict, and [`gvm-stream report`](operating.md#the-report) shows it as a page. Its type in Python
 is `RunReport` in `gvm_stream/wire/report.py`.
 
 Keys are only ever added. Those marked † are missing in the reports of some earlier releases. A figure that was not
@@ -112,6 +147,35 @@ def introduction(docstring: str | None) -> str:
     first, _, rest = (docstring or "").partition("\n\n")
     example = re.match(r"(?:    .*\n|\n(?=    ))+", rest + "\n") if first.endswith(":") else None
     return wrap(prose(first)) + (f"\n\n```\n{textwrap.dedent(example[0])}```" if example else "")
+
+
+def paragraphs(text: str) -> Iterator[str]:
+    """Yield the paragraphs, lists and code blocks of a text as Markdown."""
+    for part in re.split(r"^( *```.*?^ *```)$", text, flags=re.DOTALL | re.MULTILINE):
+        if part.lstrip().startswith("```"):
+            yield textwrap.dedent(part)
+            continue
+        for block in filter(None, part.strip("\n").split("\n\n")):
+            yield f"```\n{textwrap.dedent(block)}\n```" if block.startswith("    ") else prose(block)
+
+
+def description(docstring: str) -> str:
+    """Return all of a docstring that has sections, and the introduction of any other."""
+    opening, *rest = SECTION.split(docstring)
+    if not rest:
+        return introduction(docstring)
+    blocks = list(paragraphs(opening))
+    for heading, text in zip(rest[::2], rest[1::2], strict=True):
+        end = re.search(r"^(?=\S)|\Z", text, re.MULTILINE).start()
+        body = textwrap.dedent(text[:end]).strip("\n")
+        blocks.append(f"**{heading}**")
+        if heading in ("Args", "Attributes", "Raises"):
+            entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", body))
+            blocks.append("\n".join(wrap(f"`{name}`: {prose(meaning)}", "- ") for name, _, meaning in entries))
+        else:
+            blocks += paragraphs(body)
+        blocks += paragraphs(text[end:])
+    return "\n\n".join(blocks)
 
 
 def statements(body: list[ast.stmt]) -> Iterator[tuple[str, ast.stmt, str]]:
@@ -177,28 +241,34 @@ def signature(node: ast.stmt) -> str:
 
 
 def members(node: ast.ClassDef) -> Iterator[str]:
-    seen = set()
+    """Yield the list of a class's fields and plain methods, and then the methods whose docstrings have sections."""
+    seen, items, detailed = set(), [], []
     for name, member, docstring in statements(node.body):
         if name in seen or (name.startswith("_") and name not in ("__init__", "__enter__", "__aenter__")):
             continue
         seen.add(name)
         text = signature(member)
-        if "description=" not in text:  # keys are in configuration.md
-            yield wrap(f"`{text}`" + (f": {summary(docstring)}" if docstring else ""), "- ")
+        if SECTION.search(docstring):
+            detailed += [f"#### `{node.name}.{name}`", wrap(f"`{text}`"), description(docstring)]
+        elif "description=" not in text:  # keys are in configuration.md
+            items.append(wrap(f"`{text}`" + (f": {summary(docstring)}" if docstring else ""), "- "))
+    if items:
+        yield from ("**Members**", "\n".join(items))
+    yield from detailed
 
 
 def api() -> str:
     blocks = ["# Python API", NOTICE, API.rstrip()]
     for module in PUBLIC:
         path = f"gvm_stream.{module}"
-        blocks += [f"## `{path}`", introduction(ast.get_docstring(source(path)))]
+        blocks += [f"## `{path}`", description(ast.get_docstring(source(path)) or "")]
         if module == "config":
             blocks.append("The fields of the sections are the [configuration keys](configuration.md).")
         for name in public_names(module):
             node, docstring = definition(path, name)
-            blocks += [f"### `{name}`", wrap(f"`{signature(node)}`"), introduction(docstring)]
+            blocks += [f"### `{name}`", wrap(f"`{signature(node)}`"), description(docstring)]
             if isinstance(node, ast.ClassDef):
-                blocks.append("\n".join(members(node)))
+                blocks += members(node)
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 
@@ -244,14 +314,17 @@ def bounds(kind: types.Type) -> str:
     return ", ".join(filter(None, [*found, "; or ".join(filter(None, (bounds(one) for one in inner if one)))]))
 
 
+def default_of(field: types.Field) -> str:
+    default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+    return "required" if field.required else "not set" if default is None else f"`{toml(default)}`"
+
+
 def table(fields: list[types.Field], prefix: str, meanings: Mapping[str, str]) -> str:
     rows = [["key", "type", "default", "bounds", "meaning"], ["---"] * 5]
     for field in fields:
-        default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-        shown = "required" if field.required else "not set" if default is None else f"`{toml(default)}`"
         meaning = (getattr(field.type, "extra_json_schema", None) or {}).get("description") or meanings.get(field.name)
         meaning = prose(" ".join((meaning or "").split()))
-        rows.append([f"`{prefix}{field.name}`", type_name(field.type), shown, bounds(field.type), meaning])
+        rows.append([f"`{prefix}{field.name}`", type_name(field.type), default_of(field), bounds(field.type), meaning])
     width = 5 if any(row[4] for row in rows[2:]) else 4
     return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in row[:width]) + " |" for row in rows)
 
@@ -287,11 +360,23 @@ def options(title: str, key: str, options_key: str, classes: Mapping[str, type])
         yield table(fields, "", meanings) if fields else "No options."
 
 
+def main_keys() -> str:
+    rows = ["| key | default | what it sets |", "|---|---|---|"]
+    for key, meaning in MAIN_KEYS.items():
+        kind = types.type_info(Config)
+        for name in key.split("."):
+            (field,) = (field for field in kind.fields if field.name == name)
+            kind = bare(field.type)
+        rows.append(f"| [`{key}`](#{key.partition('.')[0]}) | {default_of(field)} | {meaning} |")
+    return "\n".join(rows)
+
+
 def configuration() -> str:
     blocks = [
         "# Configuration",
         NOTICE,
         CONFIGURATION.rstrip(),
+        main_keys(),
         *sections(types.type_info(Config), ""),
         *options("Policies", "allocation.policy", "allocation.options", POLICIES),
         *options("Advantages", "learner.advantage", "learner.advantage_options", ADVANTAGES.classes),

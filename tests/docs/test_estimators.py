@@ -1,4 +1,4 @@
-"""docs/estimators.md names what there is, and the gains of `opob` in docs/benchmarks.md are right."""
+"""docs/losses.md names what there is, and the gains of `opob` in benchmarks/README.md are right."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from gvm_stream.estimators.losses import LOSSES, PolicyGradient
 from gvm_stream.estimators.registry import Registry
 from tests.support import ROOT
 
-DOCS = (ROOT / "docs" / "estimators.md").read_text()
-BENCHMARKS = (ROOT / "docs" / "benchmarks.md").read_text()
+DOCS = (ROOT / "docs" / "losses.md").read_text()
+BENCHMARKS = (ROOT / "benchmarks" / "README.md").read_text()
 TABLES: list[tuple[str, Iterable[str]]] = [
     ("learner.advantage", ADVANTAGES.classes),
     ("learner.loss", LOSSES.classes),

@@ -24,7 +24,8 @@ from gvm_stream.config.file import apply_override, load_config, parse_config
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+MANUAL = sorted((ROOT / "docs").glob("*.md"))
+PAGES = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "benchmarks/README.md", "ops/README.md")] + MANUAL
 PACKAGE = ROOT / "gvm_stream"
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 CONFIG = types.type_info(Config)
@@ -108,8 +109,8 @@ def commands(text: str, page: Path) -> Iterator[str]:
 
 def keys(text: str, page: Path) -> Iterator[str]:
     sections = "|".join(field.name for field in CONFIG.fields)
-    if page.name == "integrations.md":  # this part has verl's keys
-        text = re.sub(r"^## verl$.*?^(?=## )", "", text, flags=re.DOTALL | re.MULTILINE)
+    if page.name == "extending.md":  # this part has verl's keys
+        text = re.sub(r"^## Inside verl$.*?^(?=## )", "", text, flags=re.DOTALL | re.MULTILINE)
     if page.name == "trl.md":  # and so has the second column of this table
         text = re.sub(r"^(\|[^|\n]*\|)[^|\n]*(\|[^|\n]*\|)$", r"\1\2", text, flags=re.MULTILINE)
     for span in spans(text):
@@ -163,10 +164,22 @@ def test_no_page_has_a_fault(check) -> None:
     assert [f"{page.name}: {fault}" for page in PAGES for fault in check(page.read_text(), page)] == []
 
 
-def test_the_index_of_the_readme_has_every_page() -> None:
-    text = (ROOT / "README.md").read_text()
-    index = text.partition("\n## Documentation\n")[2]
-    assert [page.name for page in PAGES[1:] if f"]({page.relative_to(ROOT)})" not in index] == []
+def test_the_navigation_of_the_site_has_every_page() -> None:
+    listed = re.findall(r"- (\w+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    assert sorted(listed) == [page.name for page in MANUAL]
+
+
+def mentions(text: str, page: Path) -> Iterator[str]:
+    """Pages that a message, a comment or an alert names by their path in the repository."""
+    for mention in re.findall(r"(?<![\w/])(?:\.\./)*((?:docs|benchmarks|ops)/\w+\.md(?:#[\w-]+)?)", text):
+        yield from links(f"]({mention})", ROOT / "README.md")
+
+
+@pytest.mark.parametrize("folder", ["gvm_stream", "ops", "examples", "benchmarks"])
+def test_links_in_source_alerts_and_dashboards_lead_to_a_page_and_anchor(folder: str) -> None:
+    files = [path for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
+    assert files
+    assert [f"{path}: {fault}" for path in files for fault in mentions(path.read_text(errors="replace"), path)] == []
 
 
 @pytest.mark.parametrize(
@@ -188,10 +201,12 @@ def test_the_index_of_the_readme_has_every_page() -> None:
         (programs, "`pip install -e '.[nothing]'`"),
         (programs, "`pip install 'gvm-stream[run]'`"),
         (links, "[a](nothing.md)"),
-        (links, "[`a`](usage.md#nothing)"),
+        (links, "[`a`](training.md#nothing)"),
+        (mentions, "see docs/nothing.md."),
+        (mentions, "runbook_url: docs/operating.md#gvmnothing"),
         (paths, "`learner/gradient.py`"),
         (paths, "`python ops/nothing.py`"),
     ],
 )
 def test_a_fault_is_found(check, text: str) -> None:
-    assert len(list(check(text, ROOT / "docs" / "usage.md"))) == 1
+    assert len(list(check(text, ROOT / "docs" / "training.md"))) == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import runpy
+import textwrap
 from importlib import import_module
 
 import pytest
@@ -30,8 +31,21 @@ def test_public_names_can_be_imported_and_are_no_aliases(module: str) -> None:
 
 def test_an_example_that_a_docstring_announces_is_in_the_reference() -> None:
     page = SCRIPT["api"]()
-    assert "```\nprompts = groups.step() " in page
-    assert re.findall(r".*:\n\n(?!```|- the ).*", page) == []
+    assert "prompts = groups.step() " in page
+    assert re.findall(r".*:\n\n(?!```|- ).*", page) == []
+
+
+@pytest.mark.parametrize("indent", ["", "    "])
+def test_the_sections_of_a_docstring_become_markdown(indent: str) -> None:
+    code = "```python\nif a:\n    b = 2 * a\n\nprint(b)\n```"
+    docstring = (
+        f"Add.\n\nExample:\n\n{textwrap.indent(code, indent)}\n\nIt is a * b.\n\n"
+        "Args:\n    a: One,\n        or else: two.\n    **keys: Others.\n\nReturns:\n    The sum."
+    )
+    assert SCRIPT["description"](docstring) == (
+        f"Add.\n\n**Example**\n\n{code}\n\nIt is a \\* b.\n\n"
+        "**Args**\n\n- `a`: One, or else: two.\n- `**keys`: Others.\n\n**Returns**\n\nThe sum."
+    )
 
 
 def test_every_key_has_a_meaning() -> None:
