@@ -1,5 +1,5 @@
 """Published methods on the arithmetic example's task, with equal generated tokens. The table goes into
-docs/benchmarks.md.
+benchmarks/README.md.
 
 Every method changes a few keys of a recipe that was measured before (`FAMILIES`): single rollouts, of which the
 accepted ones are trained on, or groups with GRPO's advantages. Its hyper-parameters are the published ones unless
@@ -24,7 +24,7 @@ from gvm_stream.commands.compare.intervals import mean_interval
 
 ROOT = Path(__file__).parents[1]
 CONFIG = ROOT / "examples" / "arithmetic.toml"
-DOCS = ROOT / "docs" / "benchmarks.md"
+DOCS = ROOT / "benchmarks" / "README.md"
 BEGIN, END = "<!-- benchmarks.methods writes what follows -->\n", "<!-- until here -->\n"
 TARGET = 0.55
 
@@ -212,7 +212,7 @@ def main() -> None:
     arguments.add_argument("--methods", default=",".join(METHODS))
     arguments.add_argument("--jobs", type=int, default=2, help="runs at a time")
     arguments.add_argument("--folder", type=Path, metavar="DIR", help="where runs are kept")
-    arguments.add_argument("--no-table", action="store_true", help="leave docs/benchmarks.md as it is")
+    arguments.add_argument("--no-table", action="store_true", help="leave benchmarks/README.md as it is")
     options = arguments.parse_args()
     seeds, names = [int(seed) for seed in options.seeds.split(",")], options.methods.split(",")
     if unknown := [name for name in names if name not in METHODS]:

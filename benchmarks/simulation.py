@@ -1,4 +1,4 @@
-"""Simulates runs in virtual time, and checks the promises of docs/stream.md after every event.
+"""Simulates runs in virtual time, and checks the promises of docs/operating.md after every event.
 
     python -m benchmarks.simulation --seeds 18 --batches 3000
 

@@ -36,7 +36,7 @@ DOWNWARDS = (
     " gpu_info wording",
     "errors",
 )
-"""The folders and modules of docs/architecture.md, each above those that it may import."""
+"""The folders and modules of docs/extending.md, each above those that it may import."""
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
 APART = ("commands", "api", "producers", "learner", "broker")
 """These import nothing of their own level either."""

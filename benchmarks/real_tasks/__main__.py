@@ -1,4 +1,4 @@
-"""SmolLM2-135M-Instruct on three tasks from public data, whose original files are in FOLDER (docs/benchmarks.md).
+"""SmolLM2-135M-Instruct on three tasks from public data, whose original files are in FOLDER (benchmarks/README.md).
 
     python -m benchmarks.real_tasks FOLDER --json [--tasks slots calls word_problems] [--measure NAME]
 

@@ -1,4 +1,4 @@
-"""Questions and answers from the original files of two public data sets. docs/benchmarks.md says how to get them.
+"""Questions and answers from the original files of two public data sets. benchmarks/README.md says how to get them.
 
 FOLDER/snips has the folders of the seven intents of Snips (Coucke et al., arXiv 1805.10190). FOLDER/svamp/train.csv has
 the problems of MAWPS and ASDiv as Patel et al. prepared them (arXiv 2103.07191).
@@ -75,7 +75,7 @@ def _from_snips(folder: Path, rows: Callable[[str, str, Row], Iterator[Row]]) ->
 def _files(folder: Path, pattern: str) -> list[Path]:
     if files := sorted(folder.glob(pattern)):
         return files
-    raise SystemExit(f"there is no {folder / pattern}; docs/benchmarks.md says how to get the files")
+    raise SystemExit(f"there is no {folder / pattern}; benchmarks/README.md says how to get the files")
 
 
 def _apart(train: Iterable[Row], heldout: list[Row]) -> Splits:

@@ -1,5 +1,9 @@
 """`gvm-stream eval`: the held-out accuracy of a checkpoint, measured with the same engine and verifier as in a
-producer."""
+producer.
+
+An adapter is merged in a temporary folder below TMPDIR. With `vllm-server`, every model is written there and loaded
+into the servers, which must see that folder and must not be serving a run.
+"""
 
 from __future__ import annotations
 

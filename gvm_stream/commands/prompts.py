@@ -1,5 +1,11 @@
 """`gvm-stream prompts RUN`: list the training prompts of a run with their estimates. Heavy imports happen inside the
-command."""
+command.
+
+With `--json`, a line has `id`, `prompt`, `answer` and `state`; `pass_rate`, and as `strength` the number of rollouts
+that this estimate is worth; the counts `visits` (groups), `successes` and `failures`; the expected `tokens` and
+`energy` (squared gradient norm) of a rollout; and the first 80 characters of the most frequent `rejected_answer`, with
+`rejected_count` as a lower bound.
+"""
 
 from __future__ import annotations
 

@@ -207,7 +207,7 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         Meta(
             max_length=16,
             description="Columns with categories, such as task and level, for the prior of a prompt. If it names none, "
-            "those that look like categories are taken (docs/selection.md).",
+            "those that look like categories are taken (docs/allocation.md).",
         ),
     ] = ()
     vector_column: Annotated[
@@ -237,9 +237,7 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     ] = {}
     images: Annotated[
         bool,
-        Meta(
-            description="Give the model the images of the rows (docs/images.md). `init` and `train` set it if needed."
-        ),
+        Meta(description="Give the model the images of the rows (docs/data.md). `init` and `train` set it if needed."),
     ] = False
     image_column: Annotated[
         str, Meta(description="Column with an image or a list of images. If empty, `images` or `image`.")

@@ -1,5 +1,16 @@
 """Makes a task for the verifier `code` of a row. HumanEval, MBPP, APPS, TACO and LiveCodeBench spread one over several
-columns, which are found by their published names."""
+columns, which are found by their published names.
+
+    data set       data.prompt_column  data.answer_column  also read
+    HumanEval      prompt              test                entry_point
+    MBPP           text or prompt      test_list           test_imports, test_setup_code
+    APPS, TACO     question            input_output        starter_code
+    LiveCodeBench  question_content    public_test_cases   private_test_cases, starter_code, metadata
+
+The prompt gains MBPP's first test, which names the function. For the last three it gains the starter code, the
+function's name, or the hint to use standard input. LiveCodeBench's compressed tests are read without unpickling them,
+up to 512 MiB a row. Lists are not converted to linked lists or trees.
+"""
 
 from __future__ import annotations
 

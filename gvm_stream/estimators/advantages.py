@@ -10,7 +10,7 @@ An advantage of your own subclasses `Advantage` and is named in the configuratio
 
 RAFT++ (arXiv 2504.11343) is `raft` with the loss `ppo_clip`; Reinforce-Ada (arXiv 2510.04996) is a policy of the
 allocator, used with `allocated`. Advantages that need further answers to the prompt are in `with_answers.py`.
-docs/estimators.md says when to use which.
+docs/losses.md says when to use which.
 """
 
 from __future__ import annotations

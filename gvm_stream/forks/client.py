@@ -1,4 +1,8 @@
-"""Starts a Python program as a fork if a server is ready and can give one, and else in the usual way."""
+"""Starts a Python program as a fork if a server is ready and can give one, and else in the usual way.
+
+There is no fork outside Linux, with ROCm, with a `sitecustomize.py` on PYTHONPATH (some debuggers and profilers), or if
+the limits, cores or variables differ from the server's. `/proc/PID/environ` of a fork shows the server's variables.
+"""
 
 from __future__ import annotations
 

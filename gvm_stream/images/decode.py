@@ -1,4 +1,8 @@
-"""Decodes an image file to the picture that a person sees."""
+"""Decodes an image file to the picture that a person sees.
+
+That is its first frame, upright by EXIF, in 8-bit RGB, on white where it is transparent. Colour profiles are not
+applied.
+"""
 
 from __future__ import annotations
 

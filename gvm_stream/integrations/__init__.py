@@ -1,1 +1,1 @@
-"""The allocator inside other trainers, one module for each: docs/integrations.md."""
+"""The allocator inside other trainers, one module for each: docs/extending.md."""

@@ -1,6 +1,10 @@
 """The model card of a trained model: how its prompts were formatted in training, and where its responses ended.
 
 `gvm_stream.json` has this for programs, and a section of `README.md` for people.
+
+The JSON file has `base_model`, `environment`, `format`, `system`, `prompt_template`, `chat_template_kwargs`,
+`chat_template_replaced`, `prompt_prefix` (the text with which all training prompts began) and `eos_token_id`. Where
+training sets differ, `system_by_set` and `prompt_template_by_set` have the value of each.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """PGPO (Ye et al., arXiv 2604.01840): within a response, moves the advantage to the tokens that depend on the images.
 
 Switch it on with `run.methods = ["gvm_stream.methods.pgpo:Pgpo"]`.
+
+A token's dependency is the k3 estimate of the KL divergence between the passes with and without images, at the current
+weights. Its log(1 + x) is scaled to I in [0, 1] within the response. The weight is I / tau below tau, and 1 + beta (I -
+tau) / (1 - tau) above, normalised to the mean 1. These are the paper's formulas as the reproduction
+https://github.com/zsxm1998/awesome-perception-aware-rlvr states them.
 """
 
 from __future__ import annotations

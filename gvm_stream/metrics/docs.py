@@ -25,8 +25,8 @@ after it; its log says which. A learner on several GPUs is one process here: ran
 - Averages are over everything that their sentence names: response lengths over all scored responses, truncated ones
   included; the mean reward over scored rollouts, with what is not scored counted in `gvm_rollouts_total`.
 
-`ops/grafana/` has dashboards for them, `ops/prometheus/alerts.yml` alerts, and [runbook.md](runbook.md) says what to do
-about those.
+`ops/grafana/` has dashboards for them, `ops/prometheus/alerts.yml` alerts, and the [runbook](operating.md#runbook) says
+what to do about those.
 """
 
 TITLES = {"every": "Every process", "allocator": "Allocator", "producer": "Producers", "learner": "Learner"}

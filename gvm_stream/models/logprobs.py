@@ -3,6 +3,9 @@
 In the forward pass, the logits are computed for a chunk of tokens at a time and reduced to what each token needs. In
 the backward pass they are computed again, chunk by chunk, which costs one more product with the lm_head (as in cut
 cross-entropy, arXiv 2411.09009, but in plain torch). A batch of a single chunk keeps its logits instead.
+
+No other library's fused cross-entropy is used, because entropies and token weights come from the same chunks. This
+choice has not been measured on a GPU.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ TESTED = {
     *("llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_next", "gemma2", "gemma3_text"),
     *("granite", "phi", "phi3", "olmo2", "lfm2", "gpt_oss"),
 }
-"""Types of the text models in docs/models.md."""
+"""Types of the text models in docs/compatibility.md."""
 
 
 def preflight(config: Config, *, learner_only: bool = False) -> None:

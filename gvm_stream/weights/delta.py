@@ -3,6 +3,8 @@
 A step at a small learning rate changes a few per cent of bfloat16 weights, most of them by one unit in the last place.
 A delta has, for each 16-bit word that changed, its distance from the one before and its difference. They take a byte
 and half a byte; the few that need more are escaped, and follow at the end. Zstandard compresses both lists.
+
+vLLM's own sparse transfer is not used: it takes an index and a value for every change, and serves vLLM alone.
 """
 
 from __future__ import annotations

@@ -189,7 +189,7 @@ class AllocationReport(TypedDict):
     policy: str
     """`allocation.policy`."""
     design: str
-    """The [design](allocator.md#designs-what-each-does-to-the-objective) in use."""
+    """The [design](allocation.md#designs) in use."""
     gain_over_uniform: GainReport
     """Measured token efficiency."""
     time_gain_over_uniform: NotRequired[GainReport]
@@ -215,14 +215,14 @@ class AllocationReport(TypedDict):
 
 
 class CostsReport(TypedDict):
-    """[Measured costs](costs.md) in the last batches: seconds of one engine, one verifier worker, or the learner."""
+    """Recent [costs](allocation.md#measured-costs), in seconds of one engine, one verifier worker or the learner."""
 
     prompt_token: float
     """Prefill of a token that is not cached."""
     generated_token: float
     """Decoding of a token: the mean over computed ones and those that rollouts share."""
     computed_share: NotRequired[float]
-    """Share of the generated tokens that were computed; below 1 with [tree decoding](prefixes.md#tree-decoding)."""
+    """Share of the generated tokens that were computed; below 1 with [tree decoding](scaling.md#tree-decoding)."""
     verdict: float
     """Judging a response."""
     trained_token: float
@@ -243,7 +243,7 @@ class RunReport(TypedDict):
     reason: str
     """Why it ended: all batches are done, a budget or target is reached, a signal, or an error."""
     heldout_before: float | None
-    """Held-out accuracy before training; null if that evaluation [does not count](stream.md#evaluations)."""
+    """Held-out accuracy before training; null if it [does not count](operating.md#evaluations-that-do-not-count)."""
     heldout_after: float | None
     """Held-out accuracy after the last batch; null if the run did not get there."""
     heldout_reward: NotRequired[list[float | None]]
@@ -251,7 +251,7 @@ class RunReport(TypedDict):
     heldout_reward_standard_error: NotRequired[list[float | None]]
     """Pair of their standard errors, clustered by prompt."""
     success_guessed: NotRequired[bool]
-    """Whether success was guessed from graded rewards, so that [the reward counts](watching.md#accuracy-or-reward)."""
+    """Whether success was guessed from graded rewards, so that [the reward counts](training.md#accuracy-or-reward)."""
     heldout_standard_error: list[float | None]
     """Pair of standard errors of the accuracy."""
     heldout_samples: NotRequired[list[list[int] | None]]

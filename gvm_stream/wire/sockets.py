@@ -2,6 +2,9 @@
 
 The linger time is bounded so that no process hangs at exit. The high-water mark is high because the protocol itself
 limits the number of messages under way: credits limit work, and requests limit batches and weights.
+
+The HOST of an address is a name, an IPv4 address, or an IPv6 address in brackets. A process that listens may also use
+`*`, `[::]`, `0.0.0.0` or the name of an interface.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ x-process: &process
 services:
   allocator:
     <<: *process
-    # Plain text: the network of this file is the host's own. Between hosts: --stream.keys (docs/security.md).
+    # Plain text: the network of this file is the host's own. Between hosts: --stream.keys (docs/scaling.md).
     command:
       - allocator
       - --resume

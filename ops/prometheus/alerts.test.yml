@@ -77,7 +77,7 @@ tests:
           - exp_labels: {severity: critical, role: allocator, run: a}
             exp_annotations:
               summary: No progress for 18m 0s
-              runbook_url: docs/runbook.md#gvmnoprogress
+              runbook_url: docs/operating.md#gvmnoprogress
 
   - name: a process is gone
     interval: 1m
@@ -91,7 +91,7 @@ tests:
           - exp_labels: {severity: critical, job: gvm-stream, instance: "producer-1:9400"}
             exp_annotations:
               summary: The process at producer-1:9400 does not answer
-              runbook_url: docs/runbook.md#gvmprocessdown
+              runbook_url: docs/operating.md#gvmprocessdown
 
   - name: one of four producers is lost
     interval: 1m
@@ -105,7 +105,7 @@ tests:
           - exp_labels: {severity: warning, run: a}
             exp_annotations:
               summary: Fewer producers than there were in the last 30 minutes; 3 are left
-              runbook_url: docs/runbook.md#gvmproducerdown
+              runbook_url: docs/operating.md#gvmproducerdown
 
   - name: producers wait for a learner that is too slow
     interval: 1m
@@ -125,7 +125,7 @@ tests:
           - exp_labels: {severity: warning, run: a}
             exp_annotations:
               summary: 100% of the data is as old as it may be, and producers wait for the learner
-              runbook_url: docs/runbook.md#gvmlagatbound
+              runbook_url: docs/operating.md#gvmlagatbound
 
   - name: an engine samples with other weights than it says
     interval: 1m
@@ -139,7 +139,7 @@ tests:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
               summary: Log-probs of learner and engines differ by 0.4 nats
-              runbook_url: docs/runbook.md#gvmlogprobmismatch
+              runbook_url: docs/operating.md#gvmlogprobmismatch
 
   - name: an engine computes with wrong weights
     interval: 1m
@@ -155,7 +155,7 @@ tests:
           - exp_labels: {severity: critical, instance: p0, run: a}
             exp_annotations:
               summary: The engine at p0 does not give the learner's log-probs; it takes no work
-              runbook_url: docs/runbook.md#gvmenginequarantined
+              runbook_url: docs/operating.md#gvmenginequarantined
 
   - name: the verifier fails for a tenth of the responses
     interval: 1m
@@ -173,7 +173,7 @@ tests:
           - exp_labels: {severity: warning, run: a}
             exp_annotations:
               summary: 10% of the responses get no verdict
-              runbook_url: docs/runbook.md#gvmunscorablesurge
+              runbook_url: docs/operating.md#gvmunscorablesurge
 
   - name: the ledger loses an attempt
     interval: 1m
@@ -187,7 +187,7 @@ tests:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
               summary: Attempts are lost or counted twice
-              runbook_url: docs/runbook.md#gvmledgernotconserved
+              runbook_url: docs/operating.md#gvmledgernotconserved
 
   - name: one batch has a loss that is not a number
     interval: 1m
@@ -201,7 +201,7 @@ tests:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
               summary: A loss or a gradient was not a finite number; its batch was skipped
-              runbook_url: docs/runbook.md#gvmnotfinite
+              runbook_url: docs/operating.md#gvmnotfinite
 
   - name: a disk that is full in two hours, and one that is full now
     interval: 1m
@@ -219,11 +219,11 @@ tests:
           - exp_labels: {severity: critical, role: learner, run: a}
             exp_annotations:
               summary: The disk of the learner is full within four hours
-              runbook_url: docs/runbook.md#gvmdiskfull
+              runbook_url: docs/operating.md#gvmdiskfull
           - exp_labels: {severity: critical, role: producer, run: a}
             exp_annotations:
               summary: The disk of the producer is full within four hours
-              runbook_url: docs/runbook.md#gvmdiskfull
+              runbook_url: docs/operating.md#gvmdiskfull
 
   - name: hard prompts are two fifths of all and get a hundredth of the rollouts
     interval: 1m
@@ -243,7 +243,7 @@ tests:
           - exp_labels: {severity: warning, run: a}
             exp_annotations:
               summary: Hard prompts get 2.5% of their share of the rollouts
-              runbook_url: docs/runbook.md#gvmhardpromptsstarved
+              runbook_url: docs/operating.md#gvmhardpromptsstarved
 
   - name: the reward of one producer is down for ten minutes
     interval: 1m
@@ -259,5 +259,5 @@ tests:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
               summary: The run waits for its reward, and fails after verifier.outage_s
-              runbook_url: docs/runbook.md#gvmrewarddown
+              runbook_url: docs/operating.md#gvmrewarddown
       - {alertname: GvmRewardDown, eval_time: 16m}

@@ -1,4 +1,4 @@
-# What every one of them means and what to do: docs/runbook.md. alerts.test.yml fires each and shows it silent.
+# What every one of them means and what to do: docs/operating.md. alerts.test.yml fires each and shows it silent.
 groups:
   - name: gvm-stream
     rules:
@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No progress for {{ $value | humanizeDuration }}
-          runbook_url: docs/runbook.md#gvmnoprogress
+          runbook_url: docs/operating.md#gvmnoprogress
 
       - alert: GvmProcessDown
         expr: up{job="gvm-stream"} == 0
@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The process at {{ $labels.instance }} does not answer
-          runbook_url: docs/runbook.md#gvmprocessdown
+          runbook_url: docs/operating.md#gvmprocessdown
 
       - alert: GvmProducerDown
         expr: gvm_producers < max_over_time(gvm_producers[30m])
@@ -24,7 +24,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Fewer producers than there were in the last 30 minutes; {{ $value }} are left
-          runbook_url: docs/runbook.md#gvmproducerdown
+          runbook_url: docs/operating.md#gvmproducerdown
 
       - alert: GvmLagAtBound
         expr: |
@@ -35,7 +35,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the data is as old as it may be, and producers wait for the learner'
-          runbook_url: docs/runbook.md#gvmlagatbound
+          runbook_url: docs/operating.md#gvmlagatbound
 
       - alert: GvmLogprobMismatch
         expr: gvm_logprob_mismatch > 0.1
@@ -43,14 +43,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Log-probs of learner and engines differ by {{ $value | printf "%.2g" }} nats
-          runbook_url: docs/runbook.md#gvmlogprobmismatch
+          runbook_url: docs/operating.md#gvmlogprobmismatch
 
       - alert: GvmEngineQuarantined
         expr: gvm_engine_quarantined == 1
         labels: {severity: critical}
         annotations:
           summary: The engine at {{ $labels.instance }} does not give the learner's log-probs; it takes no work
-          runbook_url: docs/runbook.md#gvmenginequarantined
+          runbook_url: docs/operating.md#gvmenginequarantined
 
       - alert: GvmRewardDown
         expr: max by (run) (gvm_reward_down) == 1
@@ -58,7 +58,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The run waits for its reward, and fails after verifier.outage_s
-          runbook_url: docs/runbook.md#gvmrewarddown
+          runbook_url: docs/operating.md#gvmrewarddown
 
       - alert: GvmUnscorableSurge
         expr: |
@@ -68,21 +68,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the responses get no verdict'
-          runbook_url: docs/runbook.md#gvmunscorablesurge
+          runbook_url: docs/operating.md#gvmunscorablesurge
 
       - alert: GvmLedgerNotConserved
         expr: gvm_ledger_conserved == 0
         labels: {severity: critical}
         annotations:
           summary: Attempts are lost or counted twice
-          runbook_url: docs/runbook.md#gvmledgernotconserved
+          runbook_url: docs/operating.md#gvmledgernotconserved
 
       - alert: GvmNotFinite
         expr: sum by (run) (increase(gvm_learner_skips_total{cause="not_finite"}[30m])) > 0
         labels: {severity: critical}
         annotations:
           summary: A loss or a gradient was not a finite number; its batch was skipped
-          runbook_url: docs/runbook.md#gvmnotfinite
+          runbook_url: docs/operating.md#gvmnotfinite
 
       - alert: GvmDiskFull
         expr: gvm_disk_free_bytes < 5e9 or predict_linear(gvm_disk_free_bytes[1h], 4 * 3600) < 0
@@ -90,7 +90,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of the {{ $labels.role }} is full within four hours
-          runbook_url: docs/runbook.md#gvmdiskfull
+          runbook_url: docs/operating.md#gvmdiskfull
 
       - alert: GvmHardPromptsStarved
         # The share of the rollouts that hard prompts get, over their share of the prompts.
@@ -105,4 +105,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Hard prompts get {{ $value | humanizePercentage }} of their share of the rollouts
-          runbook_url: docs/runbook.md#gvmhardpromptsstarved
+          runbook_url: docs/operating.md#gvmhardpromptsstarved

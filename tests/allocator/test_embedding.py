@@ -1,4 +1,4 @@
-"""Programs that embed the allocator: the examples, and every piece of Python in docs/allocator.md."""
+"""Programs that embed the allocator: the examples, and every use of the library in docs/extending.md."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from gvm_stream.allocator.objectives import Objective
 from gvm_stream.allocator.policies import POLICIES
 from tests.support import ROOT
 
-DOCS = (ROOT / "docs" / "allocator.md").read_text()
+DOCS = (ROOT / "docs" / "allocation.md").read_text()
+EXTENDING = (ROOT / "docs" / "extending.md").read_text()
 
 
 @pytest.mark.parametrize("name", ["asyncio", "trio"])
@@ -38,8 +39,8 @@ def test_a_host_learns(name: str) -> None:
     assert "Explanation(prompt='prompt-0'" in done.stdout
 
 
-def test_the_loop_of_the_integrations_page_runs() -> None:
-    text = (ROOT / "docs" / "integrations.md").read_text().partition("## Your own loop")[2]
+def test_the_loop_of_the_manual_runs() -> None:
+    text = EXTENDING.partition("## Your own loop")[2]
     names: dict[str, object] = {}
     exec(re.findall(r"```python\n(.*?)```", text, re.DOTALL)[0], names)
     sizes = names["allocator"].sizes(["prompt-0", "prompt-20"])
@@ -76,10 +77,10 @@ def test_without_the_packages_that_the_commands_need_they_say_how_to_install_the
 
 
 def test_the_python_of_the_documentation_runs(capsys: pytest.CaptureFixture[str]) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", DOCS, re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", EXTENDING.partition("### An asynchronous loop")[2], re.DOTALL)
     names: dict[str, object] = {}
     for block in blocks:
-        exec(compile(block, "docs/allocator.md", "exec"), names)
+        exec(compile(block, "docs/extending.md", "exec"), names)
     assert "Explanation(prompt='prompt-7'" in capsys.readouterr().out
     allocator, restored = names["allocator"], names["restored"]
     assert isinstance(allocator, OnlineAllocator)

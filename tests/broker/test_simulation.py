@@ -1,4 +1,4 @@
-"""Simulated runs keep the promises of docs/stream.md, and the simulation finds planted faults. `make test-simulation`
+"""Simulated runs keep the promises of docs/operating.md, and planted faults are found. `make test-simulation`
 runs it for longer."""
 
 from __future__ import annotations

@@ -168,7 +168,7 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
 
 
 def test_every_recipe_is_documented() -> None:
-    page = (ROOT / "docs" / "recipes.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
     assert [name for name in RECIPES if f"| `{name}` |" not in page] == []
 
 

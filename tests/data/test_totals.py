@@ -112,6 +112,7 @@ def test_the_totals_of_both_splits_are_left_out_and_named(tmp_path, capsys):
     heldout = written(tmp_path / "heldout.xlsx", [*ROWS[15:], ["", "Average", 18]])
     status, file = init(tmp_path, train, f"--data.heldout={heldout}")
     assert status == 0
+    assert capsys.readouterr().out.count("total_row") == 2
     prompts = prepared(load_config(file))
     assert [prompt.text for prompt in prompts.train + prompts.heldout] == [row[1] for row in ROWS]
     of_heldout, of_train = describe_bad_rows(prompts.bad_rows)

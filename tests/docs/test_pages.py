@@ -14,13 +14,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from gvm_stream.commands.run import example_file
 from msgspec import inspect as types
 
 from gvm_stream import cli
 from gvm_stream.allocator import Settings
+from gvm_stream.commands.arguments import example_file
 from gvm_stream.config import Config
-from gvm_stream.config.file import apply_override, load_config, parse_config
+from gvm_stream.config.file import load_config, parse_config
+from gvm_stream.config.overrides import apply_override
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
 

@@ -50,7 +50,7 @@ def test_word_problems_get_their_numbers_and_have_whole_answers(folder):
 
 
 def test_a_missing_file_is_named(tmp_path):
-    with pytest.raises(SystemExit, match=r"there is no .*svamp/train\.csv; docs/benchmarks\.md says how"):
+    with pytest.raises(SystemExit, match=r"there is no .*svamp/train\.csv; benchmarks/README\.md says how"):
         TASKS["word_problems"].rows(tmp_path)
 
 

@@ -14,7 +14,8 @@ from tests.support.dashboards import unknown_parts
 
 FOLDER = ROOT / "ops" / "prometheus"
 ALERTS = alerts(FOLDER / "alerts.yml")
-SECTIONS = re.split(r"^## ", (ROOT / "docs" / "runbook.md").read_text(), flags=re.MULTILINE)[1:]
+RUNBOOK = (ROOT / "docs" / "operating.md").read_text().partition("\n## Runbook\n")[2]
+SECTIONS = re.split(r"^### ", RUNBOOK, flags=re.MULTILINE)[1:]
 NAMES = [alert.alert for alert in ALERTS]
 
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
@@ -30,7 +31,7 @@ def test_every_alert_has_a_section_in_the_runbook_and_links_to_it(alert: Alert) 
     (section,) = [text for text in SECTIONS if text.startswith(f"{alert.alert}\n")]
     parts = re.findall(r"^\*\*(.+?)\.\*\*", section, re.MULTILINE)
     assert parts == ["What it means", "Likely causes", "What to look at", "What to do"]
-    assert alert.annotations["runbook_url"] == f"docs/runbook.md#{alert.alert.lower()}"
+    assert alert.annotations["runbook_url"] == f"docs/operating.md#{alert.alert.lower()}"
     assert alert.labels["severity"] in ("critical", "warning")
 
 

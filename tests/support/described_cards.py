@@ -1,6 +1,6 @@
 """GPUs and models by their descriptions, and what `init` decides for them.
 
-python -m tests.support.described_cards      # writes the table of docs/gpus.md
+python -m tests.support.described_cards      # writes the table of docs/compatibility.md
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ QWEN = {
     "7B": Shape(7_615_616_512, 28, 3584, 18_944, 1024, 152_064, False, 28),
 }
 ENGINES = ("vllm", "transformers")
-PAGE = ROOT / "docs" / "gpus.md"
+PAGE = ROOT / "docs" / "compatibility.md"
 
 
 def environment(folder, *gpus):

@@ -67,7 +67,7 @@ def combination(config: Config) -> Finding:
     try:
         preflight(config)
     except ConfigError as error:
-        return Finding("fail", str(error), "docs/models.md says what goes together")
+        return Finding("fail", str(error), "docs/data.md#models says what goes together")
     if not text_settings(config.model.source):
         return Finding("warn", "not known: the model cannot be loaded", "see the model")
     return Finding("ok", "model, engine and learner go together")

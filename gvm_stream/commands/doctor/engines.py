@@ -36,6 +36,6 @@ def _servers(urls: tuple[str, ...]) -> Finding:
         except (OSError, ValueError, KeyError) as error:
             silent.append(f"{url} ({error})")
     if silent:
-        advice = "start the servers first; docs/producers.md has the command"
+        advice = "start the servers first; docs/scaling.md#external-vllm-servers has the command"
         return Finding("fail", "; ".join([*found, f"no vLLM at {', '.join(silent)}"]), advice)
     return Finding("ok", "; ".join(found))

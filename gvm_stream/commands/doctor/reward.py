@@ -41,7 +41,7 @@ def _reward(config: Config, store: ImageStore) -> Finding:
         )
         comparing = comparing_parts(settings, [prompt])
         if problem := group_problem(config, comparing):
-            return Finding("fail", problem, "docs/judges.md says what goes with whole groups")
+            return Finding("fail", problem, "docs/rewards.md says what goes with whole groups")
         with BlockingVerifier(replace(settings, workers=1)) as verifier:
             group = [item, replace(item, response="I do not know.")]
             verdict = (verifier.evaluate_groups([group], comparing) if comparing else verifier.verify([item]))[0]

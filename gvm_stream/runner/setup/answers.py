@@ -74,7 +74,7 @@ def form_of(answers: Sequence[str], data: str, wording: Wording = COMMAND_LINE) 
             return form if form.kind != "exact" else form._replace(instruction=_only(answers))
     raise ConfigError(
         f"{wording.data(data)}: the answers are long texts, which no response repeats; say with "
-        f"{wording.setting('verifier.kind', 'NAME')} how to judge a response (docs/verify.md)"
+        f"{wording.setting('verifier.kind', 'NAME')} how to judge a response (docs/rewards.md)"
     )
 
 

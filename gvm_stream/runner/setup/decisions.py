@@ -26,6 +26,7 @@ from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import RawRow, source_rows
+from gvm_stream.data.store import describe_bad_rows
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.installed import vllm_release
@@ -138,6 +139,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     if config.data.images:
         note_images(draft, survey)
     note_unused_columns(draft, columns, prompts, survey.categories)
+    draft.notes.extend(f"{line}." for line in describe_bad_rows(survey.totals))
     if survey.conflicts:
         draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
     decide_training(

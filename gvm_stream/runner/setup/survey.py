@@ -20,7 +20,7 @@ from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem, row_kinds
 from gvm_stream.data.duplicates import SEVERAL_ANSWERS
 from gvm_stream.data.prepare import checksum
-from gvm_stream.data.prompts import Prompt
+from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import source_rows
 from gvm_stream.environments.tools.functions import data_with_tools
@@ -56,6 +56,8 @@ class Survey:
         """Largest number of image tokens in a prompt, and number of rows that are unusable for their images."""
         self.image_problem = ""
         """The first of these rows, with the reason."""
+        self.totals: list[BadRow] = []
+        """The rows that sum up other rows."""
         self.answer_tokens = 0
         """Length of the longest gold answer."""
         self.max_tests = 0
@@ -97,6 +99,9 @@ class Survey:
             if isinstance(prompt, Problem):
                 self.too_long += prompt.problem == "too_long"
                 self.problem = self.problem or prompt.detail
+                if row.total_label:
+                    name = label(split, source.name)
+                    self.totals.append(BadRow(split=name, row=row.number, problem=prompt.problem, detail=prompt.detail))
                 if prompt.problem in ("unreadable_image", "image_count"):
                     self.bad_images += 1
                     self.image_problem = self.image_problem or f"{split} row {row.number}: {prompt.detail}"

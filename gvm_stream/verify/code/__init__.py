@@ -1,4 +1,4 @@
-"""The verifier `code`. It runs the program in a response against the gold tests, in a sandbox (docs/code.md)."""
+"""The verifier `code`. It runs the program in a response against the gold tests, in a sandbox (docs/rewards.md)."""
 
 from gvm_stream.verify.code.extract import extract_program
 from gvm_stream.verify.code.gold import CodeGold, StdioCase

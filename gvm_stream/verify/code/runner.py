@@ -2,6 +2,10 @@
 
 The job comes on standard input. Standard output gets the job's token once all tests have passed, or the results of the
 calls as JSON; what the program prints is discarded.
+
+The program has the imports and helpers of the prompt, or of `starter` in the gold answer, and its `__main__` part is
+not run. With `calls` it also has the names of `typing`, `collections`, `math` and similar modules. `assert f(x) == 0.3`
+forgives a relative error of 1e-9, unless `verifier.code.tolerance` is 0.
 """
 
 from __future__ import annotations

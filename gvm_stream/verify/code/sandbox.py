@@ -1,4 +1,4 @@
-"""Runs Python programs within limits and apart from the machine. docs/code.md says what this does and does not prevent;
+"""Runs Python programs within limits and apart from the machine. docs/rewards.md#the-sandbox says what it prevents;
 `jail.py` is the other side."""
 
 from __future__ import annotations

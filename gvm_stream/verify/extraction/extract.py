@@ -3,6 +3,10 @@ r"""Finds the text of the answer in a response, in LaTeX or plain.
 Boxes take precedence over sentences that announce an answer, and these over the closing sentence. Of several statements
 the last one counts. Values that are offered together are one answer with several values, so a list of guesses does not
 equal any one of them. Verifiers differ only in the `Form` that their answers have in a sentence.
+
+A box does not count if it is never closed, negated, or empty after other boxes. A sentence after a box does not
+override it, but `#### 5` counts as another box. An exclamation mark that ends a sentence is no factorial. A remark in
+brackets behind an answer is dropped, unless it is a modulus, a base or an alternative.
 """
 
 from __future__ import annotations

@@ -2,6 +2,19 @@
 rules come first.
 
 Text that the grammar of formulas cannot read is compared as it is written. It is never dropped.
+
+The rules are: the same text, plain numbers, option letters, clock times, numbers in words, commas in numbers, "for all
+x", letters as a product, words, percentages, several units, one unit, formulas (`formulas/meaning.py`) and math-verify.
+That library may ignore what it cannot read, so it is asked only about calculus, and only if both sides hold the same
+commands, letters and digits.
+
+A percent sign may be left out on either side, because the question says what is counted, unless the gold answer is a
+number of at most 1 without one. Units are converted only where one side has several. A single letter directly behind
+its number (`5m`) is a variable. The gold answer `3,5` accepts both 3.5 and the two values; `3, 5` is a list.
+
+Formulas of more than 4,000 characters, 60 levels or 200 factors are equal only if they are written alike. No verdict
+depends on the hash seed, the thread or a library's global precision. `tests/verify/` has model-labelled cases for
+`gvm-stream verify bench` in `answers.jsonl` and `forms.jsonl`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Reads plain numbers as exact fractions and decides when a decimal stands for another number.
 
 Most answers are plain numbers. They are compared here, without the grammar of formulas and without evaluation.
+
+A decimal answer of 12 significant digits stands for the exact number, or of 16 if 12 decimals can write that number
+exactly. It rounds to a gold answer only if that has three significant digits and cannot be reduced as a fraction:
+0.3333 is right for 0.333, but 0.1249 is wrong for 0.125.
 """
 
 from __future__ import annotations

@@ -129,7 +129,7 @@ def processes(row: Row, file: Path, name: str, *overrides: str) -> Iterator[list
 
 @contextmanager
 def server(file: Path) -> Iterator[None]:
-    """`vllm serve` with the flags of docs/producers.md and docs/models.md."""
+    """`vllm serve` with the flags of docs/scaling.md."""
     config = load_config(file)
     host, port = config.producer.servers[0].removeprefix("http://").split(":")
     arguments = model_arguments(config.model.source, {}, run_images(config)) | {

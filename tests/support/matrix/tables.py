@@ -1,4 +1,4 @@
-"""The tables of docs/models.md."""
+"""The tables of docs/compatibility.md."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.families import FAMILIES, VISION_FAMILIES
 from tests.support.matrix.rows import FACTORS, Row
 from tests.support.stream_processes import ROOT
 
-PAGE = ROOT / "docs" / "models.md"
+PAGE = ROOT / "docs" / "compatibility.md"
 
 
 def with_tables(page: str, lived: dict[Row, bool]) -> str:

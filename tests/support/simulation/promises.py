@@ -1,4 +1,4 @@
-"""The promises of docs/stream.md, as assertions about a simulated run."""
+"""The promises of docs/operating.md, as assertions about a simulated run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What a vLLM server needs for images: its settings, and the `features` of a request."""
+"""What a vLLM server needs for images: its settings, and the `features` of a request.
+
+A server of vLLM 0.32 gets the pixels once for a group and a policy version. They go with every rollout to vLLM 0.35,
+and to a server with data parallelism, several API processes or no processor cache. One request finds this out, which a
+server that keeps no pixels may log as an error.
+"""
 
 from __future__ import annotations
 
