@@ -21,7 +21,7 @@ from benchmarks.published import published
 from benchmarks.real_tasks.judge import Judge
 from benchmarks.real_tasks.race import train_command
 from benchmarks.real_tasks.tasks import TASKS
-from benchmarks.report import finish, machine, parser, say
+from benchmarks.report import finish, free_address, machine, parser, say
 from benchmarks.trl_run import TrlSetting, pauses
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.commands.compare.intervals import mean_interval
@@ -31,7 +31,7 @@ TRL = TrlSetting(4, 8, 1, 2e-5, threads=1), TrlSetting(4, 32, 1, 2e-5, threads=1
 seed chooses between them."""
 TRL_SECONDS = 900, 1800
 """The times at which TRL is judged."""
-OURS = 480, 130
+OURS = 360, 200
 """Seconds of a run, and between the weights that are judged."""
 JUDGED = 200, 4
 """Held-out prompts, and samples of each."""
@@ -45,7 +45,8 @@ def trl_weights(folder: Path, setting: TrlSetting, seed: int, own: Path) -> Iter
 
 
 def our_weights(folder: Path, seed: int, own: Path) -> Iterable[tuple[float, Path]]:
-    command = train_command(folder, "slots", own / "run", {"run.seed": seed, "run.steps": 10_000, "eval.prompts": 1})
+    keys = {"run.seed": seed, "run.steps": 10_000, "eval.prompts": 1, "stream.address": free_address()}
+    command = train_command(folder, "slots", own / "run", keys)
     return published(command, own / "run", *OURS, cpu=True).items()
 
 
