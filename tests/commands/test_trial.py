@@ -1,5 +1,6 @@
 """The doctor really generates, scores and runs a backward pass."""
 
+import os
 from importlib.metadata import version
 
 import pytest
@@ -8,6 +9,7 @@ from gvm_stream.commands.doctor import commands, machine, trial
 from gvm_stream.config.file import load_config
 from tests.support.breaking import broken
 from tests.support.families import save_family
+from tests.support.forks import quick_start
 from tests.support.stream_processes import CONFIG
 
 
@@ -16,6 +18,7 @@ from tests.support.stream_processes import CONFIG
     [
         ("producer", "attribute", "generating and scoring failed: AttributeError: 'LlamaForCausalLM' object has no"),
         ("learner", "backward", "the backward pass failed: AttributeError: module 'torch' has no attribute"),
+        ("learner", "instruction", "the backward pass failed: killed by signal 4"),
         (
             "producer",
             "instruction",
@@ -23,9 +26,9 @@ from tests.support.stream_processes import CONFIG
         ),
     ],
 )
-def test_a_broken_installation_fails_with_cause_and_releases(process, how, words, monkeypatch):
-    for name, value in broken(process, how).items():
-        monkeypatch.setenv(name, value)
+@quick_start()
+def test_a_broken_installation_fails_with_cause_and_releases(process, how, words):
+    os.environ.update(broken(process, how))
     finding = trial.trial(load_config(CONFIG))
     assert finding.result == "fail"
     assert words in finding.found
@@ -33,6 +36,7 @@ def test_a_broken_installation_fails_with_cause_and_releases(process, how, words
 
 
 @pytest.mark.parametrize("engine", ["transformers", pytest.param("vllm", marks=pytest.mark.vllm)])
+@quick_start()
 def test_a_large_model_is_tried_as_a_small_one_with_the_settings_of_the_run(engine, tmp_path, monkeypatch):
     monkeypatch.setattr(trial, "MAX_PARAMETERS", 1000)
     model = save_family("Qwen3-MoE", tmp_path, num_hidden_layers=6)

@@ -7,7 +7,7 @@ import math
 import pytest
 from openpyxl import Workbook
 
-from gvm_stream import cli
+from gvm_stream.commands.doctor.commands import checks
 from gvm_stream.config import DataSection
 from gvm_stream.config.file import load_config
 from gvm_stream.data.sources import read_rows
@@ -118,5 +118,4 @@ def test_the_totals_of_both_splits_are_left_out_and_named(tmp_path, capsys):
     of_heldout, of_train = describe_bad_rows(prompts.bad_rows)
     assert "total_row: row 7 (it reads 'Average'" in of_heldout
     assert "total_row: row 17 (it reads 'Total'" in of_train
-    cli.main(["doctor", str(file)])
-    assert capsys.readouterr().out.count("total_row") == 2
+    assert checks(load_config(file))["data"]().found.count("total_row") == 2

@@ -6,7 +6,7 @@ import json
 import pytest
 from trl import rewards as trl_rewards
 
-from gvm_stream import cli
+from gvm_stream.commands.doctor.commands import checks
 from gvm_stream.config import OverlongSection, PatternSection, VerifierSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
@@ -257,13 +257,10 @@ def broken(response):
         (graded, "warn", "0.6"),
     ],
 )
-def test_doctor_tries_a_function(function, result, words, capsys):
-    cli.main(
-        ["doctor", "--json", "--config", str(CONFIG), "--verifier.kind=python", f"--verifier.function={path(function)}"]
-    )
-    finding = json.loads(capsys.readouterr().out)["checks"]["reward"]
-    assert finding["result"] == result
-    assert words in finding["found"]
+def test_doctor_tries_a_function(function, result, words):
+    finding = checks(load_config(CONFIG, {"verifier.kind": "python", "verifier.function": path(function)}))["reward"]()
+    assert finding.result == result
+    assert words in finding.found
 
 
 @pytest.mark.stream

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -25,6 +24,8 @@ from gvm_stream.commands.doctor.content import parameters, weights_place
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
+from gvm_stream.forks.client import Started, start_module
+from gvm_stream.forks.request import OFF, VARIABLE
 from gvm_stream.installed import TESTED_ADVICE
 from gvm_stream.models.files import base_of
 
@@ -33,6 +34,7 @@ MAX_PARAMETERS = 600_000_000
 TIMEOUT_S = 600.0
 """Longest time of a trial, enough to compile kernels on a busy machine."""
 ADVICE = f"if the cause is not in the model or the settings, {TESTED_ADVICE}"
+STEPS_MODULE = "gvm_stream.commands.doctor.trial_steps"
 STEPS = {"producer": "generating and scoring", "learner": "the backward pass"}
 
 
@@ -61,7 +63,7 @@ def trial(config: Config) -> Finding:
     with TemporaryDirectory(prefix="gvm-stream-") as folder:
         settings, small = Path(folder, "config.json"), "" if itself else f"{folder}/model"
         settings.write_bytes(msgspec.json.encode(replace(config, run=replace(config.run, dir=folder))))
-        result = _run(settings, small)
+        result = _run(settings, small, vllm=config.producer.uses_vllm)
     if isinstance(result, Finding):
         return result
     model = "the model" if itself or served else "a small random model of this architecture"
@@ -77,35 +79,32 @@ def trial(config: Config) -> Finding:
     return Finding("ok", found) if result.scored else Finding("warn", found, "try it with gvm-stream verify one")
 
 
-def _run(settings: Path, small: str) -> TrialResult | Finding:
-    """Start both processes at once, since their imports take most of the time. The learner's reads what the producer's
-    writes."""
+def _run(settings: Path, small: str, *, vllm: bool) -> TrialResult | Finding:
+    """Start both processes at once, since their imports take most of the time unless a fork server runs. The learner's
+    reads what the producer's writes."""
     from huggingface_hub import constants
 
     offline = {"HF_HUB_OFFLINE": "1"} if constants.HF_HUB_OFFLINE else {}  # as the check of the hub may have set it
     deadline = time.monotonic() + TIMEOUT_S
     with ExitStack() as stack:
-        started: list[tuple[str, psutil.Popen, Attempts, IO[bytes]]] = []
+        started: list[tuple[str, Started, Attempts, IO[bytes]]] = []
         result = stack.enter_context(TemporaryFile())
-        given: IO[bytes] | int | None = subprocess.DEVNULL
-        for role in STEPS:
-            attempts = stack.enter_context(watch_attempts(settings.parent))
-            log: IO[bytes] = stack.enter_context(TemporaryFile())
-            process = psutil.Popen(
-                [sys.executable, "-m", "gvm_stream.commands.doctor.trial_steps", role, str(settings), small],
-                stdin=given,
-                stdout=result if started else subprocess.PIPE,
-                stderr=log,
-                env=os.environ | offline | attempts.environment,
-            )
-            stack.enter_context(process)
-            stack.callback(_kill, process)
-            given = process.stdout
-            started.append((role, process, attempts, log))
+        reading, writing = os.pipe()
+        stack.callback(os.close, reading)  # only then, or a failed learner would make the producer fail
+        with open(os.devnull, "rb") as nothing, open(writing, "wb"):
+            for role, streams in (("producer", (nothing.fileno(), writing)), ("learner", (reading, result.fileno()))):
+                attempts = stack.enter_context(watch_attempts(settings.parent))
+                log: IO[bytes] = stack.enter_context(TemporaryFile())
+                variables = os.environ | offline | attempts.environment
+                if vllm and role == "producer":  # vLLM's variables must be set before torch is imported
+                    variables[VARIABLE] = OFF
+                process = start_module(STEPS_MODULE, [role, str(settings), small], (*streams, log.fileno()), variables)
+                stack.callback(_kill, process)
+                started.append((role, process, attempts, log))
         for role, process, attempts, log in started:
             try:
                 status = process.wait(max(0, deadline - time.monotonic()))
-            except psutil.TimeoutExpired:
+            except subprocess.TimeoutExpired:
                 return Finding("fail", f"{STEPS[role]} has not ended after {TIMEOUT_S:g} s", ADVICE)
             if status:
                 log.seek(0)
@@ -118,9 +117,12 @@ def _run(settings: Path, small: str) -> TrialResult | Finding:
         return msgspec.msgpack.decode(result.read(), type=TrialResult)
 
 
-def _kill(process: psutil.Process) -> None:
+def _kill(process: Started) -> None:
     """End a process that still runs, with the workers of its engine."""
-    with suppress(psutil.NoSuchProcess):
-        for one in (*process.children(recursive=True), process):
-            with suppress(psutil.NoSuchProcess):
-                one.kill()
+    if process.poll() is None:
+        with suppress(psutil.NoSuchProcess):
+            for one in psutil.Process(process.pid).children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    one.kill()
+        process.kill()
+        process.wait()
