@@ -56,7 +56,7 @@ class Arguments:
     eval_data: Any
     recipe: str | None
     output_dir: str | PathLike[str] | None
-    resume: bool
+    resume: object
     config: Any
     args: Any
     peft_config: Any
@@ -74,7 +74,7 @@ class Translated:
     code: str = ""
     """Checksum of the reward functions and tools."""
     checkpoint: str = ""
-    """The path in `resume_from_checkpoint`."""
+    """The path in `resume` or `resume_from_checkpoint`."""
     notes: list[str] = field(default_factory=list)
     origin: Origin | None = None
     """Origin of the model, if it was given as an object."""
@@ -88,6 +88,9 @@ def translate(call: Arguments, staging: Path) -> Translated:
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         findings.refuse("train starts its own processes, so start the script with python, not torchrun or accelerate")
     _take_names_of_trainer(call, findings)
+    if isinstance(call.config, str | PathLike):
+        findings.refuse(f"config = {str(call.config)!r}: expected a dict of keys; `gvm-stream run` takes a file")
+        call.config = None
     if call.config is not None and not isinstance(call.config, Mapping) and call.args is None:
         call.args, call.config = call.config, None
     of_trl = {name: value for name, value in call.keywords.items() if name in TRL_NAMES}
@@ -98,7 +101,9 @@ def translate(call: Arguments, staging: Path) -> Translated:
     complete = call.args is not None or (bool(of_trl.keys() - SHARED) and "run.recipe" not in own)
     fields = (fields_of(call.args, findings) if call.args is not None else {}) | of_trl
     grpo = GrpoTranslation(fields, own, findings, complete=complete)
-    found = Translated({}, call.output_dir or grpo.arguments.output_dir, call.resume)
+    found = Translated({}, call.output_dir or grpo.arguments.output_dir, bool(call.resume))
+    if isinstance(call.resume, str | PathLike) and call.resume != found.output_dir and _is_path(call.resume):
+        found.checkpoint = os.fspath(call.resume)
     if grpo.arguments.log_completions:
         found.show_completions = grpo.arguments.num_completions_to_print or EACH
     elif grpo.arguments.num_completions_to_print:
@@ -131,6 +136,11 @@ def translate(call: Arguments, staging: Path) -> Translated:
         findings.refuse(problem + (f" (from {grpo.fields[key]})" if key in grpo.fields and key not in own else ""))
     found.notes = findings.conclude()
     return found
+
+
+def _is_path(value: str | PathLike[str]) -> bool:
+    """Tell a path from a word such as "auto", which counts as True."""
+    return os.sep in os.fspath(value) or os.path.exists(value)
 
 
 def _plain(key: str, value: object, findings: Findings) -> object:

@@ -165,8 +165,8 @@ def train(
             share of its rows.
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
         resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
-            Budgets and settings such as `lr` may change; the model, the rows, the recipe and the list of rewards may
-            not.
+            Budgets and settings such as `lr` may change; the model, the rows, the recipe, the seed, the list of rewards
+            and some other keys may not (docs/operating.md#resuming).
         config: Any keys of the configuration by their whole names, such as `{"eval.temperature": 0}`.
         args: A `GRPOConfig` of TRL. A field without a counterpart is refused, or reported as ignored.
         peft_config: A `LoraConfig` of peft, to train an adapter.
@@ -188,6 +188,7 @@ def train(
             `gvm_stream.errors`.
         KeyboardInterrupt: The run was interrupted, and has saved a checkpoint. `resume=True` continues it.
     """
+    _check_output_dir(output_dir)
     asked = None if output_dir is OUTPUT_DIR else output_dir
     arguments = Arguments(model, data, reward, eval_data, recipe, asked, resume, config, args, peft_config, keys)
     extra = ExtraOutput(show_prints, show_completions)
@@ -202,8 +203,9 @@ def train(
             if given.checkpoint and not (
                 match and Path(given.checkpoint).resolve().is_relative_to(match.folder.resolve())
             ):
+                name = "resume" if str(resume) == given.checkpoint else "resume_from_checkpoint"
                 raise ConfigError(
-                    f"resume_from_checkpoint = {given.checkpoint!r} is not in the run of this call; expected True and "
+                    f"{name} = {given.checkpoint!r} is not in the run of this call; expected True and "
                     "the output_dir of that run, or the checkpoint as the model of a new run"
                 )
             folder = match.folder if match else free_folder(wanted)
@@ -221,6 +223,11 @@ def train(
 
             update(model, given.origin._replace(source=str(given.keys["model.path"])), result.model_path)
     return result
+
+
+def _check_output_dir(output_dir: object) -> None:
+    if not isinstance(output_dir, str | PathLike):
+        raise ConfigError(f"output_dir = {output_dir!r}: expected the path of a folder")
 
 
 def _run(given: Translated, call: CallRecord, match: Match | None, inputs: InputFiles, extra: ExtraOutput) -> bool:

@@ -245,10 +245,12 @@ async def _invoke(
         result = await result if _in_event_loop() else _event_loop().run_until_complete(result)
     if not binding.batched:
         return [result]
-    if isinstance(result, str | Mapping) or not hasattr(result, "__len__") or len(result) != len(batch):
+    if isinstance(result, str | Mapping) or not hasattr(result, "__len__"):
         raise ValueError(
             f"it takes lists and returned a {type(result).__name__}, expected one reward for each completion"
         )
+    if len(result) != len(batch):
+        raise ValueError(f"it returned {len(result)} rewards, expected one reward for each completion: {len(batch)}")
     return list(result)
 
 

@@ -192,9 +192,16 @@ def test_bad_values_are_named_together_with_their_fields(translated):
         translated(temperature=-1, beta=-1, learning_rate=-1, recipe="grop")
 
 
-def test_a_checkpoint_of_another_run_is_not_taken_for_a_resume(tmp_path):
-    with pytest.raises(ConfigError, match="is not in the run of this call"):
-        gvm_stream.train(MODEL, ROWS, correct, output_dir=tmp_path / "new", resume_from_checkpoint=str(tmp_path))
+@pytest.mark.parametrize("name", ["resume_from_checkpoint", "resume"])
+def test_a_checkpoint_of_another_run_is_not_taken_for_a_resume(name, tmp_path):
+    with pytest.raises(ConfigError, match=f"{name} = .* is not in the run"):
+        gvm_stream.train(MODEL, ROWS, correct, output_dir=tmp_path / "new", **{name: str(tmp_path)})
+
+
+@pytest.mark.parametrize(("name", "value"), [("config", "run.toml"), ("output_dir", None)])
+def test_an_argument_of_the_wrong_type_is_named(name, value, tmp_path):
+    with pytest.raises(ConfigError, match=f"{name} = {value!r}"):
+        gvm_stream.train(MODEL, ROWS, correct, **{"output_dir": tmp_path / "new", name: value})
 
 
 def test_fields_that_later_releases_add_are_translated_noted_or_refused(translated):
