@@ -296,15 +296,12 @@ class GrpoTranslation:
         if self._keys.get("learner.advantage") == "grpo" and not own_options:
             self._put("learner.advantage_options", {"epsilon": STD_EPSILON}, **method)
         self._put("learner.aggregate", AGGREGATES.get(a.loss_type, "token_mean"), "loss_type", **method)
-        loss, options = "ppo_clip", {"low": a.epsilon, "high": a.epsilon_high or a.epsilon}
+        loss, options = "ppo_clip", dict[str, Any](low=a.epsilon, high=a.epsilon_high or a.epsilon)
         if a.importance_sampling_level == "sequence":
             loss = "gspo"
         if a.loss_type == "cispo":
-            if loss == "gspo":
-                self._findings.refuse(
-                    'importance_sampling_level = "sequence" does not go with loss_type = "cispo" here'
-                )
-            loss, options = "cispo", {"cap": a.epsilon_high or 5.0}
+            level = {"level": "sequence"} if loss == "gspo" else {}
+            loss, options = "cispo", {"cap": a.epsilon_high or 5.0, **level}
         if a.delta and loss == "ppo_clip":
             options["dual"] = a.delta
             if 1 < a.delta < 1 + options["high"]:  # in TRL's formula, the two bounds then change places

@@ -6,6 +6,7 @@ import re
 import uuid
 from collections.abc import Iterator, Sequence
 from copy import copy
+from functools import cached_property
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
@@ -14,9 +15,10 @@ import msgspec
 import numpy as np
 
 from gvm_stream.config import DataSection
-from gvm_stream.data.check import Message, Problem
+from gvm_stream.data.check import TOOL_ROLES, Message, Problem
 from gvm_stream.data.context_window import end_token_ids as end_token_ids
-from gvm_stream.data.images.marks import MARK, as_parts, split_marks, stored_path
+from gvm_stream.data.images.marks import MARK, as_parts, stored_path
+from gvm_stream.data.messages import content_of, has_text_parts, map_texts, texts_in, with_content
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.turns import by_turns
 from gvm_stream.errors import ConfigError
@@ -66,7 +68,7 @@ class PromptEncoder:
         self._tools = list(_tool_names(data.chat_template_kwargs.get("tools")))
         added = tokenizer.added_tokens_decoder.values()
         self._special = {*tokenizer.all_special_tokens, *(token.content for token in added if token.special)} - {""}
-        self._any_special = re.compile("|".join(map(re.escape, self._special)))
+        self._any_special = re.compile(f"({'|'.join(map(re.escape, sorted(self._special, reverse=True)))})")
         self._bos = str(tokenizer.bos_token or "")
         frames = [self._frame(role) for role in ("user", "system")] if has_template else [("", "")]
         self._template_bos = self._bos if frames[0][0].startswith(self._bos) else ""
@@ -94,10 +96,12 @@ class PromptEncoder:
 
         `data.system` is added as the system message unless the prompt begins with its own.
         """
+        if any(map(has_text_parts, messages)) and not self._reads_parts:
+            messages = [{**one, "content": content_of(one)} if has_text_parts(one) else one for one in messages]
         if not self._images:
             return self._encode(messages)
-        marks = [mark for message in messages for mark in MARK.findall(message["content"])]
-        written = MARK.sub(self._images.token, messages[0]["content"].removeprefix("".join(marks)))
+        marks = [mark for message in messages for mark in MARK.findall(content_of(message))]
+        written = MARK.sub(self._images.token, content_of(messages[0]).removeprefix("".join(marks)))
         rendered = len(messages) == 1 and self.is_rendered(written)
         ids = self._encode([{**messages[0], "content": written}] if rendered else messages)
         return ids if isinstance(ids, Problem) else self._images.expand(ids, marks)
@@ -109,25 +113,34 @@ class PromptEncoder:
         except TEMPLATE_ERRORS as error:
             return Problem("template_refused", f"the chat template says: {error}")
 
+    @cached_property
+    def _reads_parts(self) -> bool:
+        """Whether the chat template takes content in parts. Others fail on it, drop it or write its `repr`."""
+        text = f"{uuid.uuid4().hex}\n."
+        try:
+            return text in self._render([{"role": "user", "content": [{"type": "text", "text": text}]}])
+        except TEMPLATE_ERRORS:
+            return False
+
     def _after_system(self, messages: Sequence[Message]) -> Sequence[Message]:
         if self._system and messages[0]["role"] != "system":
             return [{"role": "system", "content": self._system}, *messages]
         return messages
 
     def _encode(self, messages: Sequence[Message]) -> list[int] | Problem:
-        if self._tools and len(messages) == 1 and self.is_rendered(text := messages[0]["content"]):
+        if self._tools and len(messages) == 1 and self.is_rendered(text := content_of(messages[0])):
             if missing := [name for name in self._tools if name not in text]:
                 return Problem("already_rendered", f"the chat template was applied without the tool {missing[0]}")
             return self._encode_raw(text)
-        if not self._chat or (len(messages) == 1 and self.is_rendered(messages[0]["content"])):
-            return self._encode_raw(messages[0]["content"])
-        if any(self.is_rendered(message["content"]) for message in messages):
+        if not self._chat or (len(messages) == 1 and self.is_rendered(content_of(messages[0]))):
+            return self._encode_raw(content_of(messages[0]))
+        if any(self.is_rendered(content_of(one)) for one in messages if one["role"] not in TOOL_ROLES):
             detail = "one of several messages has already been put through the chat template"
             return Problem("already_rendered", detail)
         messages = self._after_system(messages)
         try:
             rendered = self._render(messages)
-            if any(self._holds_special(message["content"]) for message in messages):
+            if any(map(self._holds_special, texts_in(messages))):
                 return self._encode_around(rendered, messages)
         except TEMPLATE_ERRORS as error:
             return Problem("template_refused", f"the chat template says: {error}")
@@ -219,28 +232,24 @@ class PromptEncoder:
         A template is a program and may change the messages. The result is therefore used only if the pieces add up to
         the rendered prompt; otherwise a problem is returned.
         """
-        texts: dict[str, str] = {}
+        nonce = uuid.uuid4().hex
 
-        def hidden(piece: str) -> str:
-            if MARK.match(piece):
-                return piece
-            texts[mark := uuid.uuid4().hex] = piece
-            return mark
+        def hidden(text: str) -> str:
+            return self._any_special.sub(lambda token: f"{nonce}{token[0].encode().hex()}_", text)
 
-        rest = self._render([{**one, "content": "".join(map(hidden, split_marks(one["content"])))} for one in messages])
-        pieces: list[tuple[str, bool]] = []
-        for mark, text in texts.items():
-            template, _, rest = rest.partition(mark)
-            pieces += [(template, False), (text, True)]
-        pieces.append((rest, False))
+        def restored(text: str) -> str:
+            return re.sub(f"{nonce}([0-9a-f]+)_", lambda mark: bytes.fromhex(mark[1]).decode(), text)
+
+        between = self._any_special.split(self._render(map_texts(hidden, messages)))
+        pieces = [(restored("".join(run)), plain) for plain, run in groupby(between, lambda text: nonce in text)]
         ids = [token for text, plain in pieces if text for token in self._ids(text, plain=plain)]
         if "".join(text for text, _ in pieces) == rendered == self._tokenizer.decode(ids):
             return ids
-        found = next(token for token in self._special for message in messages if token in message["content"])
+        found = next(token for token in self._special for text in texts_in(messages) if token in text)
         return Problem("special_token_text", f"the prompt holds {found!r}, a control token for this chat template")
 
     def _render(self, messages: Sequence[Message]) -> str:
-        chat: list[Any] = [{**one, "content": as_parts(one["content"])} if self._images else one for one in messages]
+        chat: list[Any] = [with_content(as_parts, one) if self._images else one for one in messages]
         text = self._tokenizer.apply_chat_template(
             chat, add_generation_prompt=True, tokenize=False, **self._template_kwargs
         )

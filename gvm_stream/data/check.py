@@ -19,13 +19,15 @@ from gvm_stream.data.files import WrittenNumber
 from gvm_stream.data.floats import before_widening
 from gvm_stream.data.images.layout import image_parts
 from gvm_stream.data.limits import MAX_TEXT_CHARACTERS, max_prompt_characters
+from gvm_stream.data.messages import Message as Message
+from gvm_stream.data.messages import content_of, has_text_parts, other_fields, whole_text
 from gvm_stream.data.sources import RawRow
 from gvm_stream.verify.golds import JSON_KINDS, any_of, gold_problem, require_settings
 from gvm_stream.verify.reward_function import needs_gold
 
-Message = dict[str, str]
-"""A chat message with the keys `role` and `content`."""
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
+TOOL_ROLES = ("tool", "function", "ipython")
+"""Roles of a tool's result, which may be empty or any JSON value."""
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -48,12 +50,12 @@ def read_question(row: RawRow, data: DataSection) -> tuple[tuple[Message, ...], 
     if isinstance(messages, Problem):
         return messages
     if row.answer_in_chat and messages[-1]["role"] == "assistant":
-        row = row._replace(answer=messages[-1]["content"])
+        row = row._replace(answer=content_of(messages[-1]))
     if choices and (asked := before_answer(messages)):
-        question = asked[-1]["content"]
+        question = content_of(asked[at := question_position(asked)])
         if not (shows_options(data) or choices.stand_in(question)):
-            shown = {**asked[-1], "content": f"{question.rstrip()}\n\n{choices.shown()}"}
-            messages = (*asked[:-1], shown, *messages[len(asked) :])
+            shown = {**asked[at], "content": f"{question.rstrip()}\n\n{choices.shown()}"}
+            messages = (*messages[:at], shown, *messages[at + 1 :])
         if problem := _encoding_problem(choices.shown(), "an option"):
             return problem
         try:
@@ -68,7 +70,7 @@ def read_question(row: RawRow, data: DataSection) -> tuple[tuple[Message, ...], 
 
 def length_problem(messages: Sequence[Message], max_tokens: int) -> Problem | None:
     """Return a problem if a prompt is so long that it is not worth the tokenizer's time and memory."""
-    characters = sum(len(message["content"]) for message in messages)
+    characters = sum(len(whole_text(message)) for message in messages)
     if max(characters, 4 * len(messages)) > max_prompt_characters(max_tokens):
         return Problem("too_long", f"{characters:,} characters, data.max_prompt_tokens = {max_tokens}")
     return None
@@ -93,22 +95,30 @@ def read_messages(value: object, *, chat: bool) -> tuple[Message, ...] | Problem
             return refused[0]
         messages = tuple(item for item in found if not isinstance(item, Problem))
     for message in messages:
-        if problem := _encoding_problem(message["content"], "the prompt"):
+        if problem := _encoding_problem(whole_text(message), "the prompt"):
             return problem
-    if not messages or not messages[-1]["content"].strip():
+    if not messages or _is_blank(messages[-1]):
         return Problem("empty_prompt", "the prompt is missing, empty or blank")
     return messages
 
 
+def _is_blank(message: Message) -> bool:
+    return not (content_of(message).strip() or message["role"] in TOOL_ROLES or message.get("tool_calls"))
+
+
 def _read_message(item: object) -> Message | Problem:
     if isinstance(item, Mapping):
-        role, content = item.get("role"), item.get("content")
-        if "from" in item and "value" in item:  # ShareGPT
-            role, content = SHAREGPT_ROLES.get(str(item["from"]), item["from"]), item["value"]
-        if (
-            isinstance(role, str) and role.isidentifier() and isinstance(content, str)
-        ):  # the chat template inserts roles unchanged
-            return {"role": role, "content": content}
+        # Arrow gives each message the fields of all others, as None.
+        message = {key: value for key, value in item.items() if value is not None or key == "content"}
+        if "from" in message and "value" in message:  # ShareGPT
+            speaker, text = message.pop("from"), message.pop("value")
+            message |= {"role": SHAREGPT_ROLES.get(str(speaker), speaker), "content": text}
+        role, content = message.get("role"), message.get("content")
+        calls = role == "assistant" and content is None and other_fields(message)
+        result = role in TOOL_ROLES and not image_parts([item])
+        named = isinstance(role, str) and role.replace("-", "_").isidentifier()  # the template inserts it unchanged
+        if named and (isinstance(content, str) or has_text_parts(message) or calls or result):
+            return message
     if image_parts([item]):
         return Problem(
             "not_text", "a message with an image needs data.images = true, and no parts but texts and images"
@@ -117,17 +127,20 @@ def _read_message(item: object) -> Message | Problem:
 
 
 def before_answer(messages: tuple[Message, ...]) -> tuple[Message, ...]:
-    """Return the messages before the assistant's answer to the user's last question, or all if there is no answer."""
-    roles = [message["role"] for message in messages]
-    asked = max((position for position, role in enumerate(roles) if role == "user"), default=0)
-    return messages[: roles.index("assistant", asked)] if "assistant" in roles[asked:] else messages
+    """Return a conversation without the messages of the assistant that end it."""
+    return messages[: max((n for n, message in enumerate(messages, 1) if message["role"] != "assistant"), default=0)]
+
+
+def question_position(messages: Sequence[Message]) -> int:
+    """Return the position of the user's last message, or else of the last one."""
+    return max((n for n, message in enumerate(messages) if message["role"] == "user"), default=len(messages) - 1)
 
 
 def shown_text(messages: Sequence[Message]) -> str:
     """Return the prompt as readable text. Two prompts count as the same if their texts are equal."""
     if len(messages) == 1 and messages[0]["role"] == "user":
-        return messages[0]["content"]
-    return "\n\n".join(f"{message['role']}: {message['content']}" for message in messages)
+        return whole_text(messages[0])
+    return "\n\n".join(f"{message['role']}: {whole_text(message)}" for message in messages)
 
 
 def read_answer(value: object) -> str | Problem:

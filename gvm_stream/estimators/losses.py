@@ -177,13 +177,16 @@ class Cispo(Loss, frozen=True):
     """-min(rho, cap) A log pi, without a gradient through the weight. No token loses its gradient to the clip.
 
     Source: CISPO, arXiv 2506.13585, which sets no lower bound and names no upper one; the bound of 5 is that of
-    ScaleRL, arXiv 2510.13786. The loss is the same as `pg` with token weights.
+    ScaleRL, arXiv 2510.13786. The loss is the same as `pg` with token weights. With the `level` "sequence", rho is the
+    geometric mean of the ratios of a response, as in `gspo`.
     """
 
     cap: Annotated[float, Meta(gt=0)] = 5.0
+    level: Literal["token", "sequence"] = "token"
 
     def terms(self, r: Responses) -> Tensor:
-        return -r.ratio.detach().clamp(max=self.cap) * r.advantages * r.logprobs
+        ratio = r.ratio if self.level == "token" else _power_mean(r, 0.0)
+        return -ratio.detach().clamp(max=self.cap) * r.advantages * r.logprobs
 
 
 @LOSSES.register("gspo")

@@ -23,6 +23,7 @@ from gvm_stream.data.images.layout import (
     parts_of,
 )
 from gvm_stream.data.images.marks import MARK, as_parts, mark, stored_path
+from gvm_stream.data.messages import content_of, with_content
 from gvm_stream.data.sources import RawRow
 from gvm_stream.images.ids import possible_ids
 from gvm_stream.images.limits import MAX_IMAGES
@@ -69,7 +70,7 @@ def read_with_images(
 def for_functions(messages: Sequence[Message], given: object) -> object:
     """Return a conversation for reward functions: without its images, and in parts if the row has `given` it so."""
     parts = isinstance(given, list) and any(map(parts_of, given))
-    return [{**one, "content": as_parts(one["content"]) if parts else MARK.sub("", one["content"])} for one in messages]
+    return [with_content(as_parts if parts else partial(MARK.sub, ""), one) for one in messages]
 
 
 def by_reference(data: DataSection, split: Split, store: ImageStore | None) -> Callable[[object], object]:
@@ -92,7 +93,7 @@ def _lost_image(row: RawRow, messages: Sequence[Message], data: DataSection, spl
         if name not in texts and holds_images(name, value, folder):
             expected = data.image_column or "image"
             return f"the images are in the column {name!r}, expected in {expected!r} (data.image_column)"
-    return f"the row has {PLACEHOLDER} and no image" * any(PLACEHOLDER in one["content"] for one in messages)
+    return f"the row has {PLACEHOLDER} and no image" * any(PLACEHOLDER in content_of(one) for one in messages)
 
 
 def _content(image: object, data: DataSection, split: Split) -> bytes:
@@ -128,10 +129,10 @@ def _placed(messages: tuple[Message, ...], marks: list[str]) -> tuple[Message, .
         return messages
     placed = tuple(map(dict, messages))
     users = [message for message in placed if message["role"] == "user"] or [placed[0]]
-    places = sum(message["content"].count(PLACEHOLDER) for message in users)
+    places = sum(content_of(message).count(PLACEHOLDER) for message in users)
     if places not in (0, len(marks)):
         return Problem("image_count", f"the row has {len(marks)} images, and {places} times {PLACEHOLDER}")
     for message in users:
-        message["content"] = re.sub(PLACEHOLDER, lambda _: marks.pop(0), message["content"])
+        message["content"] = re.sub(PLACEHOLDER, lambda _: marks.pop(0), content_of(message))
     users[0]["content"] = "".join(marks) + users[0]["content"]
     return placed

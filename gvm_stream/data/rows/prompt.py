@@ -14,6 +14,7 @@ from gvm_stream.data.check import (
     Problem,
     before_answer,
     length_problem,
+    question_position,
     read_gold,
     read_question,
     row_kinds,
@@ -25,6 +26,7 @@ from gvm_stream.data.features import with_features
 from gvm_stream.data.images.marks import readable
 from gvm_stream.data.images.rows import by_reference, for_functions, read_with_images
 from gvm_stream.data.limits import MAX_TEXT_CHARACTERS
+from gvm_stream.data.messages import content_of, other_fields, with_content
 from gvm_stream.data.prompts import Prompt, label
 from gvm_stream.data.rows.verbatim import marked_columns, optional_gold, read_verbatim, verbatim_chat
 from gvm_stream.data.sources import RawRow, Split
@@ -55,18 +57,19 @@ def read_prompt(
     if isinstance(read, Problem):
         return read
     found, row = read
-    messages = found if chat and found[-1]["role"] != "assistant" else before_answer(found)
+    messages = before_answer(found)
     chat = chat[: len(messages)]
     if not messages:
         return Problem("empty_prompt", "the conversation begins with the assistant's answer")
     if problem := length_problem(messages, data.max_prompt_tokens):
         return problem
     if "code" in kinds and (row.answer or data.answer_column in LIVE_COLUMNS):
+        task = messages[at := question_position(messages)]
         try:
-            question, tests, tests_left_out = read_code_row(messages[-1]["content"], row, data, verifier.code.tests_kib)
+            question, tests, tests_left_out = read_code_row(content_of(task), row, data, verifier.code.tests_kib)
         except (ValueError, RecursionError) as error:
             return Problem("unreadable_gold", f"code: {error}")
-        messages, row = (*messages[:-1], {**messages[-1], "content": question}), row._replace(answer=tests)
+        messages, row = (*messages[:at], {**task, "content": question}, *messages[at + 1 :]), row._replace(answer=tests)
     gold = optional_gold(row, verifier) if as_trl else read_gold(row, verifier)
     if isinstance(gold, Problem):
         if row.answer_in_chat and row.answer is None:
@@ -81,7 +84,7 @@ def read_prompt(
         return Problem("too_long", f"the solution has {len(solution):,} characters, more than {MAX_TEXT_CHARACTERS:,}")
     marked = messages
     if data.images:
-        messages = tuple({**message, "content": readable(message["content"])} for message in messages)
+        messages = tuple(with_content(readable, message) for message in messages)
     asked = messages[0]["content"] if isinstance(row.prompt, str) else chat or list(messages)
     if data.images and "python" in kinds:
         plain = asked if isinstance(asked, str) else for_functions(marked, given)
@@ -90,11 +93,11 @@ def read_prompt(
         columns = row_context(verifier, row.columns, asked, row.answer) if "python" in kinds else ""
     if not MODEL_KINDS.isdisjoint(kinds):
         columns = with_prompt(columns, asked)
-        if data.format == "chat" and not (encoder and encoder.is_rendered(messages[0]["content"])):
+        if data.format == "chat" and not (encoder and encoder.is_rendered(content_of(messages[0]))):
             columns = with_additions(columns, data.system, data.chat_template_kwargs)
     prompt = Prompt(
         id=f"{label(split, name)}-{row.number}",
-        text=shown_text(messages),
+        text=readable(shown_text(_as_seen(marked, ids, encoder))),
         tokens=_int32(ids),
         answer=gold.answer,
         verifier=gold.verifier,
@@ -120,6 +123,14 @@ def _encode(
         fewer = f" ({of_images} for images, which data.processor_kwargs can lower)" if of_images else ""
         return Problem("too_long", f"{len(ids)} tokens{fewer}, data.max_prompt_tokens = {data.max_prompt_tokens}")
     return ids
+
+
+def _as_seen(messages: Sequence[Message], ids: list[int], encoder: PromptEncoder | None) -> Sequence[Message]:
+    """Return the messages without their other fields if the model sees none, so that an id hides no duplicate."""
+    if not (encoder and any(map(other_fields, messages))):
+        return messages
+    bare = [{"role": message["role"], "content": message.get("content")} for message in messages]
+    return bare if encoder.encode(bare) == ids else messages
 
 
 def _int32(ids: Sequence[int]) -> bytes:
