@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from os import PathLike
@@ -120,6 +120,7 @@ def train(
     data: Data | Mapping[str, Data] | None = None,
     reward: Reward | None = None,
     *,
+    agent: Callable[..., Awaitable[object]] | str | None = None,
     recipe: str | None = None,
     eval_data: Data | None = None,
     output_dir: str | PathLike[str] = OUTPUT_DIR,
@@ -161,6 +162,8 @@ def train(
             fits the answers. A function returns a number, and gets what its parameters name: `response`, `answer`,
             `prompt` or any column. Functions for TRL, which take `completions` and return a list, and those for verl
             work too. Functions run in other processes, so they cannot change variables of the script.
+        agent: A function `async fn(row, client)` that plays a rollout, and reaches the model through its `AsyncOpenAI`
+            client. It returns the reward or, if `reward` is given, the response to judge (docs/environments.md).
         recipe: The training method, such as `"recommended"`, `"grpo"`, `"dapo"` or `"rloo"`. The default is
             `"recommended"`, or `"single"` for a tiny model. With arguments of TRL, the method is TRL's.
         eval_data: Held-out rows, in the forms of `data`. By default, they are its validation or test split, or else a
@@ -192,6 +195,7 @@ def train(
     """
     _check_output_dir(output_dir)
     asked = None if output_dir is OUTPUT_DIR else output_dir
+    keys |= {} if agent is None else {"agent": agent}
     arguments = Arguments(model, data, reward, eval_data, recipe, asked, resume, config, args, peft_config, keys)
     extra = ExtraOutput(show_prints, show_completions)
     for forget in (forget_functions, forget_models, shape_of.cache_clear):  # the user may have corrected files

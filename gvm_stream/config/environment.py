@@ -20,6 +20,13 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
             "place of `data` and `verifier`. Empty: none."
         ),
     ] = ""
+    agent: Annotated[
+        str,
+        Meta(
+            description="Function `async fn(row, client)` that plays a rollout through an `AsyncOpenAI` client, as "
+            "module:name or path/file.py:name. It returns a reward, or a response for `verifier`."
+        ),
+    ] = ""
     tools: Annotated[
         tuple[str, ...],
         Meta(
@@ -40,7 +47,7 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     ] = ""
     args: Annotated[
         dict[str, Any],
-        Meta(description="Options of the tasks: the fields of the taskset, or the arguments of `load_environment`."),
+        Meta(description="Fields of the taskset, arguments of `load_environment`, or further arguments of `agent`."),
     ] = {}
     heldout_args: Annotated[
         dict[str, Any],
@@ -74,14 +81,22 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
         ),
     ] = ""
     processes: Annotated[
-        int, Meta(ge=1, description="Number of processes with environments or tools that each producer starts.")
+        int, Meta(ge=1, description="Number of processes for agents, tools or environments in each producer.")
     ] = 1
+    max_in_flight: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="Largest number of episodes that a producer plays at once. 0: those in its engine, and up to "
+            "512 that wait for their agent or tools, or `producer.slots` that wait for an environment.",
+        ),
+    ] = 0
     timeout_s: Annotated[
         float,
         Meta(
             gt=0,
-            description="Longest time in seconds that an environment may take between two turns, or to judge, and "
-            "that a tool call may take. A rollout that waits longer has no verdict.",
+            description="Longest time in seconds that an agent or environment may take between two turns, or to "
+            "judge, and that a tool call may take. A rollout that waits longer has no verdict.",
         ),
     ] = 120.0
     second_cost: Annotated[
@@ -96,27 +111,31 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 
     @property
     def multi_turn(self) -> bool:
-        return bool(self.id or self.tools)
+        return bool(self.id or self.tools or self.agent)
 
     @property
     def setting(self) -> str:
         """The key that gives rollouts several turns, with its value, for error messages."""
         if self.tools:
             return f"environment.tools = {json.dumps([basename(path) for path in self.tools])}"
+        if self.agent:
+            return f'environment.agent = "{basename(self.agent)}"'
         return f'environment.id = "{self.id}"'
 
 
 def tools_problem(environment: EnvironmentSection, data: DataSection) -> str:
-    """Return what does not go with `environment.tools`, or an empty string."""
+    """Return what does not go with `environment.tools` or `environment.agent`, or an empty string."""
     for key, value, expected in (
         ("environment.id", environment.id, "one of them, since an environment brings its own tools"),
-        ("environment.folder", environment.folder, "the folder in each tool, as path/file.py:name"),
-        ("environment.python", environment.python, "the tools' packages in the installation of the run"),
-        ("data.format", data.format == "raw" and data.format, '"chat", since the chat template shows the tools'),
+        ("environment.agent", environment.tools and basename(environment.agent), "the tools in the agent's requests"),
+        ("environment.folder", environment.folder, "the folder with each function, as path/file.py:name"),
+        ("environment.python", environment.python, "all packages in the installation of the run"),
+        ("data.format", data.format == "raw" and data.format, '"chat", since the chat template renders the turns'),
+        ("data.images", environment.agent and data.images, "false, since an agent's requests are text"),
         ("data.solution_column", data.solution_column, "none, since a worked solution has only one turn"),
         ("data.chat_template_kwargs.tools", data.chat_template_kwargs.get("tools"), "one of them"),
     ):
-        if environment.tools and value:
+        if (environment.tools or environment.agent) and value:
             given = json.dumps(value, default=str)
             return f"{key} = {given} does not go with {environment.setting}; expected {expected}"
     return ""

@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 S = TypeVar("S", bound=msgspec.Struct)
 
 LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
+REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
+"""Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""
 
 
 def load_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -> Config:
@@ -139,6 +141,8 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
     check_recipe(explicit.get("run.recipe"), place("run.recipe"))
     implying = explicit if with_recipe else explicit | {"run.recipe": ""}
     recipe = recipe_keys(implying)
+    if explicit.get("environment.agent") and not any(key.startswith(REWARD_KEYS) for key in explicit):
+        raw = merged({"verifier": {"kind": "agent"}}, raw)
     raw = merged(copy.deepcopy(nested(implied_keys(implying))), raw)
     try:
         return msgspec.convert(raw, Config)
@@ -199,6 +203,7 @@ def _resolve_paths(config: Config, folder: Path) -> Config:
     stream = replace(config.stream, keys=resolve(config.stream.keys))
     environment = replace(config.environment, folder=resolve(config.environment.folder))
     environment = replace(environment, tools=tuple(map(resolve_class, environment.tools)))
+    environment = replace(environment, agent=resolve_class(environment.agent))
     model = replace(config.model, path=resolve(config.model.path))
     learner = replace(config.learner, teacher=resolve(config.learner.teacher))
     config = replace(config, verifier=with_function_files(config.verifier, resolve))

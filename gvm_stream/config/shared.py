@@ -41,7 +41,7 @@ SHARED_KEYS = (
 )
 """Keys whose values must be the same in every process of a run. The allocator checks them when a peer joins."""
 OPTIONAL_KEYS = (
-    *("environment.tools", "data.images", "model.quantization", "producer.weights"),
+    *("environment.tools", "environment.agent", "data.images", "model.quantization", "producer.weights"),
     *("sampling.top_p", "sampling.top_k", "sampling.min_p"),
 )
 """Shared keys that a process names only if it uses them, since those of earlier releases do not know them."""
@@ -88,6 +88,8 @@ def shared_config_of(config: Config) -> dict[str, str]:
     if config.environment.tools:
         values["environment.tools"] = ", ".join(map(os.path.basename, config.environment.tools))
         values["environment.max_tool_calling_iterations"] = str(config.environment.max_tool_calling_iterations)
+    if config.environment.agent:
+        values["environment.agent"] = os.path.basename(config.environment.agent)
     if config.environment.multi_turn:  # producers apply the template themselves
         content["data.chat_template_kwargs"] = toml_value(dict(sorted(config.data.chat_template_kwargs.items())))
     return values | {MODEL + what: text for what, text in content.items()}

@@ -15,7 +15,7 @@ from gvm_stream.config.judges import JudgeSection, RewardModelSection, judge_pro
 
 VerifierKind = Literal[
     "exact", "numeric", "math", "gsm8k", "choice", "regex", "json", "code", "reasoning_gym", "python", "http", "format",
-    "judge", "reward_model",
+    "judge", "reward_model", "agent",
 ]  # fmt: skip
 
 
@@ -213,7 +213,7 @@ MODEL_KINDS = frozenset({"judge", "reward_model"})
 """Verifiers that ask a model about the prompt and its response."""
 FUNCTION = "python:"
 """Prefix that tells the name of a function from that of a verifier."""
-ANSWER_KINDS = frozenset(VERIFIER_KINDS) - {"python", "http", "format", *MODEL_KINDS}
+ANSWER_KINDS = frozenset(VERIFIER_KINDS) - {"python", "http", "format", "agent", *MODEL_KINDS}
 """Verifiers that give 1 for a right answer and 0 for a wrong one."""
 
 _NAME = r"[^\W\d]\w*(\.[^\W\d]\w*)*"

@@ -90,7 +90,7 @@ def needs_gold(settings: VerifierSection, kind: str, row: Mapping[str, object] |
     """Return whether the verifier `kind` (empty: the configured ones) needs a gold answer. Functions may find it in a
     column, so they are known to need one only given the row."""
     kinds = {kind} if kind else set(used_kinds(settings))
-    if kinds - {"python", "format", "http", *MODEL_KINDS}:
+    if kinds - {"python", "format", "http", "agent", *MODEL_KINDS}:
         return True
     if row is None:
         return False

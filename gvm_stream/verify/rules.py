@@ -133,6 +133,10 @@ def _code(settings: VerifierSection, item: VerifyItem) -> Verdict:
     return NO_MARKER if program is None else verify_code(item.answer, program, settings.code)
 
 
+def _agent(settings: VerifierSection, item: VerifyItem) -> Verdict:
+    return item.agent_verdict or VerdictUnscorable('the verifier "agent" needs a rollout of environment.agent')
+
+
 VERIFIERS: Mapping[str, Callable[[VerifierSection, VerifyItem], Verdict]] = {
     "exact": exact,
     "numeric": numeric,
@@ -145,6 +149,7 @@ VERIFIERS: Mapping[str, Callable[[VerifierSection, VerifyItem], Verdict]] = {
     "reasoning_gym": reasoning_gym,
     "python": python,
     "http": http_service,
+    "agent": _agent,
     "format": response_format,
     **dict.fromkeys(
         sorted(MODEL_KINDS), lambda *_: VerdictUnscorable("judges and reward models are asked by a VerifierPool")

@@ -50,6 +50,8 @@ class VerifyItem(msgspec.Struct, frozen=True, kw_only=True):
     """Verdicts of the parts of the reward that the pool has asked already."""
     control: bool = False
     """True if the response is judged again to see whether the reward works. No cache may answer then."""
+    agent_verdict: VerdictScored | None = None
+    """The reward that `environment.agent` has returned."""
 
 
 class VerdictScored(msgspec.Struct, frozen=True, tag="scored"):

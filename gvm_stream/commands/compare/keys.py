@@ -19,6 +19,7 @@ PROMPTS = (
     *("data.format", "data.system", "data.chat_template", "data.max_prompt_tokens", "data.reasoning_gym."),
     *("data.choice_", "data.column_names", "data.sheet", "data.images", "data.processor_kwargs"),
     *("environment.id", "environment.args", "environment.heldout_args", "environment.tools", "eval.prompts"),
+    "environment.agent",
 )
 VERIFIER = (
     *("verifier.kind", "verifier.options", "verifier.weights", "verifier.answer_marker", "verifier.function"),

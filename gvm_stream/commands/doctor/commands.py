@@ -107,7 +107,8 @@ def _extras(config: Config) -> list[str]:
         "lora": config.learner.lora_rank,
         "judge": config.verifier.judge.url,
     }
-    used |= {"environments": config.environment.multi_turn, "reasoning-gym": config.data.source == "reasoning_gym"}
+    used |= {"agents": config.environment.multi_turn}
+    used |= {"environments": bool(config.environment.id), "reasoning-gym": config.data.source == "reasoning_gym"}
     return [extra for extra, wanted in used.items() if wanted]
 
 

@@ -49,6 +49,8 @@ def check_config(config: Config) -> None:
 def _check_verifier(config: Config) -> None:
     if problem := verifier_problem(config.verifier, used_kinds(config.verifier)):
         raise ValueError(problem)
+    if "agent" in used_kinds(config.verifier) and not config.environment.agent:
+        raise ValueError('the verifier "agent" is the reward that an agent returns; expected environment.agent with it')
     sets = (*config.data.train_sets.values(), *config.data.heldout_sets.values())
     other_parts = bool(config.environment.id or config.data.verifier_column or any(one.verifier for one in sets))
     if problem := reward_problem(config.verifier, other_parts=other_parts):

@@ -61,7 +61,7 @@ FEW = 10
 
 def verifier_given(draft: Draft) -> bool:
     verifier = draft.config().verifier
-    return "verifier.kind" in draft or bool(verifier.weights or verifier.functions)
+    return "verifier.kind" in draft or bool(verifier.weights or verifier.functions) or verifier.kind == "agent"
 
 
 def form_of(answers: Sequence[str], data: str, wording: Wording = COMMAND_LINE) -> AnswerForm:

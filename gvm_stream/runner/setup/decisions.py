@@ -74,6 +74,8 @@ FIRST = {
 OPTIONS = re.compile(r"\bA\b.*\bB\b", re.DOTALL | re.IGNORECASE)
 TOOL_TOKENS = 512
 """Number of tokens that a response gets for tool calls and their results."""
+AGENT_PROMPT_TOKENS = 1024
+"""Number of tokens that a prompt gets for the instructions and tools that an agent adds to its row."""
 NO_LIMIT = 1 << 30
 LONGEST_TOKENS = 1 << 16
 """Largest `data.max_prompt_tokens` for a model whose context window is not known."""
@@ -99,6 +101,8 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     for kind in sorted(MODEL_KINDS):
         if f"verifier.{kind}" in draft and "verifier.weights" not in draft:
             draft.decide("verifier.kind", kind, f"verifier.{kind} is given")
+    if "environment.agent" in draft and not any(f"verifier.{key}" in draft for key in ("weights", "functions")):
+        draft.decide("verifier.kind", "agent", "no other reward is given, so the agent returns it")
     if "producer.engine_options" in draft:
         draft.decide("producer.engine", "vllm", "producer.engine_options are given")
     decide_by_keys(draft, source)
@@ -167,7 +171,7 @@ def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) 
 def _may_need_groups(verifier: VerifierSection) -> bool:
     kinds = used_kinds(verifier)
     lists = "python" in kinds and verifier.group and function_forms(verifier).take_lists
-    return bool(lists or MODEL_KINDS.intersection(kinds))
+    return bool(lists or "agent" in kinds or MODEL_KINDS.intersection(kinds))
 
 
 def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
@@ -285,6 +289,8 @@ def _decide_code(
 def _instruct(draft: Draft, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], form: AnswerForm) -> None:
     """Tell the model how to answer, if its chat template takes a system message and has not been applied already."""
     config = draft.config()
+    if config.environment.agent:
+        return
     encoder = PromptEncoder(tokenizer, config.data, source=config.model.source).with_system(form.instruction)
     if all(encoder.is_rendered(prompt.text) for prompt in prompts):
         draft.notes.append("The prompts have their chat template already, and are taken as they are.")
@@ -298,10 +304,11 @@ def _decide_lengths(
     """Decide on the lengths of prompts and responses, from all rows. `prompts` is a sample of them."""
     config, limit_given = draft.config(), "data.max_prompt_tokens" in draft
     window, thinks = context_window(config), PromptEncoder(tokenizer, config.data, source=config.model.source).thinks()
+    agent = bool(config.environment.agent)
 
     def response(answer_tokens: int) -> int:
         minimum = 16 if config.data.format == "chat" else 1  # a chat model says a few words more
-        extra = thinks * form.thinking_tokens + TOOL_TOKENS * bool(config.environment.tools)
+        extra = thinks * form.thinking_tokens + TOOL_TOKENS * bool(config.environment.tools or agent)
         return (form.max_tokens or max(minimum, _power_of_two(2 * answer_tokens + 2))) + extra
 
     typical = len(tokenizer(max((one.answer for one in prompts), key=len)[:MAX_ANSWER_CHARACTERS])["input_ids"])
@@ -312,7 +319,9 @@ def _decide_lengths(
     def limit_for(longest: int) -> int:
         if limit_given:
             return config.data.max_prompt_tokens
-        return min(_power_of_two(longest), max(longest, (window or NO_LIMIT) // 2), fitting)
+        return min(
+            _power_of_two(longest) + AGENT_PROMPT_TOKENS * agent, max(longest, (window or NO_LIMIT) // 2), fitting
+        )
 
     survey = Survey(config, tokenizer, limit_for, answers=not form.max_tokens)
     context = (
@@ -321,7 +330,7 @@ def _decide_lengths(
     if not survey.prompts:
         too_long = f", from {context}" * (survey.too_long > 0 and not limit_given)
         raise DataError(f"{draft.wording.data(config.data.train)}: no row can be used: {survey.problem}{too_long}")
-    reason = f"holds the longest of all {survey.prompts:,} prompts"
+    reason = f"holds the longest of all {survey.prompts:,} prompts" + ", and what the agent may add" * agent
     if survey.too_long:
         reason = f"holds {survey.prompts:,} prompts; {survey.too_long:,} rows are left out, too long for {context}"
     draft.decide("data.max_prompt_tokens", survey.max_prompt_tokens, reason)
@@ -329,7 +338,7 @@ def _decide_lengths(
     reason = "room for reasoning" if form.max_tokens else f"the longest answer has {survey.answer_tokens} tokens"
     if thinks:
         reason = f"{form.thinking_tokens:,} more than an answer needs"
-    if config.environment.tools:
+    if config.environment.tools or agent:
         reason += f", and {TOOL_TOKENS} are for tool calls and their results"
     if wanted > room:
         wanted, reason = room, f"what the context of {window:,} tokens has room for beside data.max_prompt_tokens"

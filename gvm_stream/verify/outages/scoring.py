@@ -13,8 +13,8 @@ from gvm_stream.verify.parts.gather import parts_of
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.verdict import Verdict, VerifyItem
 
-SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format"}
-"""Verifiers that depend on nothing but response and gold answer."""
+SELF_CONTAINED = (ANSWER_KINDS - {"code"}) | {"format", "agent"}
+"""Verifiers that depend on nothing but rollout and gold answer."""
 
 
 def can_go_down(settings: VerifierSection, kind: str) -> bool:

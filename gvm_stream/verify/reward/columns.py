@@ -13,6 +13,8 @@ import msgspec
 TYPES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta, Decimal, bytes)
 """Types of Arrow's values that JSON lacks, subclasses first."""
 TAG = "\0type"
+ROW = "\0row"
+"""Key of the whole row, which an agent gets."""
 _BY_NAME = {kind.__name__: kind for kind in TYPES}
 
 
