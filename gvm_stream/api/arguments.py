@@ -22,7 +22,7 @@ from gvm_stream.api.inputs import data_source, saved_reward, weighted_parts
 from gvm_stream.api.lora import lora_keys
 from gvm_stream.api.quantization import quantization_keys
 from gvm_stream.api.reward_models import trl_format
-from gvm_stream.api.tools import saved_tools
+from gvm_stream.api.tools import saved_agent, saved_tools
 from gvm_stream.api.trl_convention import (
     OWN_LAYOUT,
     evaluation_keys,
@@ -118,9 +118,11 @@ def translate(call: Arguments, staging: Path) -> Translated:
         call.args, call.config = call.config, None
     of_trl = {name: value for name, value in call.keywords.items() if name in TRL_NAMES}
     tools, code_of_tools = saved_tools(call.keywords.pop("tools", None), staging / "tools.py", findings)
+    agent, code_of_agent = saved_agent(call.keywords.pop("agent", None), staging / "agent.py", findings)
     own = _own_keys(call, findings)
-    if tools.keys() & own.keys():
-        findings.refuse("tools and environment.tools are the same argument; expected one of them")
+    for key in (tools | agent).keys() & own.keys():
+        findings.refuse(f"{key.partition('.')[2]} and {key} are the same argument; expected one of them")
+    own |= agent
     complete = call.args is not None or (bool(of_trl.keys() - SHARED) and "run.recipe" not in own)
     fields = (fields_of(call.args, findings) if call.args is not None else {}) | of_trl
     grpo = GrpoTranslation(fields, own, findings, complete=complete)
@@ -128,6 +130,8 @@ def translate(call: Arguments, staging: Path) -> Translated:
     revision = own.get("model.revision") or (grpo.arguments.model_init_kwargs or {}).get("revision") or ""
     keys = _model_keys(call, found, str(revision), staging, findings, adapted="learner.lora_rank" in own)
     source = with_revision(str(keys["model.path"]), str(revision))
+    if (loaded := keys.get("model.quantization")) and (other := own.get("model.quantization", loaded)) != loaded:
+        findings.refuse(f'model.quantization = {shown(other)}, and model is loaded in "{loaded}"; expected the same')
     if grpo.quantization and found.origin:
         findings.ignore("quantization_config", "as in TRL, a loaded model stays as it is")
     elif grpo.quantization:
@@ -143,13 +147,18 @@ def translate(call: Arguments, staging: Path) -> Translated:
     parts = [] if call.reward is None else weighted_parts(call.reward)
     parts = [(naming_completions(part, row) if row else part, weight) for part, weight in parts]
     rewards = _reward_keys(call, parts, grpo.arguments.reward_weights, found, staging, findings)
-    found.code += code_of_tools
+    found.code += code_of_tools + code_of_agent
     if complete:
         found.trl = grpo.arguments
         findings.notes.append("Arguments that are not given have TRL's defaults (docs/trl.md).")
     if complete or of_trainer:
         as_in_trl = complete and (rewards.get("verifier.kind") == "python" or "verifier.reward_model.paths" in rewards)
-        if as_in_trl and row.get("prompt") is not None and "data.format" not in own and not images:
+        if (
+            as_in_trl
+            and row.get("prompt") is not None
+            and own.keys().isdisjoint(("data.format", "environment.agent"))
+            and not images
+        ):
             keys = with_prompt_keys(keys, row["prompt"], findings)
         keys |= _convention_keys([part for part, _ in parts], keys | own | rewards, own, findings)
     found.keys = {key: _plain(key, value, findings) for key, value in (keys | own | tools | rewards).items()}
@@ -277,6 +286,8 @@ def _model_keys(
         )
         path, lora = found.origin.source, lora or found.origin.lora
     source, keys = with_revision(path, revision), dict[str, object]({"model.path": path})
+    if found.origin and found.origin.quantization:
+        keys["model.quantization"] = found.origin.quantization
     if tokenizer is not None:
         if template := model_objects.own_template(tokenizer, source):
             keys["data.chat_template"] = template

@@ -40,7 +40,7 @@ OF_FILE = "checksum "
 OF_MODEL = (".safetensors", ".bin", ".json", ".jinja", ".model")
 BLOCK, BLOCKS = 1 << 16, 256
 """Size in bytes and number of the evenly spread blocks that are read of a model file. Training changes nearly all."""
-CODE = "the code of the reward functions or tools"
+CODE = "the code of the reward functions or tools or of the agent"
 
 
 class CallRecord(msgspec.Struct, frozen=True):
@@ -171,7 +171,7 @@ def _changed_settings(keys: Mapping[str, object], folder: Path, config: Config) 
 def _is_named(key: str) -> bool:
     """Return whether a key is one that nothing would decide alike if a call left it out."""
     named = ("run.recipe", "verifier.function", "learner.lora_rank", "environment.tools", "model.quantization")
-    return bool(SOURCE.fullmatch(key)) or key.startswith(named)
+    return bool(SOURCE.fullmatch(key)) or key.startswith((*named, "environment.agent"))
 
 
 def _in_words(key: str, old: Mapping[str, object], new: Mapping[str, object]) -> str:

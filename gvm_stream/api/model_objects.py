@@ -14,16 +14,17 @@ from typing import Any, NamedTuple
 
 import torch
 import xxhash
-from transformers import GenerationConfig, PreTrainedModel
+from transformers import BitsAndBytesConfig, GenerationConfig, PreTrainedModel
 
 from gvm_stream.api.findings import Findings
 from gvm_stream.api.object_state import has_own_code, lost_in_copy, model_settings, settings_checksum, tokenizer_rules
 from gvm_stream.api.trl_notes import NOTES
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.models.adapters import plain_name
-from gvm_stream.models.files import ADAPTER, is_adapter, text_settings, with_revision
+from gvm_stream.models.files import ADAPTER, is_adapter, with_revision
 from gvm_stream.models.loading import load_base
-from gvm_stream.models.quantization import quantization_name
+from gvm_stream.models.quantization import bitsandbytes_arguments, quantization_name, stored_quantization
+from gvm_stream.models.quantized_layers import quantized_layers
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.models.vision.processor import MODEL_TYPES, load_processor
 
@@ -34,6 +35,8 @@ class Origin(NamedTuple):
     source: str
     lora: object = None
     """The `LoraConfig` of an adapter that the object has, and that changes nothing yet."""
+    quantization: str = ""
+    """The `model.quantization` with which the files give the weights of the object."""
 
 
 _trained: weakref.WeakKeyDictionary[torch.nn.Module, tuple[Origin, str]] = weakref.WeakKeyDictionary()
@@ -68,6 +71,7 @@ def origin_of(
         findings.notes.append(NOTES["code"])
     weights = {plain_name(key): value for key, value in base.state_dict().items() if ".lora_" not in key}
     stored = _stored_settings(base, weights, source)
+    torch.cuda.empty_cache()
     same_weights = stored is not None and not (tokenizer is not None and _other_tokens(tokenizer, source))
     if adapters:
         _require_separable(model, weights, same_weights=same_weights)
@@ -82,15 +86,16 @@ def origin_of(
         findings.notes += lost_in_copy(base, tokenizer, path)
         if same_weights or not adapters:
             findings.earlier["model.path"] = earlier
+    quantization = "" if suffix else _quantized_on_loading(base, source)
     if not trained:
-        return Origin(path, next(iter(adapters), None))
+        return Origin(path, next(iter(adapters), None), quantization)
     options = {"save_embedding_layers": False} if suffix else {}  # the copy has them, resized or not
     model.save_pretrained(folder := earlier + suffix, **options)
     _save_tokenizer(base, tokenizer, source, folder)
     if suffix:  # the copy is found beside the adapter, wherever both are moved
         file, of_base = Path(folder) / ADAPTER, {"base_model_name_or_path": Path(path).name, "revision": None}
         file.write_text(json.dumps(json.loads(file.read_bytes()) | of_base))
-    return Origin(folder)
+    return Origin(folder, quantization=quantization)
 
 
 def with_tokenizer(path: str, revision: str, tokenizer: Any, staging: Path, findings: Findings) -> str:  # noqa: ANN401
@@ -199,21 +204,32 @@ def _base(model: Any) -> Any:  # noqa: ANN401
 def _stored_settings(model: PreTrainedModel, weights: dict[str, torch.Tensor], source: str) -> object:
     """Return the `model_settings` of the files at `source` if they have these weights, or else None."""
     try:
-        if getattr(model, "is_quantized", False) and not text_settings(source).get("quantization_config"):
-            return None
-        loaded = type(model).from_pretrained(source, dtype=model.dtype, **_on_cpu(model))
+        loaded = _loaded_again(model, source)
     except (OSError, ValueError, RuntimeError, ModelError):  # it was made in the script
         return None
     stored = loaded.state_dict()
     same = stored.keys() == weights.keys() and all(
-        torch.equal(value.cpu().to(stored[key].dtype), stored[key]) for key, value in weights.items()
+        torch.equal(value.to(stored[key]), stored[key]) for key, value in weights.items()
     )
     return model_settings(loaded) if same else None
 
 
-def _on_cpu(model: PreTrainedModel) -> dict[str, Any]:
-    """bitsandbytes would load to a GPU."""
-    return {"device_map": "cpu"} if getattr(model, "is_quantized", False) else {}
+def _quantized_on_loading(model: PreTrainedModel, source: str) -> str:
+    """Return the quantization of a model whose files have whole weights, or else an empty text."""
+    settings = model.config.to_dict().get("quantization_config")
+    return quantization_name(settings, "model") if settings and not stored_quantization(source) else ""
+
+
+def _loaded_again(model: PreTrainedModel, source: str) -> PreTrainedModel:
+    """Return the model that a run would make of the files."""
+    layers, options = [*quantized_layers(model).values()], dict[str, Any](dtype=model.dtype)
+    if layers and (quantization := _quantized_on_loading(model, source)):
+        weight = layers[0].weight  # the rounding depends on its device and on the type that it had
+        options = {"dtype": weight.quant_state.dtype, "device_map": {"": weight.device}}
+        options["quantization_config"] = BitsAndBytesConfig(**bitsandbytes_arguments(quantization, "float32"))
+    elif layers:  # bitsandbytes would load to a GPU
+        options["device_map"] = "cpu"
+    return type(model).from_pretrained(source, **options)
 
 
 def weights_checksum(model: torch.nn.Module) -> str:

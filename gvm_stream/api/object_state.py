@@ -13,6 +13,7 @@ from gvm_stream.models.tokens import load_tokenizer
 
 INCIDENTAL = frozenset(
     {"_name_or_path", "transformers_version", "architectures", "dtype", "use_cache", "pad_token_id", "pretraining_tp"}
+    | {"quantization_config"}  # the weights show it
 )
 """Settings that scripts change and that no run depends on. They are not worth a copy of the weights."""
 LIBRARIES = ("torch", "transformers", "peft", "bitsandbytes", "accelerate")

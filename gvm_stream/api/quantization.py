@@ -28,7 +28,7 @@ def quantization_keys(config: Any, source: str, keys: Mapping[str, object], find
     if reason:
         findings.ignore("quantization_config", reason)
         return {}
-    if {*(settings.get("llm_int8_skip_modules") or ())} - {"lm_head"}:
+    if (skipped := settings.get("llm_int8_skip_modules")) is not None and {*skipped} != {"lm_head"}:
         findings.ignore("llm_int8_skip_modules", "they count only in a model that is passed as an object")
     findings.notes.append(f'A new run has frozen weights in 4 bits ({KEY} = "{name}"), computed in model.dtype.')
     return {KEY: name}

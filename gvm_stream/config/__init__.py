@@ -58,6 +58,10 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         self._resolve()
+        if self.environment.agent:
+            msgspec.structs.force_setattr(self, "data", msgspec.structs.replace(self.data, whole_rows=True))
+        elif self.data.whole_rows:
+            raise ValueError("data.whole_rows = true is for an agent; expected environment.agent with it")
         check_config(self)
 
     def _resolve(self) -> None:

@@ -275,6 +275,10 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             "call for TRL."
         ),
     ] = "auto"
+    whole_rows: Annotated[
+        bool,
+        Meta(description="Whether a task is its whole row and needs no prompt. It follows from `environment.agent`."),
+    ] = False
 
     @property
     def feature_keys(self) -> list[str]:

@@ -127,8 +127,10 @@ def _read_message(item: object) -> Message | Problem:
 
 
 def before_answer(messages: tuple[Message, ...]) -> tuple[Message, ...]:
-    """Return a conversation without the messages of the assistant that end it."""
-    return messages[: max((n for n, message in enumerate(messages, 1) if message["role"] != "assistant"), default=0)]
+    """Return the messages before the assistant's answer to the last question or result, or all if there is none."""
+    roles = [message["role"] for message in messages]
+    asked = max((position for position, role in enumerate(roles) if role not in ("assistant", "system")), default=0)
+    return messages[: roles.index("assistant", asked)] if "assistant" in roles[asked:] else messages
 
 
 def question_position(messages: Sequence[Message]) -> int:

@@ -29,6 +29,7 @@ from gvm_stream.data.groups import grouped_parts
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
 from gvm_stream.data.rows.source import SourceRows
+from gvm_stream.data.rows.whole import task_of
 from gvm_stream.data.sources import Split
 from gvm_stream.data.store import describe_bad_rows, save_prompt_set
 from gvm_stream.data.tasks import prepare_tasks
@@ -86,7 +87,7 @@ def _prepare(
         rows = _read(source, verifier, "heldout", encoder, bad_rows, store)
         heldout += rows.prompts().values()
         held_rows.append((rows, {prompt.id: prompt.id for prompt in rows.prompts().values()}))
-    held = {prompt.text: prompt.id for prompt in heldout}
+    held = {task_of(prompt, data): prompt.id for prompt in heldout}
     taken: dict[tuple[str, str], str] = {}
     train: list[Prompt] = []
     categories: dict[str, dict[str, str | None]] = {}
@@ -98,11 +99,11 @@ def _prepare(
             if name in categories or len(categories) < MAX_CATEGORIES:
                 categories.setdefault(name, {}).update(labels)
         for row, prompt in rows.prompts().items():
-            if other := held.get(prompt.text) or taken.get((prompt.text, prompt.columns)):
-                problem = "heldout_in_train" if prompt.text in held else "duplicate"
+            if other := held.get(task := task_of(prompt, data)) or taken.get((prompt.text, prompt.columns)):
+                problem = "heldout_in_train" if task in held else "duplicate"
                 detail = f"the same prompt as {other}"
                 bad_rows.append(BadRow(split=label("train", source.name), row=row, problem=problem, detail=detail))
-            elif not own_heldout and is_held_out(prompt.text, data.heldout_share):
+            elif not own_heldout and is_held_out(task, data.heldout_share):
                 heldout.append(msgspec.structs.replace(prompt, id=f"{label('heldout', source.name)}-{row}"))
                 held_ids[prompt.id] = heldout[-1].id
             else:

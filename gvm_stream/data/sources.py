@@ -85,7 +85,7 @@ def source_rows(
     by_function = verifier is not None and "python" in (source.verifier, *used_kinds(verifier))
     rows = read_rows(
         source.data, split, entries=entries, key=source.key, without_gold=without_gold, alone=alone,
-        all_columns=by_function,
+        all_columns=by_function or source.data.whole_rows,
     )  # fmt: skip
     return (row._replace(verifier=source.verifier) for row in rows) if source.verifier else rows
 
@@ -136,6 +136,8 @@ def read_rows(
         return {**lacking, **row, **{wanted: cell(row, actual) for wanted, actual in spelled.items()}}
 
     seen = [completed(row) for row in seen]
+    if data.whole_rows:  # an agent's rows need no prompt
+        found.setdefault(DataSection().prompt_column)
     unanswered = data.answer_column == ANSWER_COLUMN and ANSWER_COLUMN not in found
     in_chat = unanswered and not data.prompt_template
     in_chat = in_chat and 2 * sum(_ends_with_answer(cell(row, data.prompt_column)) for row in seen) > len(seen)

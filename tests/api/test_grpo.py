@@ -12,7 +12,7 @@ import pytest
 import torch
 import trl
 from datasets import Dataset
-from peft import LoraConfig, get_peft_model
+from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 import gvm_stream
@@ -28,6 +28,8 @@ from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTE
 from gvm_stream.data.groups import always_whole_groups
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import write_atomically
+from gvm_stream.models.loading import load_base
+from gvm_stream.models.quantized_layers import quantized_layers
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 
@@ -46,8 +48,8 @@ def short(completions, **kwargs):
 
 @pytest.fixture
 def translated(tmp_path):
-    def translated(*, args=None, peft_config=None, recipe=None, rows=ROWS, reward=correct, **keywords):
-        call = Arguments(MODEL, rows, reward, None, recipe, None, False, None, args, peft_config, keywords)
+    def translated(*, args=None, peft_config=None, recipe=None, rows=ROWS, reward=correct, model=MODEL, **keywords):
+        call = Arguments(model, rows, reward, None, recipe, None, False, None, args, peft_config, keywords)
         found = translate(call, tmp_path)
         config = parse_config(nested(found.keys), "the call")
         assert list(unused_keys(config)) == []
@@ -191,6 +193,22 @@ def test_a_quantization_config_becomes_the_key_or_is_ignored_with_the_reason(tra
     for given, reason in ((four, "need a peft_config"), (BitsAndBytesConfig(load_in_8bit=True), "only load_in_4bit")):
         config, notes = translated(quantization_config=given)
         assert (config.model.quantization, reason in notes) == ("", True)
+
+
+@pytest.mark.parametrize("skipped", [None, ["lm_head"], ["lm_head", "q_proj"]])
+def test_a_model_that_was_quantised_on_loading_is_copied_only_if_the_key_gives_other_layers(translated, skipped):
+    four = BitsAndBytesConfig(
+        load_in_4bit=True,
+        bnb_4bit_use_double_quant=True,
+        bnb_4bit_compute_dtype="bfloat16",
+        llm_int8_skip_modules=skipped,
+    )
+    model = AutoModelForCausalLM.from_pretrained(MODEL, quantization_config=four, dtype="bfloat16", device_map="cpu")
+    layers, own = quantized_layers(model).keys(), "q_proj" in (skipped or ())
+    found = translated(model=get_peft_model(prepare_model_for_kbit_training(model), LoraConfig(r=2)))[0].model
+    assert (found.path != MODEL, found.quantized) == (own, "fp4-double")
+    assert quantized_layers(load_base(found.path, "auto", quantization=found.quantization)[0]).keys() == layers
+    assert ("Ignored: llm_int8_skip_modules" in translated(quantization_config=four, lora_rank=2)[1]) == own
 
 
 @pytest.mark.parametrize(

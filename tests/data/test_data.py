@@ -170,7 +170,8 @@ def test_control_tokens_that_somebody_typed_stay_text_in_a_raw_prompt(text: str)
         ("user assistant", 1),
         ("user assistant assistant", 1),
         ("user assistant user assistant", 3),
-        ("user assistant tool", 1),
+        ("user assistant tool", 3),
+        ("user assistant tool assistant", 3),
         ("user assistant system", 1),
         ("user system", 2),
         ("system user", 2),
@@ -217,7 +218,9 @@ def test_special_token_text_in_a_prompt_is_plain_text() -> None:
 
 
 def test_special_token_text_that_a_template_changes_is_refused() -> None:
-    found = PromptEncoder(character_tokenizer(TRIMMING), DataSection()).encode([{"role": "user", "content": " <end>"}])
+    chat, cutting = [{"role": "user", "content": " <end>"}], "{{ messages[0].content.split('<end>')[0] }}"
+    assert PromptEncoder(character_tokenizer(TRIMMING), DataSection()).encode(chat)[2:-1] == characters("<end>")
+    found = PromptEncoder(character_tokenizer(cutting), DataSection()).encode(chat)
     assert isinstance(found, Problem)
     assert found.problem == "special_token_text"
     assert "'<end>'" in found.detail

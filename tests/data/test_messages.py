@@ -10,9 +10,12 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from gvm_stream.config import DataSection, VerifierSection
+from gvm_stream.config.file import parse_config
 from gvm_stream.data.chat_template import TEMPLATE_ERRORS, PromptEncoder
+from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import RawRow
+from gvm_stream.verify.reward.columns import ROW, decode_columns
 
 EVERYTHING = "{% for m in messages %}{{ m | tojson }}<|im_end|>{% endfor %}:"
 PARTS = "{% for m in messages %}{% for part in m.content %}{{ part.text }};{% endfor %}{% endfor %}"
@@ -104,3 +107,15 @@ def test_options_follow_the_question_and_not_the_result_of_a_tool():
     _, read = reader(CONTENTS, choice_columns=("choices",))
     chat = [{"role": role, "content": "?"} for role in ("user", "assistant", "tool")]
     assert read(chat, choices=["x", "y"]).text == "user: ?\n\nA. x\nB. y\n\nassistant: ?\n\ntool: ?"
+
+
+@pytest.mark.parametrize("prompt", [{}, {"prompt": "Play."}, {"prompt": ""}, {"prompt": {"level": 1}}])
+def test_an_agent_gets_whole_rows_whatever_their_prompts(tmp_path, prompt):
+    rows = [{**prompt, "seed": seed, "board": {"cells": "." * 500}} for seed in range(60)]
+    (file := tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, [*rows, rows[0]])))
+    data = {"source": "jsonl", "train": str(file), "max_prompt_tokens": 40, "heldout_share": 0.2}
+    config = parse_config({"model": {"path": "m"}, "data": data, "environment": {"agent": "a:b"}}, "run.toml")
+    found = prepare_prompts(config.data, reader(CONTENTS)[0], end_tokens=(), verifier=config.verifier)
+    given = [decode_columns(one.columns)[ROW] for one in found.train + found.heldout]
+    assert sorted(given, key=lambda row: row["seed"]) == rows
+    assert [(bad.row, bad.problem) for bad in found.bad_rows] == [(61, "duplicate")]

@@ -17,7 +17,7 @@ def models(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("seed", [*range(6), 193, 742])
+@pytest.mark.parametrize("seed", [*range(6), 193, 472, 742])
 def test_a_generated_script_differs_only_as_the_call_says(models, seed):
     found = compare(Script(seed), models)
     assert (found.refused, found.silent) == ("", {})

@@ -29,6 +29,7 @@ from gvm_stream.data.limits import MAX_TEXT_CHARACTERS
 from gvm_stream.data.messages import content_of, other_fields, with_content
 from gvm_stream.data.prompts import Prompt, label
 from gvm_stream.data.rows.verbatim import marked_columns, optional_gold, read_verbatim, verbatim_chat
+from gvm_stream.data.rows.whole import as_prompt, has_prompt, with_row
 from gvm_stream.data.sources import RawRow, Split
 from gvm_stream.images.store import ImageStore
 from gvm_stream.verify.parts.conversation import with_additions
@@ -49,6 +50,8 @@ def read_prompt(
     as_trl, kinds, tests_left_out = data.convention == "trl", row_kinds(row, verifier), 0
     if row.total_label and not as_trl:
         return Problem("total_row", f"it reads {row.total_label!r}, so it seems to sum up other rows")
+    if made_up := data.whole_rows and not has_prompt(row, data):
+        row = row._replace(prompt=as_prompt(row, data))
     given, chat = row.prompt, [] if "code" in kinds else verbatim_chat(row, data)
     if chat:
         read = read_verbatim(chat, row)
@@ -57,7 +60,7 @@ def read_prompt(
     if isinstance(read, Problem):
         return read
     found, row = read
-    messages = before_answer(found)
+    messages = found if chat and found[-1]["role"] != "assistant" else before_answer(found)
     chat = chat[: len(messages)]
     if not messages:
         return Problem("empty_prompt", "the conversation begins with the assistant's answer")
@@ -70,13 +73,15 @@ def read_prompt(
         except (ValueError, RecursionError) as error:
             return Problem("unreadable_gold", f"code: {error}")
         messages, row = (*messages[:at], {**task, "content": question}, *messages[at + 1 :]), row._replace(answer=tests)
-    gold = optional_gold(row, verifier) if as_trl else read_gold(row, verifier)
+    gold = optional_gold(row, verifier) if as_trl or kinds == ("agent",) else read_gold(row, verifier)
     if isinstance(gold, Problem):
         if row.answer_in_chat and row.answer is None:
             detail = "there is no answer column, and the conversation does not end with an answer of the assistant"
             return Problem("missing_answer", detail)
         return gold
     ids = _encode(messages, chat, data, encoder) if encoder else []
+    if encoder and isinstance(ids, Problem) and data.whole_rows and (made_up or ids.problem != "too_long"):
+        ids = encoder.encode([{"role": "user", "content": "?"}])  # the model sees only what the agent sends
     if isinstance(ids, Problem):
         return ids
     solution = cell(row.columns, data.solution_column) if split == "train" else None
@@ -95,6 +100,7 @@ def read_prompt(
         columns = with_prompt(columns, asked)
         if data.format == "chat" and not (encoder and encoder.is_rendered(content_of(messages[0]))):
             columns = with_additions(columns, data.system, data.chat_template_kwargs)
+    columns = with_row(columns, row) if data.whole_rows else columns
     prompt = Prompt(
         id=f"{label(split, name)}-{row.number}",
         text=readable(shown_text(_as_seen(marked, ids, encoder))),

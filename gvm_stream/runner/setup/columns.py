@@ -85,7 +85,8 @@ def decide_columns(draft: Draft, data: str) -> list[Row]:
     for whole in tests:
         columns = [whole, *(column for column in columns if whole not in (column, column.rpartition(".")[0]))]
     options = list(section.option_columns)
-    if "data.choice_columns" not in draft and not options and NO_LETTERS.isdisjoint(used_kinds(verifier)):
+    settled = "data.choice_columns" in draft or options or (section.whole_rows and not needs_gold(verifier, ""))
+    if not settled and NO_LETTERS.isdisjoint(used_kinds(verifier)):
         options = _option_columns(rows, without=(section.prompt_column, section.answer_column))
     free = [column for column in columns if not _is_within(column, (*options, *section.placeholders))]
     wanted = {"data.prompt_column": PROMPTS, "data.answer_column": (*tests, *ANSWERS)}
@@ -99,6 +100,8 @@ def decide_columns(draft: Draft, data: str) -> list[Row]:
     optional = not needs_gold(verifier, "", dict.fromkeys(name for row in rows for name in row) | dict(rows[0]))
     if optional and not found["data.answer_column"]:
         del found["data.answer_column"]
+    if section.whole_rows and found.get("data.prompt_column") == "":
+        del found["data.prompt_column"]
     missing = [key for key, column in found.items() if not column]
     context = find_column(free, CONTEXTS) if found.get("data.prompt_column") else ""
     left = [column for column in free if column not in (*found.values(), context)]
@@ -204,6 +207,7 @@ def note_unused_columns(
     used |= {data.solution_column, data.verifier_column, data.vector_column, data.pass_rate_column}
     used |= {name for row in rows if data.images for name in image_columns(row, data)}
     used |= {name for prompt in prompts[:10] for name in json.loads(prompt.columns or "{}")}
+    used |= {name for row in rows if data.whole_rows for name in row}
     if "code" in used_kinds(config.verifier):
         used |= {*HELPER_COLUMNS, *((*LIVE_COLUMNS, "metadata") if data.answer_column in LIVE_COLUMNS else ())}
     if categories and allocator_settings(config.allocation, max_tokens=None, steps=config.run.steps).learns:

@@ -22,6 +22,7 @@ from gvm_stream.data.duplicates import SEVERAL_ANSWERS
 from gvm_stream.data.prepare import checksum
 from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.rows.prompt import read_prompt
+from gvm_stream.data.rows.whole import task_of
 from gvm_stream.data.sources import source_rows
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.verify.code.gold import read_tests
@@ -112,7 +113,7 @@ class Survey:
                 categories.add(row.columns, prompt.answer)
             kinds = row_kinds(row, verifier)
             self._measure(prompt, code="code" in kinds)
-            key = hash((prompt.text, prompt.columns)) << 32 | checksum(prompt.text)
+            key = hash((prompt.text, prompt.columns)) << 32 | checksum(task_of(prompt, data))
             answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
             if key in answers and data.duplicates == "keep":
                 repeats[key] += 1
