@@ -31,7 +31,9 @@ def code_checksum(config: Config) -> str:
     without comments and layout. Nothing is executed. It is empty if none of their files is on this machine."""
     paths = [config.verifier.kind, *(path for path, _ in functions_of(config.verifier).values())]
     waiting: list[tuple[Path, Path]] = []
-    for module in filter(None, (path.rpartition(":")[0] for path in (*paths, *config.environment.tools))):
+    for module in filter(
+        None, (path.rpartition(":")[0] for path in (*paths, *config.environment.tools, config.environment.agent))
+    ):
         if module.endswith(".py"):
             waiting.append((Path(module), Path(module).parent))
         else:

@@ -36,6 +36,7 @@ FIXED = (
     "environment.heldout_args",
     "environment.size",
     "environment.tools",
+    "environment.agent",
     "verifier.kind",
     "verifier.options",
     "verifier.weights",

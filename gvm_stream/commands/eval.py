@@ -154,10 +154,9 @@ def _scored(
     if config.environment.id:
         completions = run_process(partial(play, run, make, asked))
         verdicts = [completion.verdict or NOT_ENDED for completion in completions]
-    elif config.environment.tools:
+    elif config.environment.multi_turn:
         completions = run_process(partial(play, run, make, asked))
-        broken = {one.id for one, done in zip(asked, completions, strict=True) if comparing and not done.messages}
-        ended = [n for n, completion in enumerate(completions) if completion.messages and asked[n].id not in broken]
+        ended = [n for n, completion in enumerate(completions) if completion.messages]
         judged = judge(config, [asked[n] for n in ended], [completions[n] for n in ended], decode, comparing)
         by_number = dict(zip(ended, judged, strict=True))
         verdicts = [by_number.get(n, one.verdict or NOT_ENDED) for n, one in enumerate(completions)]
@@ -195,18 +194,17 @@ def judge(
     comparing: Sequence[str] = (),
 ) -> list[Verdict]:
     items = [
-        VerifyItem(
-            answer=prompt.answer,
-            question=prompt.text,
-            columns=prompt.columns,
-            response=decode(completion.last_turn.tolist()),
-            messages=completion.messages,
-            truncated=completion.finish == "length",
-            kind=prompt.verifier,
-            prompt=prompt.id,
-            tokens=len(completion.tokens),
-            token_ids=completion.tokens.tolist() if prompt.columns else (),
-            max_tokens=config.eval_sampling.max_tokens,
+        completion.item(
+            VerifyItem(
+                answer=prompt.answer,
+                response="",
+                question=prompt.text,
+                columns=prompt.columns,
+                kind=prompt.verifier,
+                prompt=prompt.id,
+                max_tokens=config.eval_sampling.max_tokens,
+            ),
+            decode,
         )
         for prompt, completion in zip(prompts, completions, strict=True)
     ]
@@ -242,7 +240,7 @@ def request(config: Config, number: int, prompt: Prompt) -> Request:
         top_k=config.eval_sampling.top_k,
         min_p=config.eval_sampling.min_p,
         kind=SampleKind.EVALUATION,
-        judged=VerifyItem(answer="", response="", columns=prompt.columns),
+        judged=VerifyItem(answer="", response="", columns=prompt.columns, kind=prompt.verifier),
     )
 
 

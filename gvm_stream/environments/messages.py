@@ -1,4 +1,4 @@
-"""The messages between a process with environments and the process that started it. They travel as frames
+"""The messages between a worker (`worker.py`) and the process that started it. They travel as frames
 (`verify/frames.py`) through the standard input and output of the former.
 
 This folder is imported by the Python installation of the environments, which may have no more than `verifiers` and the
@@ -11,7 +11,18 @@ from typing import Any, Literal
 
 import msgspec
 
+from gvm_stream.verify.verdict import VerdictScored
+
 Split = Literal["train", "heldout"]
+STOP_S = 10.0
+"""Longest time in seconds that a process may take to end. After that it is killed with all processes it has started."""
+NO_ROOM, INVALID = "context_length_exceeded", "invalid_value"
+"""Error codes of OpenAI."""
+
+
+def encodable(text: str) -> str:
+    """Return a text without lone surrogates, which no message can carry."""
+    return text.encode(errors="replace").decode()
 
 
 class EnvironmentMessage(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +58,14 @@ class Setup(EnvironmentMessage, tag="setup", frozen=True, kw_only=True):
     """Whether `Ready` is to have their schemas, for which transformers takes seconds to import."""
     timeout_s: float = 0.0
     """Longest time in seconds of a tool call."""
+    agent: str = ""
+    """Import path of the function, for a process that runs an agent."""
+    loop_state: int = -1
+    """Descriptor of the file that holds the `LoopState`."""
+
+
+class Ping(EnvironmentMessage, tag="ping", frozen=True, kw_only=True):
+    """Makes an idle event loop take a step, which tells it from a blocked one."""
 
 
 class ListTasks(EnvironmentMessage, tag="list", frozen=True, kw_only=True):
@@ -57,24 +76,38 @@ class Begin(EnvironmentMessage, tag="begin", frozen=True, kw_only=True):
     """Begins a rollout of a task. The answers are a `Turn` whenever the model is to speak, and `EpisodeEnded`."""
 
     rollout: int
-    split: Split
-    task: int
+    split: Split = "train"
+    task: int = 0
     key: str = ""
     data: str = ""
-    """Task content as JSON, as in `Task`. Prompts of older runs have neither `key` nor `data`, and go by the number."""
+    """Task content as JSON, as in `Task`. Prompts of older runs have neither `key` nor `data`, and go by the number.
+    For an agent, this and the following fields are those of `VerifyItem`."""
+    step: int = 0
+    max_steps: int = 1
+    epoch: float = 0.0
+
+
+class ChatResponse(EnvironmentMessage, tag="reply", frozen=True, kw_only=True):
+    """The answer to a `ChatRequest`: the body of the HTTP response, or the problem and its error code."""
+
+    turn: int
+    body: bytes = b""
+    stream: bool = False
+    problem: str = ""
+    code: str = ""
 
 
 class TurnCompletion(EnvironmentMessage, tag="said", frozen=True, kw_only=True):
     """The model's completion: the answer to a `Turn`."""
 
-    turn: int
-    tokens: tuple[int, ...]
-    logprobs: tuple[float, ...]
-    truncated: bool
+    turn: int = 0
+    tokens: tuple[int, ...] = ()
+    """The sampled tokens or, after a stop string, those of the text before it."""
+    logprobs: tuple[float, ...] = ()
+    truncated: bool = False
     """True if the completion was truncated at `max_tokens`."""
     problem: str = ""
-    """Why the model cannot generate, because there is no room for another token. The rollout is then judged as it
-    is."""
+    """Why the model cannot generate. With `truncated`, there is no room for another token."""
 
 
 class EndEpisode(EnvironmentMessage, tag="end", frozen=True, kw_only=True):
@@ -135,8 +168,8 @@ class Tasks(EnvironmentMessage, tag="tasks", frozen=True, kw_only=True):
 class Turn(EnvironmentMessage, tag="turn", frozen=True, kw_only=True):
     """Request to generate the model's next turn."""
 
-    rollout: int
-    turn: int
+    rollout: int = 0
+    turn: int = 0
     speaker: str
     """Identity of the conversation. An environment may hold several in a rollout."""
     prompt: tuple[int, ...]
@@ -144,6 +177,27 @@ class Turn(EnvironmentMessage, tag="turn", frozen=True, kw_only=True):
     max_tokens: int | None
     stop_token_ids: tuple[int, ...] = ()
     """Tokens with which the renderer takes a turn to be over."""
+    fields: dict[str, Any] = {}
+    """Further fields of the request, in OpenAI's form."""
+
+
+class ChatRequest(EnvironmentMessage, tag="chat", frozen=True, kw_only=True):
+    """An agent's request for chat completions, as it was sent."""
+
+    rollout: int = 0
+    turn: int = 0
+    body: bytes
+
+
+class AgentResult(msgspec.Struct, frozen=True, kw_only=True):
+    """What an agent has returned."""
+
+    verdict: VerdictScored | None = None
+    response: str | None = None
+    messages: str = ""
+    """A JSON list, or empty."""
+    columns: str = ""
+    """Values that reward functions get in place of those of the row, as a JSON object, or empty."""
 
 
 class EpisodeEnded(EnvironmentMessage, tag="ended", frozen=True, kw_only=True):
@@ -157,7 +211,11 @@ class EpisodeEnded(EnvironmentMessage, tag="ended", frozen=True, kw_only=True):
     """Conversations whose tokens may be trained on."""
     problem: str = ""
     """Why there is no reward; empty if there is one."""
+    traceback: str = ""
+    origin: str = ""
+    """Type and line of the exception, which its repetitions share."""
+    result: AgentResult | None = None
 
 
-ToEnvironment = Setup | ListTasks | Begin | TurnCompletion | EndEpisode | ToolCall
-FromEnvironment = Ready | Tasks | Turn | EpisodeEnded | ToolResult
+ToEnvironment = Setup | ListTasks | Begin | TurnCompletion | ChatResponse | EndEpisode | ToolCall | Ping
+FromEnvironment = Ready | Tasks | Turn | ChatRequest | EpisodeEnded | ToolResult

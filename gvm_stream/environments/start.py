@@ -13,13 +13,11 @@ import msgspec
 
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
+from gvm_stream.environments.messages import STOP_S as STOP_S
 from gvm_stream.errors import DataError
 from gvm_stream.models.files import base_of, holder_of, small_files, split_revision
 from gvm_stream.models.tokens import TOKENIZER, named_end_tokens, read_template
 from gvm_stream.verify.frames import frame, read_frame
-
-STOP_S = 10.0
-"""Longest time in seconds that a process may take to end. After that it is killed with all processes it has started."""
 
 
 def setup_of(config: Config) -> m.Setup:
@@ -39,6 +37,7 @@ def setup_of(config: Config) -> m.Setup:
         end_tokens=named_end_tokens(source),
         longest=config.max_length,
         tools=environment.tools,
+        agent=environment.agent,
         timeout_s=environment.timeout_s,
     )
 
@@ -51,8 +50,7 @@ def command_of(config: Config) -> tuple[list[str], dict[str, str]]:
     searched.append(os.getcwd())
     # Tasks that come out of a set have the same order in every process.
     variables = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": os.pathsep.join(filter(None, searched))}
-    worker = "tools.worker" if config.environment.tools else "worker"
-    return [config.environment.python or sys.executable, "-m", f"gvm_stream.environments.{worker}"], variables
+    return [config.environment.python or sys.executable, "-m", "gvm_stream.environments.worker"], variables
 
 
 def read_tasks(config: Config) -> m.Tasks:

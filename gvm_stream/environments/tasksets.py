@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any, get_args
 
 from verifiers.v1.clients import ModelContext
-from verifiers.v1.clients.train import ElasticRendererPool
+from verifiers.v1.clients.train import ElasticRendererPool, TrainClient
 from verifiers.v1.configs.agent import agent_config_fields
 from verifiers.v1.configs.client import TrainClientConfig
 from verifiers.v1.configs.taskset import TasksetConfig
@@ -24,12 +24,15 @@ from verifiers.v1.utils.loaders import (
 
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.catalog import TaskSample, sample_tasks
+from gvm_stream.environments.endpoint import FIELDS
 from gvm_stream.environments.renderers import renderer_of, renderer_settings
 
 CHAT = "gvm_stream_chat"
 """Name under which `verifiers` finds the harness of `chat.py`. It looks for harnesses among top-level modules only."""
 HELDOUT_SPLITS = ("heldout", "validation", "val", "dev", "eval", "test")
 """Names that tasksets give to their evaluation set, the preferred ones first."""
+RENDERED = ("model", "messages", "tools", "stream", "stream_options")
+"""Fields of a request that `verifiers` deals with."""
 
 
 class TasksetEnvironment:
@@ -68,6 +71,7 @@ class TasksetEnvironment:
 
     @asynccontextmanager
     async def serving(self, url: str) -> AsyncIterator[None]:
+        _pass_on_request_fields()
         tokenizer, renderer = renderer_of(self._setup)
         client = TrainClientConfig.model_validate(
             {
@@ -113,6 +117,17 @@ class TasksetEnvironment:
                 given.setdefault("runtime", {"type": "subprocess"})
             options[name] = given
         return {**options, "taskset": {"id": setup.id, **setup.args}}
+
+
+def _pass_on_request_fields() -> None:
+    """Have the library's client send the fields of a harness's request, such as `max_tokens`, which it would drop."""
+    get_response = TrainClient.get_response
+
+    def with_fields(self: object, dialect: object, body: dict[str, Any], sampling: Sampling, **more: object) -> object:
+        fields = {name: value for name, value in body.items() if name not in RENDERED}
+        return get_response(self, dialect, body, sampling.model_copy(update={FIELDS: fields}), **more)
+
+    TrainClient.get_response = with_fields
 
 
 def _own_heldout(config: TasksetConfig) -> dict[str, str]:

@@ -1,24 +1,29 @@
-"""The process that runs environments: `python -m gvm_stream.environments.worker`.
+"""The process that runs the user's agent, tools or environment: `python -m gvm_stream.environments.worker`.
 
-It runs with asyncio, as `verifiers` does, and in the Python installation that has the environment. All it says goes
-through its standard output, so what an environment prints is sent to standard error instead.
+It runs with asyncio, as their libraries do. Each episode or tool call is a task, which the producer begins and may
+cancel. The tokens that are trained on stay in the producer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import importlib.metadata
-import os
+import signal
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from itertools import count
-from typing import Any, BinaryIO, Protocol
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, ExitStack
+from contextvars import copy_context
+from functools import partial
+from traceback import extract_tb, format_exception
+from typing import Any, Protocol
 
 import msgspec
 
 from gvm_stream.environments.catalog import Catalog, Source, seeded
 from gvm_stream.environments.endpoint import Endpoint
+from gvm_stream.environments.event_loop import INTERRUPT, ROLLOUT, LoopState, WatchedLoop, cancel_blocking_code
+from gvm_stream.environments.link import ProducerLink
 from gvm_stream.environments.messages import (
     Begin,
     EndEpisode,
@@ -28,12 +33,14 @@ from gvm_stream.environments.messages import (
     Ready,
     Setup,
     ToEnvironment,
-    Turn,
-    TurnCompletion,
+    ToolCall,
+    encodable,
 )
 from gvm_stream.program import run_program
-from gvm_stream.verify.frames import HEADER, content_length, frame
 
+MAX_PROBLEM, MAX_TRACEBACK = 1000, 20_000
+"""Largest numbers of characters."""
+Play = Callable[[Any], Awaitable[FromEnvironment]]
 Speaker = Callable[[str], None]
 """Called with the identity of every conversation of a rollout before the model generates in it."""
 
@@ -64,93 +71,87 @@ def load(setup: Setup) -> Environment:
 
 
 class EnvironmentWorker:
-    def __init__(self, out: BinaryIO) -> None:
-        self._out = out
+    def __init__(self, link: ProducerLink) -> None:
+        self._link = link
         self._rollouts: dict[int, asyncio.Task[None]] = {}
-        self._speakers: dict[str, int] = {}
-        """Conversation -> its rollout."""
-        self._turns = count()
-        self._completions: dict[int, asyncio.Future[TurnCompletion]] = {}
+        self._catalog: Catalog | None = None
 
-    def send(self, message: FromEnvironment) -> None:
-        self._out.write(frame(message))
-        self._out.flush()
-
-    async def run(self, messages: AsyncIterator[ToEnvironment]) -> None:
-        """Answer messages until there are no more."""
-        setup = await anext(messages)
-        assert isinstance(setup, Setup)
-        async with AsyncExitStack() as stack:
+    def run(self) -> None:
+        """Answer messages until there are no more. Functions are imported before an event loop runs, since their
+        modules may start their own."""
+        link = self._link
+        with ExitStack() as stack:
             try:
-                with seeded():
-                    environment = load(setup)
-                catalog = Catalog(environment)
-                endpoint = Endpoint(setup.model, setup.longest, self._speak)
-                await endpoint.start()
-                await stack.enter_async_context(environment.serving(endpoint.url))
-            except Exception as error:  # the code of an environment may raise anything
-                self.send(Ready(problem=describe(error)))
-                return
-            self.send(Ready())
-            async for message in messages:
-                match message:
-                    case ListTasks():
-                        self.send(catalog.listed())
-                    case Begin():
-                        task = asyncio.create_task(self._play(environment, catalog, message))
-                        self._rollouts[message.rollout] = task
-                    case TurnCompletion():
-                        if (waiting := self._completions.pop(message.turn, None)) and not waiting.done():
-                            waiting.set_result(message)
-                    case EndEpisode():
-                        if found := self._rollouts.get(message.rollout):
-                            found.cancel()
-            for task in self._rollouts.values():
-                task.cancel()
-            await asyncio.gather(*self._rollouts.values(), return_exceptions=True)
+                if link.setup.tools:
+                    from gvm_stream.environments.tools.calls import ToolCalls
 
-    async def _play(self, environment: Environment, catalog: Catalog, begin: Begin) -> None:
-        mine: list[str] = []
+                    tools = ToolCalls(link.setup)
+                    tools.run_beside(lambda: self._in_loop(self._serve(tools.play, tools.ready)))
+                    return
+                url = stack.enter_context(Endpoint(link).serving())
+                if link.setup.agent:
+                    from gvm_stream.environments.agents.player import AgentPlayer
 
-        def joins(speaker: str) -> None:
-            mine.append(speaker)
-            self._speakers[speaker] = begin.rollout
+                    self._in_loop(self._serve(AgentPlayer(link, url).play, Ready()))
+                else:
+                    self._in_loop(self._serve_environment(url))
+            except Exception as error:  # the user's code may raise anything
+                link.send(Ready(problem=describe(error)))
 
+    def _in_loop(self, serving: Coroutine[Any, Any, None]) -> None:
+        with asyncio.Runner(loop_factory=partial(WatchedLoop, LoopState(self._link.setup.loop_state))) as runner:
+            asyncio.set_event_loop(runner.get_loop())
+            runner.run(serving)
+
+    async def _serve_environment(self, url: str) -> None:
+        with seeded():
+            environment = load(self._link.setup)
+        catalog = self._catalog = Catalog(environment)
+
+        async def play(begin: Begin) -> EpisodeEnded:
+            return await environment.play(catalog.find(begin), partial(self._link.admit, begin.rollout))
+
+        async with environment.serving(url):
+            await self._serve(play, Ready())
+
+    async def _serve(self, play: Play, ready: Ready) -> None:
+        messages: asyncio.Queue[ToEnvironment | None] = asyncio.Queue()
+        deliver = partial(asyncio.get_running_loop().call_soon_threadsafe, messages.put_nowait)
+        threading.Thread(target=self._link.read, args=[deliver], daemon=True).start()
+        self._link.send(ready)
+        while message := await messages.get():
+            match message:
+                case ListTasks() if self._catalog:
+                    self._link.send(self._catalog.listed())
+                case Begin() | ToolCall():
+                    (context := copy_context()).run(ROLLOUT.set, message.rollout)
+                    self._rollouts[message.rollout] = asyncio.create_task(self._play(play, message), context=context)
+                    self._rollouts[message.rollout].add_done_callback(partial(self._rollouts.pop, message.rollout))
+                case EndEpisode() if message.rollout in self._rollouts:
+                    self._rollouts[message.rollout].cancel()
+                    self._link.revoke(message.rollout)
+        for task in self._rollouts.values():
+            task.cancel()
+        await asyncio.gather(*self._rollouts.values(), return_exceptions=True)
+
+    async def _play(self, play: Play, begin: Begin | ToolCall) -> None:
         try:
-            ended = await environment.play(catalog.find(begin), joins)
-        except asyncio.CancelledError:
-            ended = EpisodeEnded(rollout=begin.rollout, problem="ended")
-        except Exception as error:  # the code of an environment may raise anything
-            ended = EpisodeEnded(rollout=begin.rollout, problem=describe(error))
-        finally:
-            del self._rollouts[begin.rollout]
-            for speaker in mine:
-                del self._speakers[speaker]
-        self.send(msgspec.structs.replace(ended, rollout=begin.rollout))
+            ended = await play(begin)
+        except BaseException as error:  # the user's code may raise anything, or call exit()
+            ended = _failed(error)
+        self._link.revoke(begin.rollout)
+        self._link.send(msgspec.structs.replace(ended, rollout=begin.rollout))
 
-    async def _speak(self, speaker: str, prompt: list[int], max_tokens: int | None, stops: list[int]) -> TurnCompletion:
-        turn = next(self._turns)
-        if speaker not in self._speakers:
-            return TurnCompletion(
-                turn=turn, tokens=(), logprobs=(), truncated=True, problem=f"there is no conversation {speaker!r}"
-            )
-        completion = self._completions[turn] = asyncio.get_running_loop().create_future()
-        rollout = self._speakers[speaker]
-        self.send(
-            Turn(
-                rollout=rollout,
-                turn=turn,
-                speaker=speaker,
-                prompt=tuple(prompt),
-                max_tokens=max_tokens,
-                stop_token_ids=tuple(stops),
-            )
-        )
-        try:
-            answer: TurnCompletion = await completion
-            return answer
-        finally:
-            self._completions.pop(turn, None)
+
+def _failed(error: BaseException) -> EpisodeEnded:
+    """Return the end of a rollout that has raised an error. That of a cancellation shows where it has waited."""
+    name, last = type(error).__name__, extract_tb(error.__traceback__)[-1]
+    return EpisodeEnded(
+        rollout=0,
+        problem=encodable(f"{name}: {describe(error)}"[:MAX_PROBLEM]),
+        traceback=encodable("".join(format_exception(error))[-MAX_TRACEBACK:]),
+        origin=encodable(f"{name} {last.filename}:{last.lineno}"),
+    )
 
 
 def describe(error: BaseException) -> str:
@@ -160,27 +161,9 @@ def describe(error: BaseException) -> str:
     return f"{text} ({describe(cause)})" if cause is not None and str(cause) not in text else text
 
 
-async def read_messages(stream: asyncio.StreamReader) -> AsyncIterator[ToEnvironment]:
-    decoder = msgspec.msgpack.Decoder(ToEnvironment)
-    while True:
-        try:
-            length = content_length(await stream.readexactly(HEADER))
-            content = await stream.readexactly(length)
-        except asyncio.IncompleteReadError:
-            return
-        yield decoder.decode(content)
-
-
-async def serve() -> None:
-    out = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    reader = asyncio.StreamReader(limit=2**30)
-    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    await EnvironmentWorker(out).run(read_messages(reader))
-
-
 def main() -> int:
-    asyncio.run(serve())
+    signal.signal(INTERRUPT, cancel_blocking_code)
+    EnvironmentWorker(ProducerLink()).run()
     return 0
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from gvm_stream.config import Config
 from gvm_stream.producers.engines.base import EngineLoad
 
 GROWTH = 1 / 16
@@ -11,6 +12,8 @@ GROWTH = 1 / 16
 PREFETCH_SHARE = 0.125
 """Number of work items requested beyond the engine's slots, as a share of the slots. With them a free slot is filled at
 once, instead of after a verdict and a round trip to the allocator."""
+MAX_WAITING = 512
+"""Default number of episodes that may wait for their agent or tools."""
 
 
 class Credits:
@@ -18,8 +21,15 @@ class Credits:
     put requests back for lack of memory: long responses need more of the key-value cache than short ones, and a request
     that is put back is computed twice."""
 
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, max_outside: int = 0) -> None:
+        self._max_outside = max(slots, max_outside)
         self._max_slots, self._slots, self._preemptions, self._outside = slots, slots, 0, 0
+
+    @classmethod
+    def of(cls, config: Config) -> Credits:
+        environment = config.environment
+        waiting = environment.max_in_flight or MAX_WAITING * (not environment.id)
+        return cls(config.producer.slots, waiting if environment.multi_turn else 0)
 
     @property
     def orders(self) -> int:
@@ -31,10 +41,15 @@ class Credits:
         rollouts that use no slot of the engine now, because they wait for their environment or their group, and
         `judged` the number of those that a service works on."""
         before = self.orders
-        self._outside = min(outside, self._max_slots) + judged
+        self.follow(outside, judged)
         if load.preemptions > self._preemptions:
             self._slots = max(1, min(self._slots, load.running))
         else:
             self._slots = min(self._max_slots, self._slots + math.ceil(self._max_slots * GROWTH))
         self._preemptions = load.preemptions
         return self.orders != before
+
+    def follow(self, outside: int, judged: int) -> bool:
+        """Like `look`, for the rollouts outside the engine alone."""
+        before, self._outside = self._outside, min(outside, self._max_outside) + judged
+        return self._outside != before

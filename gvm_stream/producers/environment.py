@@ -1,4 +1,4 @@
-"""The producer's side of a process that runs environments (`environments/worker.py`)."""
+"""The producer's side of a process that runs an agent, tools or an environment (`environments/worker.py`)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ import math
 import os
 import signal
 import subprocess
+import tempfile
 from collections.abc import AsyncIterator, Iterator
+from typing import NamedTuple
 
 import msgspec
 import trio
 
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
+from gvm_stream.environments.event_loop import INTERRUPT, NOBODY, LoopState
 from gvm_stream.environments.start import STOP_S, command_of, setup_of
 from gvm_stream.errors import DataError
 from gvm_stream.verify.frames import frame, split_frames
@@ -23,15 +26,22 @@ log = logging.getLogger(__name__)
 
 START_S = 300.0
 """Longest time in seconds that an environment may take to load, for example because it loads a data set."""
+ANSWER_S = 5.0
+"""Longest time in seconds that a process may take to end a rollout that has timed out."""
+SAMPLES = 8
+"""Least number of times that the event loop of a process is looked at within `environment.timeout_s`."""
 
 _MESSAGES: msgspec.msgpack.Decoder[m.FromEnvironment] = msgspec.msgpack.Decoder(m.FromEnvironment)
 
 
-class ProcessEnded:
+class ProcessEnded(NamedTuple):
     """The process has ended, so its rollouts have no result."""
 
+    by_another: bool = False
+    """True if it was running the code of another rollout."""
 
-EnvironmentEvent = m.Turn | m.EpisodeEnded | m.ToolResult | ProcessEnded
+
+EnvironmentEvent = m.Turn | m.ChatRequest | m.EpisodeEnded | m.ToolResult | ProcessEnded
 
 
 class EnvironmentProcess:
@@ -42,6 +52,9 @@ class EnvironmentProcess:
         self._out, self._queue = trio.open_memory_channel[m.ToEnvironment](math.inf)
         self._inboxes: dict[int, trio.MemorySendChannel[EnvironmentEvent]] = {}
         self._process: trio.Process | None = None
+        self._loop, self._descriptor = LoopState(), -1
+        self.interval_s = min(1.0, config.environment.timeout_s / SAMPLES)
+        """Time between two looks at the event loop."""
         named = config.environment.id
         self._setting = f"environment.id = {named!r}" if named else config.environment.setting
         self.ready = trio.Event()
@@ -52,6 +65,10 @@ class EnvironmentProcess:
     @property
     def rollouts(self) -> int:
         return len(self._inboxes)
+
+    def is_free_for(self, rollout: int) -> bool:
+        """Return whether a rollout could go on now: the process neither starts nor runs the code of another."""
+        return self.ready.is_set() and self._loop.rollout in (NOBODY, rollout)
 
     @contextlib.contextmanager
     def rollout(self, begin: m.Begin | m.ToolCall) -> Iterator[trio.MemoryReceiveChannel[EnvironmentEvent]]:
@@ -79,17 +96,29 @@ class EnvironmentProcess:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the process, and start it again when it ends. Raise DataError if it cannot load the environment."""
+        with tempfile.TemporaryFile() as shared:
+            shared.truncate(LoopState.BYTES)
+            self._loop, self._descriptor = LoopState(shared.fileno()), shared.fileno()
+            await self._keep_running(task_status)
+
+    async def _keep_running(self, task_status: trio.TaskStatus[None]) -> None:
         command, variables = command_of(self._config)
         while True:
             try:
                 self._process = process = await trio.lowlevel.open_process(
-                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=variables, start_new_session=True
+                    command,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    env=variables,
+                    start_new_session=True,
+                    pass_fds=[self._descriptor],
                 )
             except OSError as error:
                 raise DataError(f"environment.python = {command[0]!r} cannot be started: {error}") from error
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._write, process)
+                    nursery.start_soon(self._watch, process)
                     await self._read(process, task_status)
                     nursery.cancel_scope.cancel()
             finally:
@@ -97,13 +126,28 @@ class EnvironmentProcess:
                 await self._stop(process)
             task_status = trio.TASK_STATUS_IGNORED
             log.warning("the process of %s has ended; it is started again", self._setting)
-            for inbox in self._inboxes.values():
-                inbox.send_nowait(ProcessEnded())
+            for rollout, inbox in self._inboxes.items():
+                inbox.send_nowait(ProcessEnded(by_another=self._loop.rollout not in (NOBODY, rollout)))
+
+    async def _watch(self, process: trio.Process) -> None:
+        """Interrupt code that blocks the event loop for too long, and kill the process if that does not help."""
+        await self.ready.wait()
+        timeout_s, blocked_s = self._config.environment.timeout_s, 0.0
+        while blocked_s < timeout_s + ANSWER_S:
+            steps = self._loop.steps
+            self.send(m.Ping())
+            await trio.sleep(self.interval_s)
+            blocked_s = blocked_s + self.interval_s if steps == self._loop.steps else 0.0
+            if blocked_s > timeout_s + self.interval_s:  # its rollout has timed out by now
+                process.send_signal(INTERRUPT)
+        self.kill()
 
     async def _write(self, process: trio.Process) -> None:
         assert process.stdin is not None
         with contextlib.suppress(trio.BrokenResourceError):  # it has ended, which `_read` sees, too
-            setup = msgspec.structs.replace(setup_of(self._config), describe_tools=not self.loaded.schemas)
+            setup = msgspec.structs.replace(
+                setup_of(self._config), describe_tools=not self.loaded.schemas, loop_state=self._descriptor
+            )
             await process.stdin.send_all(frame(setup))
             async for message in self._queue:
                 await process.stdin.send_all(frame(message))
@@ -116,7 +160,7 @@ class EnvironmentProcess:
             async for chunk in process.stdout:
                 contents, received = split_frames(received + chunk)
                 for message in map(_MESSAGES.decode, contents):
-                    if isinstance(message, m.Turn | m.EpisodeEnded | m.ToolResult):
+                    if isinstance(message, m.Turn | m.ChatRequest | m.EpisodeEnded | m.ToolResult):
                         if inbox := self._inboxes.get(message.rollout):
                             inbox.send_nowait(message)
                     elif isinstance(message, m.Ready):

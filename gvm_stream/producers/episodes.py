@@ -1,12 +1,18 @@
-"""Rollouts in environments. To the session, this is an engine whose responses have several turns and a verdict."""
+"""Rollouts of several turns. To the session, this is an engine.
+
+`Episodes` has what agents, tools and environments share: the turns with their budget of tokens, the time-outs and the
+failures. It plays environments itself, and `agents.py` and `tools.py` replace `_play`.
+"""
 
 from __future__ import annotations
 
 import json
-from collections import defaultdict
-from collections.abc import AsyncIterator
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -14,55 +20,33 @@ import trio
 
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
+from gvm_stream.environments.agents.request import TurnLimits, without_effect
+from gvm_stream.environments.notices import Notices
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.environment import EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
+from gvm_stream.producers.environment import ANSWER_S, EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
+from gvm_stream.producers.episode import Episode, EpisodeOver
+from gvm_stream.producers.episode_time import EpisodeTimer
 from gvm_stream.producers.extra_requests import FIRST_ID
 from gvm_stream.producers.holds import Holds
 from gvm_stream.producers.relay import Relay
-from gvm_stream.producers.transcript import Transcript, joined, joined_kept
+from gvm_stream.producers.stop_strings import FIRST_PIECE, StopStrings, first_tokens
 from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.success import with_success
-from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
+from gvm_stream.verify.verdict import Cause, Verdict, VerdictScored, VerdictUnscorable
 
-ANSWER_S = 5.0
-"""Longest time in seconds that a process may take to answer that a rollout has ended."""
-
-
-class Episode:
-    """State of an episode in flight."""
-
-    def __init__(self, request: Request) -> None:
-        self.request = request
-        self.aborted = trio.Event()
-        self.tokens = 0
-        """Number of tokens of the turns that have ended."""
-        self.transcripts: defaultdict[str, Transcript] = defaultdict(Transcript)
-        self.truncated = False
-        self.extra_cost = 0.0
-
-    def completion(
-        self, finish: str = "", error: str = "", verdict: Verdict | None = None, speakers: tuple[str, ...] = ()
-    ) -> Completion:
-        """Return the conversations of `speakers`, by default all, as one response."""
-        transcripts = [self.transcripts[speaker] for speaker in speakers or tuple(self.transcripts)]
-        tokens, logprobs, spans = joined(transcripts)
-        return Completion(
-            id=self.request.id,
-            tokens=tokens,
-            logprobs=logprobs,
-            spans=spans,
-            kept=joined_kept(transcripts, spans),
-            finish=finish or ("length" if self.truncated else "stop"),
-            error=error,
-            verdict=verdict,
-            extra_cost=self.extra_cost,
-        )
+NO_REWARD = VerdictScored(0.0, rule="truncated at max_tokens")
+"""The verdict on an episode that has used up its tokens, and has ended without a reward."""
+MAX_REFUSALS = 32
+"""Number of requests without room after which an episode is ended, since it may retry for ever."""
+Inbox = trio.MemoryReceiveChannel[EnvironmentEvent]
 
 
-async def receive_unless(
-    aborted: trio.Event, inbox: trio.MemoryReceiveChannel[EnvironmentEvent], timeout_s: float
-) -> EnvironmentEvent | None:
+class _PlayAgain(Exception):
+    """Another rollout has ended the process of an episode."""
+
+
+async def receive_unless(aborted: trio.Event, inbox: Inbox, timeout_s: float) -> EnvironmentEvent | None:
     """Return the next event, or None if `aborted` is set or the time is over before it comes."""
     found: EnvironmentEvent | None = None
     with trio.move_on_after(timeout_s):
@@ -79,6 +63,8 @@ async def receive_unless(
 
 
 class Episodes(Relay):
+    NAME = "environment"
+
     def __init__(
         self,
         config: Config,
@@ -89,16 +75,19 @@ class Episodes(Relay):
     ) -> None:
         """With `outages`, episodes that fail because the environment is down are played again when it is back."""
         super().__init__(engine, nursery)
-        self._processes, self._verifier = processes, config.verifier
+        self._processes, self._config = processes, config
+        self.timer, self._notices = EpisodeTimer(), Notices()
+        self._in_flight = trio.CapacityLimiter(config.environment.max_in_flight or math.inf)
         self._max_prompt_tokens = config.data.max_prompt_tokens
         self._timeout_s = config.environment.timeout_s
         self._turn_cost, self._second_cost = config.environment.turn_cost, config.environment.second_cost
         self._episodes: dict[int, Episode] = {}
         self._numbers = count()
         self._outages, self._holds = outages, Holds()
+        self._loading = trio.Lock()
+        self._stops: StopStrings | None = None
         self._discarded = 0
         """Tokens of controls and repeated episodes that no rollout has reported yet."""
-        self._playing: set[int] = set()
 
     # --- as an engine ---
 
@@ -108,7 +97,8 @@ class Episodes(Relay):
 
     @property
     def awaiting_verdicts(self) -> set[int]:
-        return self._holds.ids - self._playing
+        """The rollouts outside the engine. Their own time-outs end them, so their leases are renewed."""
+        return self._episodes.keys() - self._generating.keys()
 
     def submit(self, requests: list[Request]) -> None:
         for request in requests:
@@ -138,7 +128,7 @@ class Episodes(Relay):
             if control:
                 other = msgspec.structs.replace(request, id=FIRST_ID + next(self._numbers))
                 completion = await self._complete_or_abort(Episode(other))
-                self._discarded += completion.sampled.size
+                self._discarded += completion.sampled.size + completion.extra_tokens
             else:
                 self._episodes[request.id] = Episode(request)
                 played.append(completion := await self._complete_or_abort(self._episodes[request.id]))
@@ -150,8 +140,8 @@ class Episodes(Relay):
         last = played.pop() if played else Episode(request).completion("abort")
         if held.cancelled_caught:
             last = msgspec.structs.replace(last, finish="abort", verdict=None)
-        discarded, self._discarded = self._discarded + sum(one.sampled.size for one in played), 0
-        return msgspec.structs.replace(last, extra_tokens=discarded)
+        discarded, self._discarded = self._discarded + sum(one.sampled.size + one.extra_tokens for one in played), 0
+        return msgspec.structs.replace(last, extra_tokens=last.extra_tokens + discarded)
 
     async def _complete_or_abort(self, episode: Episode) -> Completion:
         """Play an episode. If the caller is cancelled, abort it and still return it, for its tokens."""
@@ -161,7 +151,6 @@ class Episodes(Relay):
             with send:
                 send.send_nowait(await self._complete(episode))
 
-        self._playing.add(episode.request.id)
         self._nursery.start_soon(play)
         try:
             return await ended.receive()
@@ -172,106 +161,179 @@ class Episodes(Relay):
                 async for completion in ended:
                     return completion
             raise
-        finally:
-            self._playing.discard(episode.request.id)
 
     async def _complete(self, episode: Episode) -> Completion:
-        process = min(self._processes, key=lambda process: process.rollouts)
-        task = json.loads(episode.request.judged.columns)
-        begin = m.Begin(rollout=next(self._numbers), **task)
+        async with self._in_flight:
+            with self.timer.episode():
+                while not episode.aborted.is_set():
+                    try:
+                        return await self._play(episode)
+                    except EpisodeOver as over:
+                        return episode.completion(*over.args)
+                    except _PlayAgain:
+                        episode.restart()
+        return episode.completion("abort")
+
+    async def _play(self, episode: Episode) -> Completion:
+        """Play an episode to its end, or raise EpisodeOver."""
+        begin = m.Begin(rollout=next(self._numbers), **json.loads(episode.request.judged.columns))
+        ended = await self._serve(episode, begin, partial(self._answer, episode))
+        if ended.problem:
+            return episode.completion("length", verdict=NO_REWARD)
+        rule = ", ".join(f"{name} {value:g}" for name, value in ended.parts.items())
+        verdict = with_success(self._config.verifier, VerdictScored(ended.reward, rule=rule, parts=ended.scores))
+        return episode.completion(verdict=verdict, speakers=ended.speakers)
+
+    async def _answer(self, episode: Episode, turn: m.Turn) -> m.TurnCompletion:
+        try:
+            limits = msgspec.convert({"max_tokens": turn.max_tokens or None, **turn.fields}, TurnLimits)
+        except msgspec.ValidationError as error:
+            return m.TurnCompletion(turn=turn.turn, problem=f"the request cannot be read: {error}")
+        self._name_unused(episode, turn.fields)
+        if turn.speaker not in episode.transcripts and len(turn.prompt) > self._max_prompt_tokens:
+            answer = self._no_room(episode)
+        else:
+            answer = await self._speak(episode, turn.speaker, turn.prompt, turn.stop_token_ids, limits)
+        if not turn.max_tokens:  # a turn that ends at the limit of its own request is as it was asked for
+            episode.truncated = episode.exhausted
+        return msgspec.structs.replace(answer, turn=turn.turn)
+
+    # --- the worker ---
+
+    async def _serve(
+        self, episode: Episode, begin: m.Begin, answer: Callable[[Any], Awaitable[m.ToEnvironment]]
+    ) -> m.EpisodeEnded:
+        """Have a worker play an episode, and answer its requests. They take turns, because they share one budget.
+        Raise EpisodeOver for a failure, unless the episode has used up its tokens, which is then taken for the cause.
+        """
+        process = self._least_busy()
         with process.rollout(begin) as inbox:
-            return episode.completion(*await self._play(episode, process, inbox, begin.rollout))
+            while True:
+                event = await self._hear(episode, process, inbox, begin.rollout, episode.aborted)
+                if not isinstance(event, m.Turn | m.ChatRequest):
+                    break
+                if episode.refusals >= MAX_REFUSALS:
+                    event = m.EpisodeEnded(rollout=begin.rollout, problem="its tokens are used up")
+                    break
+                process.send(await answer(event))
+            if episode.aborted.is_set():
+                raise EpisodeOver("abort")
+            ended = event or await self._end(process, inbox, begin.rollout, f"no reply within {self._timeout_s:g} s")
+        if isinstance(ended, ProcessEnded):
+            raise _PlayAgain if ended.by_another else self._crash(f"the {self.NAME}'s process has ended")
+        assert isinstance(ended, m.EpisodeEnded)
+        if ended.problem and not episode.exhausted:
+            raise self._failure(f"{self.NAME}: {ended.problem}", ended, "environment" if event else "timeout")
+        if not episode.transcripts:
+            too_long = f"its first prompt is longer than data.max_prompt_tokens = {self._max_prompt_tokens}"
+            why = too_long if episode.exhausted else "expected a request through the client of its rollout"
+            raise self._failure(f"{self.NAME}: it ended before the model could speak; {why}")
+        if ended.problem:
+            budget = f"its {episode.request.max_tokens} tokens (sampling.max_tokens)"
+            text = f"a rollout counts as truncated, as it has used up {budget} and then failed: {ended.problem}"
+            self._notices.tell(f"truncated {ended.origin}", text)
+        return ended
 
-    async def _play(
-        self,
-        episode: Episode,
-        process: EnvironmentProcess,
-        inbox: trio.MemoryReceiveChannel[EnvironmentEvent],
-        rollout: int,
-    ) -> tuple[str, str, Verdict | None, tuple[str, ...]]:
-        """Return how the rollout ended as `Completion.finish`, its error, its verdict, and the conversations to train
-        on. The first of them is empty if the rollout has a verdict."""
-        while True:
-            event = await self._hear(episode, inbox, self._timeout_s)
-            match event:
-                case m.Turn():
-                    completion = await self._speak(episode, event)
-                    if isinstance(completion, Completion):
-                        return completion.finish, completion.error, None, ()
-                    process.send(completion)
-                case m.EpisodeEnded(problem="") if not episode.transcripts:
-                    reason = (
-                        "environment: it ended before the model could speak; its first prompt may be longer than "
-                        f"data.max_prompt_tokens = {self._max_prompt_tokens}"
-                    )
-                    return "", "", VerdictUnscorable(reason, "environment"), ()
-                case m.EpisodeEnded(problem=""):
-                    rule = ", ".join(f"{name} {value:g}" for name, value in event.parts.items())
-                    verdict = VerdictScored(event.reward, rule=rule, parts=event.scores)
-                    return "", "", with_success(self._verifier, verdict), event.speakers
-                case m.EpisodeEnded():
-                    return "", "", VerdictUnscorable(f"environment: {event.problem}", "environment"), ()
-                case ProcessEnded():
-                    return "error", "the environment's process has ended", None, ()
-                case None if episode.aborted.is_set():
-                    return "abort", "", None, ()
-                case None:
-                    await self._end(process, inbox, rollout)
-                    reason = f"environment: no reply within {self._timeout_s:g} s"
-                    return "", "", VerdictUnscorable(reason, "timeout"), ()
-
-    async def _end(
-        self, process: EnvironmentProcess, inbox: trio.MemoryReceiveChannel[EnvironmentEvent], rollout: int
-    ) -> None:
-        """End a rollout that takes too long. If its process does not even answer this, end the process: the environment
-        has blocked it, and no other rollout goes on."""
-        process.send(m.EndEpisode(rollout=rollout))
-        with trio.move_on_after(ANSWER_S) as timeout:
-            while isinstance(await inbox.receive(), m.Turn):
-                pass
-        if timeout.cancelled_caught:
-            process.kill()
+    def _least_busy(self) -> EnvironmentProcess:
+        return min(self._processes, key=lambda process: process.rollouts)
 
     async def _hear(
-        self, episode: Episode, inbox: trio.MemoryReceiveChannel[EnvironmentEvent], timeout_s: float
+        self, episode: Episode, process: EnvironmentProcess, inbox: Inbox, rollout: int, unless: trio.Event
     ) -> EnvironmentEvent | None:
-        """Wait for the environment. Return None if the rollout is aborted, or if the environment takes too long."""
-        since = trio.current_time()
-        found = await receive_unless(episode.aborted, inbox, timeout_s)
+        """Return the next event, or None after the time-out or if `unless` is set. Time in which other rollouts hold
+        the process does not count."""
+        found, since = None, trio.current_time()
+        while not (found or unless.is_set()) and episode.waited < self._timeout_s:
+            began = trio.current_time()
+            found = await receive_unless(unless, inbox, process.interval_s)
+            episode.waited += min(trio.current_time() - began, process.interval_s) * process.is_free_for(rollout)
         episode.extra_cost += self._second_cost * (trio.current_time() - since)
         return found
 
-    async def _speak(self, episode: Episode, turn: m.Turn) -> m.TurnCompletion | Completion:
-        """Have the engine generate a turn. Return its completion if it has no end that the rollout could go on from."""
-        known = episode.transcripts.get(turn.speaker)
-        first = known.first_prompt if known else len(turn.prompt)
+    async def _end(self, process: EnvironmentProcess, inbox: Inbox, rollout: int, problem: str) -> m.EpisodeEnded:
+        """Cancel a rollout that has timed out. Its end has the place where it waited, if the worker answers."""
+        process.send(m.EndEpisode(rollout=rollout))
+        with trio.move_on_after(ANSWER_S):
+            while isinstance(event := await inbox.receive(), m.Turn | m.ChatRequest):
+                pass
+            if isinstance(event, m.EpisodeEnded):
+                return msgspec.structs.replace(event, problem=problem, result=None)
+        return m.EpisodeEnded(rollout=rollout, problem=problem)
+
+    def _failure(self, reason: str, ended: m.EpisodeEnded | None = None, cause: Cause = "environment") -> EpisodeOver:
+        """Return the end of an unscorable episode. The user is told of the first of each kind."""
+        origin, traceback = (ended.origin, ended.traceback) if ended else ("", "")
+        self._notices.tell(origin or reason[:40], f"a rollout has no reward: {reason}\n{traceback}".strip())
+        return EpisodeOver(verdict=VerdictUnscorable(reason, cause))
+
+    def _crash(self, reason: str) -> EpisodeOver:
+        self._notices.tell(reason, f"{reason}, and is started again; its output is in the producer's log")
+        return EpisodeOver("error", reason)
+
+    # --- a turn ---
+
+    def _name_unused(self, episode: Episode, fields: Mapping[str, object]) -> None:
+        sampling = {name: getattr(episode.request, name) for name in ("temperature", "top_p", "top_k", "min_p")}
+        for name, sentence in without_effect(fields, sampling):
+            self._notices.tell(f"field {name}", sentence)
+
+    def _no_room(self, episode: Episode) -> m.TurnCompletion:
+        episode.truncated = episode.exhausted = True
+        episode.refusals += 1
+        return m.TurnCompletion(truncated=True, problem="the context length is used up")
+
+    async def _speak(
+        self, episode: Episode, speaker: str, prompt: Sequence[int], end_tokens: tuple[int, ...], limits: TurnLimits
+    ) -> m.TurnCompletion:
+        """Have the engine generate a turn. Raise EpisodeOver if it is aborted or fails."""
+        known = episode.transcripts.get(speaker)
+        first = min(known.first_prompt if known else len(prompt), self._max_prompt_tokens)
         # What was sampled counts even if the template has taken it out of the prompt, as many do with reasoning.
-        room = episode.request.max_tokens - max(len(turn.prompt) - first, episode.tokens)
-        if room < 1 or first > self._max_prompt_tokens:
-            episode.truncated = True
-            return m.TurnCompletion(
-                turn=turn.turn, tokens=(), logprobs=(), truncated=True, problem="the context length is used up"
-            )
+        used = max(len(prompt) - first, episode.tokens)
+        if (room := episode.request.max_tokens - used) < 1:
+            return self._no_room(episode)
         request = msgspec.structs.replace(
-            episode.request,
-            prompt_tokens=np.array(turn.prompt, np.int32),
-            max_tokens=min(room, turn.max_tokens or room),
-            stop_token_ids=turn.stop_token_ids,
+            episode.request, max_tokens=min(room, limits.limit or room), stop_token_ids=end_tokens
         )
-        (end,) = self._generate([request])
-        if episode.aborted.is_set():
-            self._engine.abort([request.id])
-        completion = await end.receive()
-        episode.transcripts[turn.speaker].add(turn.prompt, completion)
-        if completion.finish in ("abort", "error"):
-            return completion
-        episode.tokens += completion.tokens.size
+        before = episode.tokens
+        with self.timer.turn():
+            turn = await self._sample(episode, speaker, prompt, request, limits.stops)
+        episode.used, episode.waited = max(episode.used, used + episode.tokens - before), 0.0
         episode.extra_cost += self._turn_cost
-        episode.truncated = completion.finish == "length"
-        logprobs = tuple(completion.logprobs.tolist())
-        return m.TurnCompletion(
-            turn=turn.turn, tokens=tuple(completion.tokens.tolist()), logprobs=logprobs, truncated=episode.truncated
-        )
+        episode.truncated = turn.truncated
+        episode.exhausted |= turn.truncated and request.max_tokens == room
+        return turn
+
+    async def _sample(
+        self, episode: Episode, speaker: str, prompt: Sequence[int], request: Request, stops: Sequence[str]
+    ) -> m.TurnCompletion:
+        tokens: list[int] = []
+        logprobs: list[float] = []
+        while left := request.max_tokens - len(tokens):
+            context, size = [*prompt, *tokens], min(left, max(FIRST_PIECE, len(tokens))) if stops else left
+            piece = msgspec.structs.replace(request, prompt_tokens=np.array(context, np.int32), max_tokens=size)
+            (end,) = self._generate([piece])
+            if episode.aborted.is_set():
+                self._engine.abort([request.id])
+            done = await end.receive()
+            if done.finish in ("abort", "error"):
+                episode.transcripts[speaker].add(context, done)
+                raise EpisodeOver(done.finish, done.error)
+            tokens, logprobs = tokens + done.tokens.tolist(), logprobs + done.logprobs.tolist()
+            if stops and (found := (await self._stop_strings()).find(tokens, stops)):
+                surplus, tokens = len(tokens) - found[0], found[1]
+                done, logprobs = first_tokens(done, done.tokens.size - surplus), [0.0] * len(tokens)
+                episode.discarded += surplus
+            episode.transcripts[speaker].add(context, done)
+            episode.tokens += done.tokens.size
+            if done.finish == "stop" or done.tokens.size < size:
+                break
+        return m.TurnCompletion(tokens=tuple(tokens), logprobs=tuple(logprobs), truncated=done.finish == "length")
+
+    async def _stop_strings(self) -> StopStrings:
+        async with self._loading:
+            self._stops = self._stops or await trio.to_thread.run_sync(StopStrings, self._config)
+        return self._stops
 
 
 @asynccontextmanager

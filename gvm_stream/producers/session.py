@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import count
 
 import numpy as np
 import trio
@@ -48,6 +49,8 @@ from gvm_stream.wire.link import Link
 
 log = logging.getLogger(__name__)
 
+EPISODE_LOOKS = 8
+"""Number of times in a heartbeat that the slots of waiting episodes are offered again."""
 WAIT_LABELS = {"work": "work", "verdicts": "verdicts", "the reward": "reward"}
 """The waits of a producer that takes part in the run, with their labels in the metrics."""
 
@@ -73,7 +76,7 @@ class Session:
         """Work items whose rollout id is still in the engine with an earlier attempt, which the allocator has given up
         as lost."""
         self._delivery = Delivery(link, config.stream.silence_s / 3)
-        self._credits = Credits(config.producer.slots)
+        self._credits = Credits.of(config)
         self._groups = OpenGroups()
         self._comparing: tuple[str, ...] = ()
         self._verdicts = Verdicts(
@@ -176,20 +179,19 @@ class Session:
         if broken := [self._ended(*pair).outcome for pair in group if self._is_unusable(*pair)]:
             ended = [self._ended(*pair) for pair in group]
             self._delivery.put(*[replace(one, outcome=replace(broken[0], tokens=one.outcome.tokens)) for one in ended])
-        elif failure := next((completion.verdict for _, completion in group if completion.verdict), None):  # of a tool
-            self._verdicts.report(group, [failure] * len(group))
         else:
             await self._verdicts.together(group, self._comparing)
 
     async def _look_at_the_engine(self) -> None:
         """Ask for as much work as the engine can keep running, and adjust this number at every heartbeat."""
-        while True:
-            await trio.sleep(self._config.stream.heartbeat_s)
+        credits, looks = self._credits, EPISODE_LOOKS if isinstance(self._engine, Episodes) else 1
+        for look in count(1):
+            await trio.sleep(self._config.stream.heartbeat_s / looks)
             outside, judged = (
                 self._engine.outside + len(self._groups.held) + self._pool.outages.held,
                 min(len(self._verdicts.pending), self._pool.concurrency),
             )
-            if self._credits.look(self._engine.load, outside, judged):
+            if credits.follow(outside, judged) if look % looks else credits.look(self._engine.load, outside, judged):
                 await self._ask()
 
     async def _leave_when_told(self, leave: trio.Event, nursery: trio.Nursery) -> None:
@@ -381,6 +383,7 @@ class Session:
             busy=trio.current_time() - loading_since < PATIENCE_S,
             running={rollout_id: tokens.get(rollout_id, 0) for rollout_id in self._delivery.in_flight},
             engine=self._engine.time,
+            episodes=self._engine.timer.totals() if isinstance(self._engine, Episodes) else None,
             comparing=self._verdicts.comparisons.found,
             verifier=self._verdicts.time(),
             advancing=tuple(advancing | self._awaiting_verdicts()),

@@ -31,12 +31,14 @@ class Transcript:
         self.first_prompt = len(prompt)
         """Length of the first prompt."""
 
+    def continues(self, prompt: Sequence[int]) -> bool:
+        return bool(self._context) and list(prompt[: len(self._context)]) == self._context
+
     def add(self, prompt: Sequence[int], completion: Completion) -> None:
         if not self.spans:
             self.first_prompt = len(prompt)
-        known = len(self._context)
-        if known and list(prompt[:known]) == self._context:
-            self._observe(prompt[known:], OBSERVED)
+        if self.continues(prompt):
+            self._observe(prompt[len(self._context) :], OBSERVED)
         else:
             self._observe(prompt, CONTEXT)
         self._context = [*prompt, *completion.tokens.tolist()]

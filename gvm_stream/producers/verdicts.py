@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 import trio
-from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Scored, Unscorable
 from gvm_stream.attempts import report_working
@@ -95,7 +94,7 @@ class Verdicts:
 
     def _begin(self, finished: Sequence[Ended]) -> tuple[float, list[VerifyItem]]:
         self.pending.update(((pair[0].id, pair[0].attempt), pair) for pair in finished)
-        return trio.current_time(), [self._item(*pair) for pair in finished]
+        return trio.current_time(), [done.item(request.judged, self._decode) for request, done in finished]
 
     async def _score(
         self, finished: Sequence[Ended], items: Sequence[VerifyItem], comparing: Sequence[str], started: float
@@ -104,7 +103,10 @@ class Verdicts:
         with self._holds.hold(ids):
             if self._closing:
                 self.release(ids)
-            verdicts = await score(self._pool, items, comparing, evaluation=is_evaluation(ids[0]))
+            own = [completion.verdict for _, completion in finished]  # a failed episode leaves its group
+            asked = [item for item, verdict in zip(items, own, strict=True) if not verdict]
+            scored = iter(await score(self._pool, asked, comparing, evaluation=is_evaluation(ids[0])) if asked else ())
+            verdicts = [verdict or next(scored) for verdict in own]
         self._end(finished, verdicts, started)
 
     def _end(self, finished: Sequence[Ended], verdicts: Sequence[Verdict] | None, started: float) -> None:
@@ -116,16 +118,6 @@ class Verdicts:
             self.report(finished, verdicts)
         else:
             self._delivery.put(*[self._returned(*pair) for pair in finished])
-
-    def _item(self, request: Request, completion: Completion) -> VerifyItem:
-        return replace(
-            request.judged,
-            response=self._decode(completion.last_turn.tolist()),
-            messages=completion.messages,
-            truncated=completion.finish == "length",
-            tokens=len(completion.tokens),
-            token_ids=completion.tokens.tolist() if request.judged.columns else (),
-        )
 
     def _judged(self, request: Request, completion: Completion, verdict: Verdict) -> m.Rollout:
         report_working()

@@ -20,7 +20,8 @@ import trio
 
 from gvm_stream.config import Config
 from gvm_stream.display.progress import Progress
-from gvm_stream.errors import ConfigError, GvmStreamError
+from gvm_stream.environments.notices import NoticeFile
+from gvm_stream.errors import ConfigError, GvmStreamError, plain
 from gvm_stream.forks.client import wait_for_imports
 from gvm_stream.forks.request import OFF, VARIABLE
 from gvm_stream.process import leaf_error, set_on_signal
@@ -57,6 +58,7 @@ class Supervisor:
         name. `server` is the folder of the fork server."""
         self._config, self._folder, self._progress = config, Path(config.run.dir), progress
         self._placements, self._gpus = placements, visible_gpus() if placements else []
+        self._notices = NoticeFile(self._folder / "logs" / "notices.jsonl")
         given = ["--config", str(settings)]
         resumed = ["--resume"] if resume else []
         self.allocator = self._child("allocator", ["allocator", *given, "--supervised", *resumed], server)
@@ -115,11 +117,13 @@ class Supervisor:
         finally:
             for child in children:
                 child.close()
+            self._show_notices()
 
     def _child(self, name: str, arguments: list[str], server: str) -> Child:
         placement = self._placements.get(name, Placement(()))
         log_path = self._folder / "logs" / f"{name}.log"
         environment = placement.environment | openmp_environment(self._config) | {VARIABLE: server}
+        environment |= self._notices.environment if self._config.environment.multi_turn else {}
         return Child(name, [*arguments, *placement.overrides], log_path, environment)
 
     async def _start_after_imports(self, child: Child) -> None:
@@ -189,6 +193,11 @@ class Supervisor:
         if advice := division_advice(self._config, self._placements, self._gpus, measured):
             self._progress.note(advice)
 
+    def _show_notices(self) -> None:
+        for notice in self._notices.take():
+            for line in f"warning: {notice}".splitlines():
+                self._progress.note(plain(line))
+
     async def _show_progress(self) -> None:
         try:
             async with open_link(
@@ -198,6 +207,7 @@ class Supervisor:
                 due = 0
                 while True:
                     self._progress.show(status := await link.status())
+                    self._show_notices()
                     due = due or status.step + MEASURED_BATCHES
                     if status.step >= due and status.batch_seconds:
                         self._advise(status.batch_seconds)

@@ -74,6 +74,16 @@ class EngineTime(Message, frozen=True, kw_only=True):
         return EngineTime(**{name: getattr(self, name) + getattr(other, name) for name in self.__struct_fields__})
 
 
+class EpisodeTime(Message, frozen=True, kw_only=True):
+    """Time that a producer's episodes have spent outside its engine since it was started, in seconds."""
+
+    episodes: int = 0
+    wait_seconds: float = 0.0
+    """Time of waiting for agents, tools or environments, summed over the episodes."""
+    idle_seconds: float = 0.0
+    """Time in which the engine had no work because all episodes waited."""
+
+
 class VerifierTime(Message, frozen=True, kw_only=True):
     """Working time of a producer's verifier since it was started, in seconds, summed over its workers."""
 
@@ -111,6 +121,7 @@ class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     """Producers: the policy version of the last `Ask` or `Loaded`, in case that message was lost."""
     slots: int | None = None
     """Producers: the slots of the last `Ask`, likewise."""
+    episodes: EpisodeTime | None = None
 
 
 class StatusRequest(Message, tag="status?", frozen=True, kw_only=True):

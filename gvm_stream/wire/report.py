@@ -231,6 +231,9 @@ class CostsReport(TypedDict):
     """Forward and backward pass, for each token of the trained rollouts that other prompts do not share."""
     pace: dict[str, float]
     """Shares of `generation`, `verification` and `training` in setting the pace."""
+    episode: NotRequired[float]
+    """Time for which an episode waits for its agent, tools or environment. The time that engines idle
+    meanwhile counts as generation in `pace`, and is `episodes` in `batch_seconds`."""
     delays: dict[str, float]
     """Seconds by which each of the four, and a `batch` by itself, delays the run; and the share `trained_failures`."""
     batch_seconds: NotRequired[dict[str, float]]

@@ -34,7 +34,7 @@ def done(tmp_path_factory):
             run_engine(prepare_engine(config, "test")[0], send) as engine,
             run_episodes(config, engine, events) as episodes,
         ):
-            for prompts in ([*"WREUBTLSM", "other M"], ["lone M"], ["aborted M"], ["H", "later R"], ["C"], ["last W"]):
+            for prompts in ([*"WREUBTLSPM", "other M"], ["lone M"], ["aborted M"], ["H", "later R"], ["C"], ["last W"]):
                 for number, prompt in enumerate(prompts):
                     tokens = np.array(characters(prompt), np.int32)
                     episodes.submit([Request(id=number, prompt_tokens=tokens, max_tokens=200, temperature=1.0)])
@@ -45,7 +45,7 @@ def done(tmp_path_factory):
                 found.update((prompts[n], one) for n, one in (await ended(episodes, len(prompts))).items())
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gvm_stream.producers.episodes.ANSWER_S", 0.5)
+        patch.setattr("gvm_stream.producers.tools.ANSWER_S", 0.5)
         trio.run(play)
     return found
 
@@ -104,6 +104,10 @@ def test_a_malformed_call_is_the_answer(done):
 
 def test_a_result_that_does_not_fit_truncates_the_rollout(done):
     assert (done["L"].finish, done["L"].tokens.size, results(done["L"])) == ("length", 2, [])
+
+
+def test_a_picture_is_reported_and_not_shown_as_text(done):
+    assert "tool act has returned a content block of type image" in done["P"].verdict.reason
 
 
 def test_async_tools_run_concurrently_and_are_cancelled(done):

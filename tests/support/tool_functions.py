@@ -23,7 +23,7 @@ def act(way: str) -> object:
     if way == "crash":
         os._exit(1)
     time.sleep(600 * (way == "hang"))
-    return {"well": 7, "long": "x" * 10**7, "control": "<end>"}[way]
+    return {"well": 7, "long": "x" * 10**7, "control": "<end>", "picture": [{"type": "image", "image": ""}]}[way]
 
 
 async def meet() -> str:

@@ -38,6 +38,9 @@ NEXT = {
     "T": [call("act", way="well") * 2],
     "}": [call("act", way="raise")],
     "7": ["!"],
+    "P": [call("act", way="picture")],
+    **{last: ["@1", "@2"] for last in ("@", "@1", "@2")},  # without an end
+    **{"#": ["%"], "%": ["&"], "~": ["%&"]},  # two tokens whose text is encoded as one
     "?": [call("act", way="well"), "."],
 }
 """The tokens that may follow a character. After all others, the turn ends."""

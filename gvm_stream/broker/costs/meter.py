@@ -18,7 +18,7 @@ import numpy as np
 from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import ClosedGroup, Disposition
-from gvm_stream.wire.messages import Heartbeat, StepDone, StepStats
+from gvm_stream.wire.messages import EpisodeTime, Heartbeat, StepDone, StepStats
 
 MEMORY_BATCHES, MEMORY_S = 8, 10.0
 """The sums decay to 1/e within this many batches, or seconds if that is longer."""
@@ -42,9 +42,12 @@ class MeasuredCosts(msgspec.Struct, frozen=True, kw_only=True):
     delays: Costs
     """The costs of each side, divided by its number of engines or workers, times its share of the pace."""
     batch_seconds: dict[str, float] = {}
-    """Working time of each side for a batch."""
+    """Working time of each side for a batch. `episodes` is the time that an engine idles for them."""
     computed_share: float = 1.0
     """Share of the generated tokens that engines have computed. `generated_token` is the mean over all."""
+    episode: float = 0.0
+    """Time for which an episode waits for its agent, tools or environment. Waits overlap, so only the time that an
+    engine idles for them is among the `delays`, where it adds to that of a verdict."""
 
 
 class CostMeter:
@@ -74,7 +77,7 @@ class CostMeter:
             self._in_outage.discard(producer)
         if not (heartbeat.engine and heartbeat.verifier):
             return
-        totals = msgspec.structs.asdict(heartbeat.engine)
+        totals = msgspec.structs.asdict(heartbeat.engine) | msgspec.structs.asdict(heartbeat.episodes or EpisodeTime())
         totals |= {"verify_seconds": heartbeat.verifier.seconds, "verdicts": heartbeat.verifier.verdicts}
         before = self._totals.get(producer, totals)
         new = {name: total - before[name] for name, total in totals.items()}
@@ -86,6 +89,7 @@ class CostMeter:
             engine = new["prefill_seconds"] + new["decode_seconds"] + new["update_seconds"]
             generation, verification = engine / len(self._workers), new["verify_seconds"] / sum(self._workers.values())
             _add(self._new_busy, {"generation": generation, "verification": verification})
+            _add(self._new_busy, {"episodes": new["idle_seconds"] / len(self._workers)})
             _add(self._new_busy, {"updates": new["update_seconds"] / len(self._workers)})
 
     def forget(self, producer: str) -> None:
@@ -131,27 +135,32 @@ class CostMeter:
         trained = sums["trained_seconds"] / max(sums["trained_tokens"], 1)
         weights = pace if self._overlap else dict.fromkeys(pace, 1.0)
         per_engine = weights["generation"] / len(self._workers)
+        episodes = max(sums["episodes"], 1)
+        idle = per_engine * sums["idle_seconds"] / episodes
         delays = Costs(
             prompt_token=per_engine * prompt,
             generated_token=max(per_engine * generated, 1e-12),
-            verdict=weights["verification"] * verdict / sum(self._workers.values()),
+            verdict=weights["verification"] * verdict / sum(self._workers.values()) + idle,
             trained_token=weights["training"] * trained,
             batch=(weights["generation"] * busy["updates"] + weights["training"] * busy["steps"]) / busy["batches"],
             trained_failures=sums["trained_failures"] / sums["failures"] if sums["failures"] else 1.0,
         )
+        sides = [*pace, "episodes"] if busy["episodes"] else pace
         return MeasuredCosts(
+            episode=sums["wait_seconds"] / episodes,
             prompt_token=prompt,
             generated_token=generated,
             verdict=verdict,
             trained_token=trained,
             pace=pace,
             delays=delays,
-            batch_seconds={side: busy[side] / busy["batches"] for side in pace},
+            batch_seconds={side: busy[side] / busy["batches"] for side in sides},
             computed_share=computed,
         )
 
     def _pace(self) -> dict[str, float]:
         times = {side: self._busy[side] + 1e-9 for side in ("generation", "verification", "training")}
+        times["generation"] += self._busy["episodes"]  # an engine takes turns with the episodes that it waits for
         powers = {
             side: (time / max(times.values())) ** (SHARPNESS if self._overlap else 1) for side, time in times.items()
         }

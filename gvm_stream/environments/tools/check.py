@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from gvm_stream.config import Config
-from gvm_stream.environments.tools.functions import tool_schemas
+from gvm_stream.environments.agents.function import load_agent
+from gvm_stream.environments.tools.functions import Schema, tool_schemas
 from gvm_stream.environments.tools.syntax import ChatMessage, ToolSyntax
 from gvm_stream.errors import ConfigError
 
@@ -16,13 +17,28 @@ CALLS = [{"type": "function", "function": {"name": NAME, "arguments": {"x": "y"}
 
 
 def check_tools(config: Config) -> None:
-    """Raise ConfigError unless the model sees its tools, its calls are read, and it sees their results."""
-    if not config.environment.tools:
-        return
-    schemas = [*tool_schemas(config.environment.tools), SCHEMA]
-    syntax = ToolSyntax(config, schemas)
-    template = "data.chat_template" if config.data.chat_template else f"the chat template of {config.model.path!r}"
-    where = f"{config.environment.setting}, but {template}"
+    """Raise ConfigError unless the agent can be called, or the tools can be used with the chat template."""
+    environment = config.environment
+    if environment.agent:
+        load_agent(environment.agent, environment.args)
+        ToolSyntax(config)
+    elif environment.tools:
+        schemas = tool_schemas(environment.tools)
+        if problem := template_problem(config, ToolSyntax(config), schemas):
+            raise ConfigError(f"{environment.setting}, but {problem}")
+
+
+def template_problem(config: Config, syntax: ToolSyntax, schemas: list[Schema]) -> str:
+    """Return an empty string if the model sees its tools, its calls are read, and it sees their results."""
+    try:
+        _try_call(config, syntax, [*schemas, SCHEMA])
+    except ConfigError as error:
+        return str(error.args[0])
+    return ""
+
+
+def _try_call(config: Config, syntax: ToolSyntax, schemas: list[Schema]) -> None:
+    where = "data.chat_template" if config.data.chat_template else f"the chat template of {config.model.path!r}"
     expected = "expected a model that is made for tools, or a data.chat_template that is (docs/environments.md)"
 
     def render(*answer: ChatMessage) -> str:
@@ -45,11 +61,11 @@ def check_tools(config: Config) -> None:
     if NAME not in (call := str(syntax.tokenizer.decode(turn))):
         raise ConfigError(f"{where} does not write the `tool_calls` of a message; {expected}")
     turn = turn[: next((n for n, token in enumerate(turn, 1) if token in syntax.stop_tokens), None)]
-    if syntax.parse(prompt, turn).get("tool_calls") != CALLS:
+    if syntax.parse(prompt, turn, schemas).get("tool_calls") != CALLS:
         raise ConfigError(
             f"{where} writes a call as {call.strip()[:200]!r}, which environment.renderer = "
             f'{config.environment.renderer} does not read; expected that of its family, such as {{ name = "qwen3.5" }}'
         )
-    continued = syntax.next_prompt(prompt, turn, [{"role": "tool", "name": NAME, "content": RESULT}])
+    continued = syntax.next_prompt(prompt, turn, [{"role": "tool", "name": NAME, "content": RESULT}], schemas)
     if RESULT not in syntax.tokenizer.decode(continued or []):
         raise ConfigError(f'{where} does not append messages with the role "tool"; {expected}')

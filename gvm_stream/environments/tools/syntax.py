@@ -1,4 +1,4 @@
-"""Reads tool calls from the tokens of a model and appends their results, in the model's own format."""
+"""Renders messages, reads tool calls from sampled tokens and appends their results, in the model's own format."""
 
 from __future__ import annotations
 
@@ -8,21 +8,20 @@ from typing import Any
 from gvm_stream.config import Config
 from gvm_stream.environments.start import setup_of
 from gvm_stream.environments.tools.functions import Schema
+from gvm_stream.environments.tools.loop import ChatMessage as ChatMessage
 from gvm_stream.errors import ConfigError
 from gvm_stream.installed import install_advice
 from gvm_stream.models.tokens import load_tokenizer, response_decoder
 
-ChatMessage = dict[str, Any]
-
 
 class ToolSyntax:
-    def __init__(self, config: Config, schemas: Sequence[Schema]) -> None:
-        """Raise ConfigError if there is no renderer for the model."""
+    def __init__(self, config: Config, schemas: Sequence[Schema] = ()) -> None:
+        """`schemas` are the tools of calls that name none. Raise ConfigError if there is no renderer for the model."""
         self.tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
         try:
             from gvm_stream.environments.renderers import make_renderer, renderer_of
         except ImportError as error:
-            advice = install_advice("environments")
+            advice = install_advice("agents")
             raise ConfigError(f"{config.environment.setting} needs the package {error.name}: {advice}") from error
         setup = setup_of(config)
         try:
@@ -36,15 +35,20 @@ class ToolSyntax:
         self.stop_tokens = tuple(self._renderer.get_stop_token_ids())
         self._decode = response_decoder(self.tokenizer, (*self.stop_tokens, *setup.end_tokens))
 
-    def parse(self, prompt: list[int], turn: list[int]) -> ChatMessage:
-        """Return a turn as a message in the form of transformers. As in TRL, one with a malformed call is text."""
+    def render(self, messages: list[Any], tools: list[Any]) -> list[int]:
+        return list(self._renderer.render_ids(messages, tools=tools or None, add_generation_prompt=True))
+
+    def parse(self, prompt: list[int], turn: list[int], tools: Sequence[Schema] = ()) -> ChatMessage:
+        """Return a turn as a message in the form of transformers. As in TRL, one with a malformed call is text,
+        and so is one with a call if there are no tools."""
         as_text = {"role": "assistant", "content": self._decode(turn)}
+        tools = [*tools] or self._schemas
         try:
-            parsed = self._renderer.parse_response(turn, tools=self._schemas, prompt_ids=prompt)
+            parsed = self._renderer.parse_response(turn, tools=tools or None, prompt_ids=prompt)
         except Exception:  # a model may write anything, such as JSON that is nested too deeply
             return as_text
         calls = [{"name": call.name, "arguments": call.arguments} for call in parsed.tool_calls]
-        if not all(isinstance(call["name"], str) and isinstance(call["arguments"], dict) for call in calls):
+        if not all(tools and isinstance(call["name"], str) and isinstance(call["arguments"], dict) for call in calls):
             return as_text
         message: ChatMessage = {"role": "assistant", "content": parsed.content or ""}
         if parsed.reasoning_content:
@@ -53,7 +57,9 @@ class ToolSyntax:
             message["tool_calls"] = [{"type": "function", "function": call} for call in calls]
         return message
 
-    def next_prompt(self, prompt: list[int], turn: list[int], results: list[Any]) -> list[int] | None:
+    def next_prompt(
+        self, prompt: list[int], turn: list[int], results: list[Any], tools: Sequence[Schema] = ()
+    ) -> list[int] | None:
         """Return the tokens so far with the results of the turn's calls, or None if the turn cannot be continued."""
-        rendered = self._renderer.bridge_to_next_turn(prompt, turn, results, tools=self._schemas)
+        rendered = self._renderer.bridge_to_next_turn(prompt, turn, results, tools=[*tools] or self._schemas or None)
         return None if rendered is None else list(rendered.token_ids)

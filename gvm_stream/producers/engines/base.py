@@ -6,7 +6,8 @@ weight update therefore falls between two tokens, and the version of every token
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Sequence
 from inspect import isfunction, signature
 from pathlib import Path
 from typing import Any, Protocol, cast
@@ -14,11 +15,13 @@ from typing import Any, Protocol, cast
 import msgspec
 import numpy as np
 
+from gvm_stream.environments.messages import AgentResult
 from gvm_stream.errors import ConfigError
 from gvm_stream.sample import Float32 as Float32
 from gvm_stream.sample import Int32 as Int32
 from gvm_stream.sample import KeptTokens, SampleKind
 from gvm_stream.user_code import import_class
+from gvm_stream.verify.reward.columns import ROW
 from gvm_stream.verify.verdict import Verdict, VerifyItem
 from gvm_stream.wire.payload import sampled_spans
 
@@ -78,9 +81,30 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     extra_tokens: int = 0
     """Number of tokens generated for extra requests."""
     messages: str = ""
-    """The messages of a response with `environment.tools`, as a JSON list."""
+    """The messages of a response with tools or an agent, as a JSON list."""
     kept: KeptTokens | None = None
     """The tokens over which `logprobs` are normalised, if the request `wants_kept`."""
+    result: AgentResult | None = None
+    """What the agent has returned."""
+    used: int = 0
+    """Number of tokens of an agent's episode that count against `max_tokens`."""
+
+    def item(self, judged: VerifyItem, decode: Callable[[Sequence[int]], str]) -> VerifyItem:
+        """Return what the verifier gets for this response to a request with `judged`."""
+        replace = msgspec.structs.replace
+        item = replace(judged, messages=self.messages, truncated=self.finish == "length")
+        if not (result := self.result):
+            ids = self.tokens.tolist() if judged.columns else ()
+            return replace(item, response=decode(self.last_turn.tolist()), tokens=len(self.tokens), token_ids=ids)
+        columns = json.loads(judged.columns) | json.loads(result.columns or "{}")
+        return replace(
+            item,
+            response=result.response,
+            agent_verdict=result.verdict,
+            columns=json.dumps({name: value for name, value in columns.items() if name != ROW}),
+            tokens=self.used,
+            token_ids=self.tokens[self.spans[0][2] :].tolist(),  # the first span is the agent's prompt
+        )
 
     @property
     def last_turn(self) -> Int32:

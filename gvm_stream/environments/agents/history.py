@@ -1,0 +1,75 @@
+"""Turns an agent's messages into prompts that continue the sampled tokens wherever its conversation goes on.
+
+Rendering a reply again may give other tokens than the model has sampled. So a request that repeats an earlier request
+with its reply gets their tokens, and only its new messages are rendered. Any other is rendered as a whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from gvm_stream.environments.agents.request import ChatBody, InvalidRequest
+from gvm_stream.environments.tools.loop import ChatMessage
+from gvm_stream.environments.tools.syntax import ToolSyntax
+
+
+class Exchange(NamedTuple):
+    request: ChatBody
+    prompt: list[int]
+    reply: ChatMessage
+    tokens: list[int]
+
+    @property
+    def messages(self) -> list[ChatMessage]:
+        return [*self.request.messages, self.reply]
+
+
+class ChatHistory:
+    """The requests of one rollout with their replies."""
+
+    def __init__(self, syntax: ToolSyntax) -> None:
+        self._syntax = syntax
+        self._exchanges: list[Exchange] = []
+
+    def prompt(self, request: ChatBody) -> list[int]:
+        """Return the tokens that the model sees. Raise InvalidRequest."""
+        try:
+            prompt = self._continued(request) or self._syntax.render(request.messages, request.tools)
+        except Exception as error:  # a template may raise anything about messages that it does not expect
+            raise InvalidRequest(f"the chat template cannot render the messages: {error}") from error
+        if not prompt:
+            raise InvalidRequest("the chat template renders the messages as an empty text")
+        return prompt
+
+    def add(self, request: ChatBody, prompt: list[int], tokens: list[int]) -> ChatMessage:
+        """Return the message of a turn. It has tool calls only if the request allows them."""
+        reply = self._syntax.parse(prompt, tokens, [] if request.tool_choice == "none" else request.tools)
+        self._exchanges.append(Exchange(request, prompt, reply, tokens))
+        return reply
+
+    def completion(self) -> list[ChatMessage]:
+        """Return the last conversation from its first sampled turn on."""
+        last = self._exchanges[-1].messages
+        return last[min(len(one.request.messages) for one in self._exchanges if _begins(last, one.messages)) :]
+
+    def _continued(self, request: ChatBody) -> list[int] | None:
+        for earlier in reversed(self._exchanges):
+            new = request.messages[len(earlier.messages) :]
+            appends = new and all(one["role"] not in ("assistant", "system") for one in new)
+            if appends and earlier.request.tools == request.tools and _begins(request.messages, earlier.messages):
+                return self._syntax.next_prompt(earlier.prompt, earlier.tokens, new, request.tools)
+        return None
+
+
+def _begins(messages: Sequence[ChatMessage], first: Sequence[ChatMessage]) -> bool:
+    return len(messages) >= len(first) and all(map(_same, messages, first))
+
+
+def _same(message: ChatMessage, earlier: ChatMessage) -> bool:
+    """Frameworks repeat a reply with fields of their own, and often without its reasoning."""
+    if not message["role"] == earlier["role"] == "assistant":
+        return message == earlier
+    calls, before = ([call["function"] for call in one.get("tool_calls", ())] for one in (message, earlier))
+    reasoning = message.get("reasoning_content") in (None, earlier.get("reasoning_content"))
+    return reasoning and calls == before and message["content"] == earlier["content"]

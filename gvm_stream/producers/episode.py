@@ -1,0 +1,68 @@
+"""The state of an episode in flight: its conversations and its budget of tokens."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import trio
+
+from gvm_stream.producers.engines.base import Completion, Request
+from gvm_stream.producers.transcript import Transcript, joined, joined_kept
+from gvm_stream.verify.verdict import Verdict
+
+
+class EpisodeOver(Exception):
+    """An episode ends early, with these arguments of `Episode.completion`."""
+
+    def __init__(self, finish: str = "", error: str = "", verdict: Verdict | None = None) -> None:
+        super().__init__(finish, error, verdict)
+
+
+class Episode:
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.aborted = trio.Event()
+        self.tokens = 0
+        """Number of tokens of the turns that have ended."""
+        self.discarded = 0
+        """Number of tokens that were sampled and are no part of the episode."""
+        self.restart()
+
+    def restart(self) -> None:
+        self.discarded, self.tokens = self.discarded + self.tokens, 0
+        self.transcripts: defaultdict[str, Transcript] = defaultdict(Transcript)
+        self.used = 0
+        """Number of tokens that count against `request.max_tokens`."""
+        self.exhausted = False
+        """True once a turn has been cut or refused because the tokens are used up."""
+        self.truncated = False
+        self.refusals = 0
+        """Number of turns that were refused for lack of tokens."""
+        self.waited = 0.0
+        """Seconds since the last turn that count against `environment.timeout_s`."""
+        self.extra_cost = 0.0
+
+    def speaker_of(self, prompt: Sequence[int]) -> str:
+        """Return the conversation that a prompt continues, or a new one."""
+        continued = (speaker for speaker, one in reversed(self.transcripts.items()) if one.continues(prompt))
+        return next(continued, str(len(self.transcripts)))
+
+    def completion(
+        self, finish: str = "", error: str = "", verdict: Verdict | None = None, speakers: tuple[str, ...] = ()
+    ) -> Completion:
+        """Return the conversations of `speakers`, by default all, as one response."""
+        transcripts = [self.transcripts[speaker] for speaker in speakers or tuple(self.transcripts)]
+        tokens, logprobs, spans = joined(transcripts)
+        return Completion(
+            id=self.request.id,
+            tokens=tokens,
+            logprobs=logprobs,
+            spans=spans,
+            kept=joined_kept(transcripts, spans),
+            finish=finish or ("length" if self.truncated else "stop"),
+            error=error,
+            verdict=verdict,
+            extra_cost=self.extra_cost,
+            extra_tokens=self.discarded,
+        )

@@ -1,0 +1,47 @@
+"""Measures how long episodes wait for their agent, tools or environment, and how long the engine idles for that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import trio
+
+from gvm_stream.wire.messages import EpisodeTime
+
+
+class EpisodeTimer:
+    def __init__(self) -> None:
+        self._playing = self._generating = self._ended = 0
+        self._waited = self._idle = self._read_at = 0.0
+
+    @contextmanager
+    def episode(self) -> Iterator[None]:
+        self._advance()
+        self._playing += 1
+        try:
+            yield
+        finally:
+            self._advance()
+            self._playing -= 1
+            self._ended += 1
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        self._advance()
+        self._generating += 1
+        try:
+            yield
+        finally:
+            self._advance()
+            self._generating -= 1
+
+    def totals(self) -> EpisodeTime:
+        self._advance()
+        return EpisodeTime(episodes=self._ended, wait_seconds=self._waited, idle_seconds=self._idle)
+
+    def _advance(self) -> None:
+        before, self._read_at = self._read_at, trio.current_time()
+        self._waited += (self._read_at - before) * (self._playing - self._generating)
+        if self._playing and not self._generating:
+            self._idle += self._read_at - before

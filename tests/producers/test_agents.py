@@ -1,0 +1,168 @@
+"""Rollouts of agents, with the real engine, worker and client."""
+
+from __future__ import annotations
+
+import json
+import math
+
+import numpy as np
+import pytest
+import trio
+
+from gvm_stream.config import VerifierSection
+from gvm_stream.environments.notices import FILE_VARIABLE, NoticeFile
+from gvm_stream.models.tokens import load_tokenizer
+from gvm_stream.producers.engine_thread import Event, run_engine
+from gvm_stream.producers.engines.base import Request
+from gvm_stream.producers.main import prepare_engine
+from gvm_stream.producers.tools import run_episodes
+from gvm_stream.verify.reward.columns import ROW, encode_columns
+from gvm_stream.verify.rules import judge
+from gvm_stream.verify.verdict import VerifyItem
+from gvm_stream.wire.payload import CONTEXT, OBSERVED
+from tests.support.episodes import ended
+from tests.support.tool_model import TOOLS, save_tool_model, tool_config
+
+pytestmark = [pytest.mark.stream, pytest.mark.xdist_group("agents")]
+
+MAX_TOKENS = 100
+STOPS = [("stops", stop) for n in range(1, 7) for stop in ("@1" * n, "2" + "@2" * n, "@1" * n + "@")]
+WANDERS = [("wanders", seed) for seed in range(8)]
+FAILURES = {
+    "raise": "agent: KeyError: 'raise'",
+    "exit": "agent: SystemExit: bye",
+    "wait": "no reply within 2 s",
+    "block": "no reply within 2 s",
+    "ignore signals": "no reply within 2 s",
+    "silence": "expected a request through the client",
+    "nan": "it returned nan; expected a finite number",
+    "object": "expected a finite number",
+    "text": "it returned no reward",
+}
+STOPPING_OTHERS = ("block", "ignore signals", "crash")
+ROUNDS = [
+    [("calls_tools",), ("streams",), ("sets_fields",), ("continues",), ("keeps_its_key",)],
+    [("tries_other_keys",), *STOPS, *WANDERS, *(("runs_out", then) for then in ("raise", "return", "retry"))],
+    [("fails", how) for how in FAILURES if how not in STOPPING_OTHERS],
+    *([("fails", how), ("stands_by", how)] for how in STOPPING_OTHERS),
+]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return save_tool_model(tmp_path_factory.mktemp("model"))
+
+
+@pytest.fixture(scope="module")
+def done(model):
+    """Completions by the function of `agent_functions.py` and its arguments, and the totals of the producer."""
+    keys = {"environment.tools": [], "environment.agent": f"{TOOLS.with_name('agent_functions.py')}:agent"}
+    config = tool_config(model, keys | {"environment.timeout_s": 2})
+    found, notices = {}, NoticeFile(model / "notices")
+
+    async def play():
+        send, events = trio.open_memory_channel[Event](math.inf)
+        async with (
+            run_engine(prepare_engine(config, "test")[0], send) as engine,
+            run_episodes(config, engine, events) as episodes,
+        ):
+            for ways in ROUNDS:
+                episodes.submit([request(number, *way) for number, way in enumerate(ways)])
+                found.update((ways[n], one) for n, one in (await ended(episodes, len(ways))).items())
+            return {"generated": engine.generated_tokens, "time": episodes.timer.totals()}
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("gvm_stream.producers.environment.ANSWER_S", 2)
+        patch.setenv(FILE_VARIABLE, notices.environment[FILE_VARIABLE])
+        totals = trio.run(play)
+    return found | totals | {"notices": "\n".join(notices.take())}
+
+
+def request(number, way, *args):
+    item = VerifyItem(answer="", response="", columns=encode_columns({ROW: {"way": way, "args": args}}))
+    prompt = np.zeros(1, np.int32)
+    return Request(id=number, prompt_tokens=prompt, max_tokens=MAX_TOKENS, temperature=1.0, top_k=5, judged=item)
+
+
+def verdict(completion):
+    assert completion.verdict is None
+    return judge(VerifierSection(kind="agent"), completion.item(request(0, "").judged, str))
+
+
+def trained(completion):
+    """Each sampled token, after those that the learner shows with it."""
+    begin = 0
+    for version, start, stop in completion.spans:
+        begin = start if version == CONTEXT else begin
+        yield from (completion.tokens[begin : end + 1].tolist() for end in range(start, stop) if version >= 0)
+
+
+@pytest.mark.parametrize("way", ["calls_tools", "streams", "sets_fields", "tries_other_keys"])
+def test_an_agent_gets_the_replies_that_it_expects(done, way):
+    assert (verdict(done[way,]).reward, done[way,].finish) == (1, "stop")
+
+
+def test_rewards_get_the_conversation_and_the_figures_of_the_agent(done):
+    completion = done["calls_tools",]
+    assert [one["role"] for one in json.loads(completion.messages)] == ["assistant", "tool", "tool", "assistant"]
+    assert (completion.result.response, verdict(completion).parts) == ("!", {"calls": 2})
+
+
+@pytest.mark.parametrize("way", ["calls_tools", "continues"])
+def test_a_conversation_continues_the_sampled_tokens_even_if_their_text_encodes_to_others(done, way):
+    assert [version for version, _, _ in done[way,].spans] == [CONTEXT, 0, OBSERVED, 0]
+
+
+def test_each_sampled_token_is_trained_on_once_and_in_the_context_that_the_template_gives(done, model):
+    tokenizer = load_tokenizer(str(model))
+    for way in WANDERS:
+        seen = json.loads(done[way].result.columns)["seen"]
+        sampled = [prompt + turn[: n + 1] for _, prompt, turn in seen for n in range(len(turn))]
+        assert sorted(trained(done[way])) == sorted(sampled)
+        for chat, prompt, _ in seen:
+            assert tokenizer.decode(prompt) == tokenizer.apply_chat_template(chat, tokenize=False)
+
+
+def test_a_turn_ends_with_the_token_that_completes_its_stop_string(done, model):
+    decode = load_tokenizer(str(model)).decode
+    for way in STOPS:
+        completion, stop = done[way], way[1]
+        text = decode(completion.last_turn)
+        assert stop not in decode(completion.last_turn[:-1])
+        assert completion.finish == ("stop" if stop in text else "length")
+        assert completion.result.response == text.partition(stop)[0]
+        assert np.count_nonzero(completion.kept.counts) == completion.sampled.size
+
+
+def test_all_generated_tokens_and_waits_are_accounted_for(done):
+    completions = [done[way] for ways in ROUNDS for way in ways]
+    assert sum(one.sampled.size + one.extra_tokens for one in completions) == done["generated"]
+    assert done["time"].episodes == len(completions)
+    assert done["time"].wait_seconds > done["time"].idle_seconds > 3 * 2
+
+
+def test_fields_without_effect_are_named_once(done):
+    counts = [done["notices"].count(f"field {name} ") for name in ("temperature", "seed", "top_p", "presence_penalty")]
+    assert counts == [1, 1, 0, 0]
+
+
+@pytest.mark.parametrize(("then", "own"), [("raise", 0), ("return", 0.25), ("retry", 0)])
+def test_an_episode_that_uses_up_its_tokens_is_a_truncated_failure(done, then, own):
+    completion = done["runs_out", then]
+    assert (completion.finish, completion.sampled.size, completion.result.verdict.reward) == ("length", MAX_TOKENS, own)
+    assert not verdict(completion).accepted
+
+
+@pytest.mark.parametrize("how", FAILURES)
+def test_an_agent_that_fails_has_no_reward(done, how):
+    assert FAILURES[how] in done["fails", how].verdict.reason
+
+
+def test_the_user_sees_where_an_agent_raised_or_hung(done):
+    for line in ("object()}[how]", "await asyncio.Event().wait()", 're.match("(a+)+b"'):
+        assert line in done["notices"]
+
+
+def test_an_agent_that_blocks_or_ends_its_process_costs_no_other_rollout(done):
+    assert done["fails", "crash"].error == "the agent's process has ended"
+    assert [verdict(done["stands_by", how]).reward for how in STOPPING_OTHERS] == [1, 1, 1]
