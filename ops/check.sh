@@ -55,6 +55,11 @@ for constraints in /dev/null constraints-gpu.txt; do # resolved, not installed
     "$tools/bin/uv" pip compile --quiet --no-annotate --python "$tools/bin/python" -c "$constraints" "${extras[@]}" \
         pyproject.toml | grep -E '^(vllm|torch|verifiers)==' | xargs
 done
+resolved_vllm() {
+    "$tools/bin/uv" pip compile --quiet --no-annotate --python "$tools/bin/python" "$@" pyproject.toml | grep '^vllm=='
+}
+newest=$(resolved_vllm --extra=vllm)
+[[ $(resolved_vllm --extra={vllm,agents}) == "$newest" ]] # agents and tools do not hold it back
 
 say 'prometheus'
 promtool check config ops/prometheus/prometheus.yml

@@ -214,6 +214,8 @@ class EpisodeEnded(EnvironmentMessage, tag="ended", frozen=True, kw_only=True):
     traceback: str = ""
     origin: str = ""
     """Type and line of the exception, which its repetitions share."""
+    blame: Literal["", "limit", "mistake"] = ""
+    """Whether the exception says that the model has reached a limit of the agent, or has made a mistake."""
     result: AgentResult | None = None
 
 

@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, ExitStack
 from contextvars import copy_context
 from functools import partial
-from traceback import extract_tb, format_exception
 from typing import Any, Protocol
 
 import msgspec
@@ -23,6 +22,7 @@ import msgspec
 from gvm_stream.environments.catalog import Catalog, Source, seeded
 from gvm_stream.environments.endpoint import Endpoint
 from gvm_stream.environments.event_loop import INTERRUPT, ROLLOUT, LoopState, WatchedLoop, cancel_blocking_code
+from gvm_stream.environments.failures import describe, failed
 from gvm_stream.environments.link import ProducerLink
 from gvm_stream.environments.messages import (
     Begin,
@@ -34,12 +34,9 @@ from gvm_stream.environments.messages import (
     Setup,
     ToEnvironment,
     ToolCall,
-    encodable,
 )
 from gvm_stream.program import run_program
 
-MAX_PROBLEM, MAX_TRACEBACK = 1000, 20_000
-"""Largest numbers of characters."""
 Play = Callable[[Any], Awaitable[FromEnvironment]]
 Speaker = Callable[[str], None]
 """Called with the identity of every conversation of a rollout before the model generates in it."""
@@ -138,27 +135,9 @@ class EnvironmentWorker:
         try:
             ended = await play(begin)
         except BaseException as error:  # the user's code may raise anything, or call exit()
-            ended = _failed(error)
+            ended = failed(error)
         self._link.revoke(begin.rollout)
         self._link.send(msgspec.structs.replace(ended, rollout=begin.rollout))
-
-
-def _failed(error: BaseException) -> EpisodeEnded:
-    """Return the end of a rollout that has raised an error. That of a cancellation shows where it has waited."""
-    name, last = type(error).__name__, extract_tb(error.__traceback__)[-1]
-    return EpisodeEnded(
-        rollout=0,
-        problem=encodable(f"{name}: {describe(error)}"[:MAX_PROBLEM]),
-        traceback=encodable("".join(format_exception(error))[-MAX_TRACEBACK:]),
-        origin=encodable(f"{name} {last.filename}:{last.lineno}"),
-    )
-
-
-def describe(error: BaseException) -> str:
-    """Return an error on one line, with its cause."""
-    text = " ".join(str(error).split()) or type(error).__name__
-    cause = error.__cause__
-    return f"{text} ({describe(cause)})" if cause is not None and str(cause) not in text else text
 
 
 def main() -> int:

@@ -45,7 +45,7 @@ class AgentEpisodes(Episodes):
         ended = await self._serve(episode, begin, partial(self._chat, episode, history))
         result = ended.result or m.AgentResult(response="")
         takes_reward = "agent" in ((item.kind,) if item.kind else used_kinds(self._config.verifier))
-        if takes_reward and not (result.verdict or episode.exhausted):
+        if takes_reward and not (result.verdict or episode.exhausted or ended.blame):
             raise self._failure("agent: it returned no reward; expected a number, or a reward that judges its response")
         if result.verdict and not takes_reward:
             self._notices.tell(

@@ -172,7 +172,8 @@ class EnvironmentProcess:
         if timeout.cancelled_caught:
             problem = f"it was not ready after {START_S:g} s"
         if problem:
-            raise DataError(f"{self._setting} cannot be loaded: {problem}")
+            named = problem.startswith("environment.")
+            raise DataError(problem if named else f"{self._setting} cannot be loaded: {problem}")
 
     async def _stop(self, process: trio.Process) -> None:
         """Let the process end its rollouts. Kill it if this takes long."""

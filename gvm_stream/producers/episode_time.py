@@ -12,36 +12,37 @@ from gvm_stream.wire.messages import EpisodeTime
 
 class EpisodeTimer:
     def __init__(self) -> None:
-        self._playing = self._generating = self._ended = 0
+        self._playing: dict[object, float] = {}
+        """The start of each episode in flight, plus the time of its turns."""
+        self._generating = self._ended = 0
         self._waited = self._idle = self._read_at = 0.0
 
     @contextmanager
-    def episode(self) -> Iterator[None]:
-        self._advance()
-        self._playing += 1
+    def episode(self, episode: object) -> Iterator[None]:
+        self._playing[episode] = self._advance()
         try:
             yield
         finally:
-            self._advance()
-            self._playing -= 1
+            self._waited += self._advance() - self._playing.pop(episode)
             self._ended += 1
 
     @contextmanager
-    def turn(self) -> Iterator[None]:
-        self._advance()
+    def turn(self, episode: object) -> Iterator[None]:
+        began = self._advance()
         self._generating += 1
         try:
             yield
         finally:
-            self._advance()
+            self._playing[episode] += self._advance() - began
             self._generating -= 1
 
     def totals(self) -> EpisodeTime:
         self._advance()
         return EpisodeTime(episodes=self._ended, wait_seconds=self._waited, idle_seconds=self._idle)
 
-    def _advance(self) -> None:
+    def _advance(self) -> float:
+        """Count the idle time up to now, and return the time."""
         before, self._read_at = self._read_at, trio.current_time()
-        self._waited += (self._read_at - before) * (self._playing - self._generating)
         if self._playing and not self._generating:
             self._idle += self._read_at - before
+        return self._read_at

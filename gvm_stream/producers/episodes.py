@@ -35,8 +35,8 @@ from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.success import with_success
 from gvm_stream.verify.verdict import Cause, Verdict, VerdictScored, VerdictUnscorable
 
-NO_REWARD = VerdictScored(0.0, rule="truncated at max_tokens")
-"""The verdict on an episode that has used up its tokens, and has ended without a reward."""
+NO_REWARD = VerdictScored(0.0, rule="ended without a reward")
+"""The verdict on an episode that has ended without a reward, for lack of tokens or by a mistake of the model."""
 MAX_REFUSALS = 32
 """Number of requests without room after which an episode is ended, since it may retry for ever."""
 Inbox = trio.MemoryReceiveChannel[EnvironmentEvent]
@@ -164,7 +164,7 @@ class Episodes(Relay):
 
     async def _complete(self, episode: Episode) -> Completion:
         async with self._in_flight:
-            with self.timer.episode():
+            with self.timer.episode(episode):
                 while not episode.aborted.is_set():
                     try:
                         return await self._play(episode)
@@ -179,7 +179,7 @@ class Episodes(Relay):
         begin = m.Begin(rollout=next(self._numbers), **json.loads(episode.request.judged.columns))
         ended = await self._serve(episode, begin, partial(self._answer, episode))
         if ended.problem:
-            return episode.completion("length", verdict=NO_REWARD)
+            return episode.completion("length" if episode.exhausted else "stop", verdict=NO_REWARD)
         rule = ", ".join(f"{name} {value:g}" for name, value in ended.parts.items())
         verdict = with_success(self._config.verifier, VerdictScored(ended.reward, rule=rule, parts=ended.scores))
         return episode.completion(verdict=verdict, speakers=ended.speakers)
@@ -204,7 +204,7 @@ class Episodes(Relay):
         self, episode: Episode, begin: m.Begin, answer: Callable[[Any], Awaitable[m.ToEnvironment]]
     ) -> m.EpisodeEnded:
         """Have a worker play an episode, and answer its requests. They take turns, because they share one budget.
-        Raise EpisodeOver for a failure, unless the episode has used up its tokens, which is then taken for the cause.
+        Raise EpisodeOver for a failure, unless it is due to the model or the episode has used up its tokens.
         """
         process = self._least_busy()
         with process.rollout(begin) as inbox:
@@ -222,16 +222,16 @@ class Episodes(Relay):
         if isinstance(ended, ProcessEnded):
             raise _PlayAgain if ended.by_another else self._crash(f"the {self.NAME}'s process has ended")
         assert isinstance(ended, m.EpisodeEnded)
-        if ended.problem and not episode.exhausted:
+        episode.exhausted |= ended.blame == "limit" and bool(episode.transcripts)
+        if ended.problem and not (episode.exhausted or (ended.blame and episode.transcripts)):
             raise self._failure(f"{self.NAME}: {ended.problem}", ended, "environment" if event else "timeout")
         if not episode.transcripts:
             too_long = f"its first prompt is longer than data.max_prompt_tokens = {self._max_prompt_tokens}"
             why = too_long if episode.exhausted else "expected a request through the client of its rollout"
             raise self._failure(f"{self.NAME}: it ended before the model could speak; {why}")
         if ended.problem:
-            budget = f"its {episode.request.max_tokens} tokens (sampling.max_tokens)"
-            text = f"a rollout counts as truncated, as it has used up {budget} and then failed: {ended.problem}"
-            self._notices.tell(f"truncated {ended.origin}", text)
+            kind = "truncated" if episode.exhausted else "a failure of the model"
+            self._notices.tell(f"{kind} {ended.origin}", f"a rollout counts as {kind}, after {ended.problem}")
         return ended
 
     def _least_busy(self) -> EnvironmentProcess:
@@ -263,6 +263,8 @@ class Episodes(Relay):
     def _failure(self, reason: str, ended: m.EpisodeEnded | None = None, cause: Cause = "environment") -> EpisodeOver:
         """Return the end of an unscorable episode. The user is told of the first of each kind."""
         origin, traceback = (ended.origin, ended.traceback) if ended else ("", "")
+        if traceback and cause != "timeout":
+            traceback += "If this is the model's mistake, catch it and return a low reward."
         self._notices.tell(origin or reason[:40], f"a rollout has no reward: {reason}\n{traceback}".strip())
         return EpisodeOver(verdict=VerdictUnscorable(reason, cause))
 
@@ -280,7 +282,8 @@ class Episodes(Relay):
     def _no_room(self, episode: Episode) -> m.TurnCompletion:
         episode.truncated = episode.exhausted = True
         episode.refusals += 1
-        return m.TurnCompletion(truncated=True, problem="the context length is used up")
+        budget = f"a rollout has {episode.request.max_tokens} tokens (sampling.max_tokens)"
+        return m.TurnCompletion(truncated=True, problem=f"the context length is used up: {budget}")
 
     async def _speak(
         self, episode: Episode, speaker: str, prompt: Sequence[int], end_tokens: tuple[int, ...], limits: TurnLimits
@@ -296,7 +299,7 @@ class Episodes(Relay):
             episode.request, max_tokens=min(room, limits.limit or room), stop_token_ids=end_tokens
         )
         before = episode.tokens
-        with self.timer.turn():
+        with self.timer.turn(episode):
             turn = await self._sample(episode, speaker, prompt, request, limits.stops)
         episode.used, episode.waited = max(episode.used, used + episode.tokens - before), 0.0
         episode.extra_cost += self._turn_cost

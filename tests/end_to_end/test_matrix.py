@@ -9,7 +9,7 @@ import pytest
 
 from gvm_stream import cli
 from tests.support.matrix.life import live
-from tests.support.matrix.rows import ADAPTERS, EXTRA, FACTORS, IMAGES, Row, table, write_config
+from tests.support.matrix.rows import ADAPTERS, EPISODES, EXTRA, FACTORS, IMAGES, Row, table, write_config
 from tests.support.matrix.short_life import live_shortly, short_config
 from tests.support.matrix.tables import PAGE, with_tables
 
@@ -24,7 +24,7 @@ AT_ONCE = 2
 
 
 def test_the_table_has_every_pair_and_is_that_of_the_docs():
-    pairs = set().union(*(row.pairs for row in LIVING + REFUSED if row not in EXTRA + ADAPTERS + IMAGES))
+    pairs = set().union(*(row.pairs for row in LIVING + REFUSED if row not in EXTRA + ADAPTERS + IMAGES + EPISODES))
     assert len(pairs) == sum(len(one) * len(other) for one, other in combinations(FACTORS.values(), 2))
     assert with_tables(PAGE.read_text(), dict.fromkeys(LIVING, True)) == PAGE.read_text(), "run `make test-matrix`"
 

@@ -43,6 +43,7 @@ STOPPING_OTHERS = ("block", "ignore signals", "crash")
 ROUNDS = [
     [("calls_tools",), ("streams",), ("sets_fields",), ("continues",), ("keeps_its_key",)],
     [("tries_other_keys",), *STOPS, *WANDERS, *(("runs_out", then) for then in ("raise", "return", "retry"))],
+    [("blames", "MaxTurnsExceeded"), ("blames", "ModelBehaviorError")],
     [("fails", how) for how in FAILURES if how not in STOPPING_OTHERS],
     *([("fails", how), ("stands_by", how)] for how in STOPPING_OTHERS),
 ]
@@ -151,6 +152,12 @@ def test_an_episode_that_uses_up_its_tokens_is_a_truncated_failure(done, then, o
     completion = done["runs_out", then]
     assert (completion.finish, completion.sampled.size, completion.result.verdict.reward) == ("length", MAX_TOKENS, own)
     assert not verdict(completion).accepted
+
+
+@pytest.mark.parametrize(("name", "finish"), [("MaxTurnsExceeded", "length"), ("ModelBehaviorError", "stop")])
+def test_what_a_framework_raises_for_a_fault_of_the_model_is_scored(done, name, finish):
+    completion = done["blames", name]
+    assert (completion.finish, verdict(completion).reward, completion.result.response) == (finish, 0, "")
 
 
 @pytest.mark.parametrize("how", FAILURES)

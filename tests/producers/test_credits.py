@@ -1,8 +1,10 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gvm_stream.config.file import parse_config
 from gvm_stream.producers.credits import Credits
 from gvm_stream.producers.engines.base import EngineLoad
 
@@ -39,3 +41,13 @@ def test_there_is_always_at_least_one_order_and_never_more_than_the_slots_allow(
         assert 1 < credits.orders <= most
         assert changed == (credits.orders != before) or slots < 8
         assert credits.orders <= before or more == 0
+
+
+@pytest.mark.parametrize(
+    ("environment", "more"), [({}, 8), ({"agent": "a:b"}, 512), ({"tools": ["a:b"], "max_in_flight": 700}, 700)]
+)
+def test_more_episodes_may_wait_than_the_engine_has_slots(environment, more) -> None:
+    keys = {"model": {"path": "m"}, "data": {"train": "rows"}, "producer": {"slots": 8}, "environment": environment}
+    credits = Credits.of(parse_config(keys, "a.toml"))
+    assert credits.follow(1000, 0)
+    assert credits.orders == 9 + more

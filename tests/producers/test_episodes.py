@@ -142,3 +142,13 @@ async def test_what_a_template_drops_from_the_prompt_still_counts_as_sampled() -
         episodes.submit([request(0, "two turns", max_tokens=12)])
         done = (await ended(episodes, 1))[0]
     assert (done.sampled.size, done.finish) == (12, "length")
+
+
+@pytest.mark.matrix
+async def test_a_harness_gets_its_limits_and_is_truncated_when_its_client_raises_for_lack_of_tokens(caplog) -> None:
+    async with environments(configured("--environment.options.agent.harness.id=own_client")) as episodes:
+        episodes.submit([request(0, "one turn"), request(1, "one turn", max_tokens=2)])
+        done = await ended(episodes, 2)
+    assert (done[0].finish, done[0].verdict.parts["turns"]) == ("stop", 2)
+    assert (done[1].finish, done[1].verdict.reward) == ("length", 0)
+    assert caplog.text.count("the field seed") == 1

@@ -103,6 +103,11 @@ async def runs_out(client, then):
                 return 0.25 * (error.code == "context_length_exceeded")
 
 
+async def blames(client, name):
+    await ask(client, "7")
+    raise ExceptionGroup("of a task group", [type(name, (Exception,), {})()])
+
+
 async def keeps_its_key(client):
     KEYS.append(client.api_key)
     return await continues(client)

@@ -1,7 +1,8 @@
 """Turns an agent's messages into prompts that continue the sampled tokens wherever its conversation goes on.
 
 Rendering a reply again may give other tokens than the model has sampled. So a request that repeats an earlier request
-with its reply gets their tokens, and only its new messages are rendered. Any other is rendered as a whole.
+with its reply gets their tokens, and only its new messages are rendered. Any other is rendered as a whole. So is one
+whose template rewrites the past at a new question, for example by dropping reasoning or moving the system message.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class ChatHistory:
     def prompt(self, request: ChatBody) -> list[int]:
         """Return the tokens that the model sees. Raise InvalidRequest."""
         try:
-            prompt = self._continued(request) or self._syntax.render(request.messages, request.tools)
+            prompt = self._continued(request)
+            if not prompt or request.messages[-1]["role"] != "tool":
+                whole, decode = self._syntax.render(request.messages, request.tools), self._syntax.tokenizer.decode
+                prompt = prompt if prompt and decode(prompt) == decode(whole) else whole
         except Exception as error:  # a template may raise anything about messages that it does not expect
             raise InvalidRequest(f"the chat template cannot render the messages: {error}") from error
         if not prompt:

@@ -15,7 +15,7 @@ from tests.support.scripted_peers import config, done, prompt_set, rollout_of
 STATS = done(m.Batch(step=0, groups=()), 1).stats
 
 
-def heartbeat(batches, *, verdict=0.001, prefilled=500, shared=0):
+def heartbeat(batches, *, verdict=0.001, prefilled=500, shared=0, idle=0.0):
     engine = m.EngineTime(
         prefill_seconds=0.002 * prefilled * batches,
         prefilled_tokens=prefilled * batches,
@@ -24,7 +24,9 @@ def heartbeat(batches, *, verdict=0.001, prefilled=500, shared=0):
         shared_tokens=shared * batches,
     )
     return m.Heartbeat(
-        engine=engine, verifier=m.VerifierTime(seconds=verdict * 64 * batches, verdicts=64 * batches, workers=2)
+        episodes=m.EpisodeTime(episodes=64 * batches, wait_seconds=32 * idle * batches, idle_seconds=idle * batches),
+        engine=engine,
+        verifier=m.VerifierTime(seconds=verdict * 64 * batches, verdicts=64 * batches, workers=2),
     )
 
 
@@ -57,6 +59,13 @@ def test_only_the_side_that_sets_the_pace_delays_the_run_unless_they_take_turns(
     assert measured(training=12).delays.generated_token < 0.02 * 0.005
     assert measured(training=12, overlap=False).delays.generated_token == pytest.approx(0.005)
     assert measured(producers=2).delays.generated_token == pytest.approx(0.005 / 2, rel=0.01)
+
+
+def test_a_rollout_costs_its_share_of_the_time_that_the_engine_idles_for_episodes():
+    costs = measured(training=6, idle=16)
+    assert measured(training=6).pace["generation"] < 0.2 < 0.95 < costs.pace["generation"]
+    found = costs.episode, costs.batch_seconds["episodes"], costs.delays.verdict
+    assert found == pytest.approx((8, 16, 16 / 64), rel=0.15)
 
 
 def test_shared_tokens_count_in_the_mean_of_generated_ones_and_make_no_prompt_token_cheaper():

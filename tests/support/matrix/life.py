@@ -25,7 +25,7 @@ from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from gvm_stream.wire.images import run_images
 from tests.support.families import FAMILIES, VISION_FAMILIES, VOCABULARY
 from tests.support.matrix.forks import TIMEOUT_S, Fork
-from tests.support.matrix.rows import QUANTIZATION, Row, write_config
+from tests.support.matrix.rows import EPISODES, QUANTIZATION, Row, write_config
 from tests.support.stream_processes import assert_account_sums, free_address, report
 
 AGREEMENT = {"float32": 1e-4, "bfloat16": 0.08}
@@ -62,7 +62,7 @@ def live(row: Row, folder: Path) -> None:
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)
         assert content["rollouts_by_fate"]["trained"]
-        assert not (row.reward == "outage" and content["without_verdict"])
+        assert not ((row.reward == "outage" or row in EPISODES) and content["without_verdict"])
         if row.extra == "memory":
             assert (logs.count("the step was repeated"), logs.count("training waits while")) == (1, 2)
             assert content["history"]["steps"][-1]["stats"]["lowered_tokens"]
@@ -77,7 +77,8 @@ def live(row: Row, folder: Path) -> None:
             assert min(stats["padding_share"] for stats in trained) == 0
         checkpoints = sorted((run / "checkpoints").glob("[bs]*"))
         assert len(checkpoints) >= 3
-        assert bool(content["tokens"]["extra"]) == (row.extra == "own_method")
+        assert bool(content["tokens"]["extra"]) == (row.extra == "own_method" or row.source == "agent")
+        assert (folder / "called").exists() == (row.source == "tools")
         if row.extra == "budget":
             stack.enter_context(Fork(folder / "export.log", "export", run, folder / "out", "--dtype=float32")).output()
             checkpoints.insert(0, folder / "out")

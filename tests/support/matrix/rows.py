@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import random
@@ -12,6 +13,7 @@ from typing import NamedTuple
 from tests.support.classifiers import save_classifier
 from tests.support.families import FAMILIES, save_family
 from tests.support.stream_processes import ROOT, free_address
+from tests.support.tool_model import TEMPLATE, call
 from tests.support.vision import picture
 
 OPTIMIZERS = {"adamw": "adamw", "muon": "muon", "imported": "torch.optim:RMSprop"}
@@ -125,6 +127,11 @@ IMAGES = [
     Row("Qwen3-VL", "bfloat16", "vllm", "lora", ranks=2, source="images", extra="pgpo"),
     Row("Qwen3-VL", engine="vllm-server", ranks=2, source="images", extra="encoder"),
 ]
+EPISODES = [
+    Row("Gemma-3", weights="lora", ranks=2, source="agent", policy="seconds", extra="top_p"),
+    Row("Qwen3", "bfloat16", "vllm", source="agent", policy="elimination", reward="shaped"),
+    Row("Mistral", "bfloat16", "vllm-server", "lora", source="tools"),
+]
 
 
 def covering(candidates: list[Row], covered: set[tuple]) -> list[Row]:
@@ -147,7 +154,8 @@ def table() -> tuple[list[Row], list[Row]]:
     living = covering([row for row in every if not row.refusal], set())
     refused = covering([row for row in every if row.refusal], set().union(*(row.pairs for row in living)))
     triples = [Row(family, "float32", engine) for family in FAMILIES for engine in FACTORS["engine"]]
-    return living + SELECTING + SHAPED + EXTRA + ADAPTERS + IMAGES, refused + [row for row in triples if row.refusal]
+    living += SELECTING + SHAPED + EXTRA + ADAPTERS + IMAGES + EPISODES
+    return living, refused + [row for row in triples if row.refusal]
 
 
 def parity(response: str) -> float:
@@ -169,6 +177,34 @@ async def brevity(completion_ids, **kwargs):
 
 def places(completion_ids):
     return [sum(own > other for other in completion_ids) for own in completion_ids]
+
+
+async def agent(row, client):
+    """Ask twice at once, continue the first conversation, and leave its last turn to the reward."""
+
+    async def ask(*chat, **fields):
+        return (await client.chat.completions.create(model="any", messages=chat, **fields)).choices[0].message
+
+    question = {"role": "user", "content": row["prompt"]}
+    first, _ = await asyncio.gather(ask(question, max_tokens=6), ask(question, max_tokens=6, stop=[*"aeiou"]))
+    await ask(question, first, {"role": "user", "content": "?"})
+
+
+def act() -> int:
+    """Act."""
+    Path(__file__).with_name("called").touch()
+    return 7
+
+
+def with_tool_calls(model: Path) -> None:
+    """Make some tokens of a model stand for whole calls, so that random weights call `act`."""
+    tokenizer = json.loads((model / "tokenizer.json").read_text())
+    vocabulary = tokenizer["model"]["vocab"]
+    for blanks, letter in enumerate("MNOPQRSTUVWXYZ"):
+        vocabulary[call("act") + " " * blanks] = vocabulary.pop(letter)
+    (model / "tokenizer.json").write_text(json.dumps(tokenizer))
+    template = TEMPLATE.replace("<system>", "").replace("<end>", "<|end|>").replace("<user>", "<|user|>")
+    (model / "chat_template.jinja").write_text(template)
 
 
 def rows_with_images(folder: Path) -> str:
@@ -266,6 +302,13 @@ def write_config(row: Row, folder: Path) -> Path:
             config["verifier"] = {"kind": "reward_model", "reward_model": {"paths": paths}}
     else:
         config["environment"] = {"id": "two_turns", "folder": str(ROOT / "tests" / "support" / "environments")}
+    if row.source == "agent":
+        (folder / "agent.py").write_text(f"import asyncio\n{inspect.getsource(agent)}")
+        config["environment"] = {"agent": f"{folder}/agent.py:agent"}
+    if row.source == "tools":
+        with_tool_calls(model)
+        (folder / "act.py").write_text(f"from pathlib import Path\n{inspect.getsource(act)}")
+        config["environment"] = {"tools": [f"{folder}/act.py:act"]}
     if row.teacher == "teacher":  # padded further than most models, and less far than one
         teacher = save_family("Gemma-2", folder / "teacher", seed=1, vocab_size=160)
         config["learner"] |= {"teacher": str(teacher), "loss": "distill"}

@@ -1,0 +1,37 @@
+"""Describes the exceptions of the user's code, and tells those that are the model's fault from the others."""
+
+from __future__ import annotations
+
+from traceback import extract_tb, format_exception
+
+from gvm_stream.environments.messages import EpisodeEnded, encodable
+
+MAX_PROBLEM, MAX_TRACEBACK = 1000, 20_000
+"""Largest numbers of characters."""
+LIMITS = {"MaxTurnsExceeded", "GraphRecursionError", "UsageLimitExceeded", "LengthFinishReasonError"}
+MISTAKES = {"ModelBehaviorError", "OutputParserException", "UnexpectedModelBehavior"}
+"""Exceptions of the OpenAI Agents SDK, LangChain, Pydantic AI and OpenAI's client. If they went unscored, the model's
+failures would be missing from accuracy and baseline."""
+
+
+def failed(error: BaseException) -> EpisodeEnded:
+    """Return the end of a rollout that has raised an error. That of a cancellation shows where it has waited."""
+    inner = error
+    while isinstance(inner, BaseExceptionGroup):
+        inner = inner.exceptions[0]
+    name, last = type(inner).__name__, extract_tb(inner.__traceback__ or error.__traceback__)[-1]
+    classes = {one.__name__ for one in type(inner).__mro__}
+    return EpisodeEnded(
+        rollout=0,
+        problem=encodable(f"{name}: {describe(inner)}"[:MAX_PROBLEM]),
+        traceback=encodable("".join(format_exception(error))[-MAX_TRACEBACK:]),
+        origin=encodable(f"{name} {last.filename}:{last.lineno}"),
+        blame="limit" if classes & LIMITS else "mistake" if classes & MISTAKES else "",
+    )
+
+
+def describe(error: BaseException) -> str:
+    """Return an error on one line, with its cause."""
+    text = " ".join(str(error).split()) or type(error).__name__
+    cause = error.__cause__
+    return f"{text} ({describe(cause)})" if cause is not None and str(cause) not in text else text
