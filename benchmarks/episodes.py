@@ -66,6 +66,7 @@ def run(way: str, model: Path, steps: int) -> dict[str, float]:
         "calls_per_second": rate,
         "waits_allow": IN_FLIGHT / WAIT_S,
         "engine_allows": of_engine,
+        "share_of_what_waits_allow": rate / (IN_FLIGHT / WAIT_S),
         "share_of_the_limit": rate / min(IN_FLIGHT / WAIT_S, of_engine),
         "most_calls_at_once": int((np.searchsorted(starts, starts + WAIT_S) - np.arange(len(starts))).max()),
         "measured_wait_of_an_episode": costs["episode"],

@@ -11,6 +11,7 @@ import json
 import re
 import uuid
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from renderers.base import ParsedResponse, ParsedToolCall, RenderedTokens, ToolCallParseStatus
@@ -32,6 +33,11 @@ class _KeepingTags:
     def __init__(self, tokenizer: Any, end_tokens: list[int]) -> None:  # noqa: ANN401
         self._tokenizer = tokenizer
         self.all_special_tokens = tokenizer.convert_ids_to_tokens(sorted(framing_tokens(tokenizer, end_tokens)))
+        self._encoded = lru_cache(64)(tokenizer.encode)
+
+    def encode(self, text: str, **options: object) -> list[int]:
+        """The library encodes the same few markers several times for every turn."""
+        return list(self._encoded(text, **options))
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         return getattr(self._tokenizer, name)

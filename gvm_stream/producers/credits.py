@@ -23,6 +23,8 @@ class Credits:
 
     def __init__(self, slots: int, max_outside: int = 0) -> None:
         self._max_outside = max(slots, max_outside)
+        self._peak = 0
+        """Largest number of rollouts outside the engine since the last `look`."""
         self._max_slots, self._slots, self._preemptions, self._outside = slots, slots, 0, 0
 
     @classmethod
@@ -42,6 +44,7 @@ class Credits:
         `judged` the number of those that a service works on."""
         before = self.orders
         self.follow(outside, judged)
+        self._outside, self._peak = self._peak, 0
         if load.preemptions > self._preemptions:
             self._slots = max(1, min(self._slots, load.running))
         else:
@@ -50,6 +53,7 @@ class Credits:
         return self.orders != before
 
     def follow(self, outside: int, judged: int) -> bool:
-        """Like `look`, for the rollouts outside the engine alone."""
-        before, self._outside = self._outside, min(outside, self._max_outside) + judged
+        """Like `look`, for the rollouts outside the engine alone. It never lowers `orders`."""
+        self._peak = max(self._peak, min(outside, self._max_outside) + judged)
+        before, self._outside = self._outside, max(self._outside, self._peak)
         return self._outside != before

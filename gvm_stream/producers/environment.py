@@ -53,7 +53,7 @@ class EnvironmentProcess:
         self._inboxes: dict[int, trio.MemorySendChannel[EnvironmentEvent]] = {}
         self._process: trio.Process | None = None
         self._loop, self._descriptor = LoopState(), -1
-        self.interval_s = min(1.0, config.environment.timeout_s / SAMPLES)
+        self.interval_s = min(2.0, config.environment.timeout_s / SAMPLES)
         """Time between two looks at the event loop."""
         named = config.environment.id
         self._setting = f"environment.id = {named!r}" if named else config.environment.setting
@@ -150,7 +150,8 @@ class EnvironmentProcess:
             )
             await process.stdin.send_all(frame(setup))
             async for message in self._queue:
-                await process.stdin.send_all(frame(message))
+                more = [self._queue.receive_nowait() for _ in range(self._queue.statistics().current_buffer_used)]
+                await process.stdin.send_all(b"".join(map(frame, [message, *more])))
 
     async def _read(self, process: trio.Process, task_status: trio.TaskStatus[None]) -> None:
         """Pass on what the process says until it ends. Raise DataError if it ends before it is ready."""
@@ -162,7 +163,7 @@ class EnvironmentProcess:
                 for message in map(_MESSAGES.decode, contents):
                     if isinstance(message, m.Turn | m.ChatRequest | m.EpisodeEnded | m.ToolResult):
                         if inbox := self._inboxes.get(message.rollout):
-                            inbox.send_nowait(message)
+                            await inbox.send(message)  # one at a time, or all episodes would move in lockstep
                     elif isinstance(message, m.Ready):
                         problem, timeout.deadline = message.problem, math.inf
                         if not problem:

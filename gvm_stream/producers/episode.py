@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
+from typing import TypeVar
 
 import trio
 
 from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.transcript import Transcript, joined, joined_kept
 from gvm_stream.verify.verdict import Verdict
+
+T = TypeVar("T")
 
 
 class EpisodeOver(Exception):
@@ -19,10 +23,36 @@ class EpisodeOver(Exception):
         super().__init__(finish, error, verdict)
 
 
+class AbortSignal:
+    """A flag that ends the waits of an episode. Unlike an event, it needs no task to watch it."""
+
+    def __init__(self) -> None:
+        self._set = False
+        self._waits: set[trio.CancelScope] = set()
+
+    def is_set(self) -> bool:
+        return self._set
+
+    async def receive(self, inbox: trio.MemoryReceiveChannel[T], timeout_s: float = math.inf) -> T | None:
+        """Return the next value, or None if the flag is set or the time is over before it comes."""
+        with trio.move_on_after(0 if self._set else timeout_s) as wait:
+            self._waits.add(wait)
+            try:
+                return await inbox.receive()
+            finally:
+                self._waits.remove(wait)
+        return None
+
+    def set(self) -> None:
+        self._set = True
+        for wait in self._waits:
+            wait.cancel()
+
+
 class Episode:
     def __init__(self, request: Request) -> None:
         self.request = request
-        self.aborted = trio.Event()
+        self.aborted = AbortSignal()
         self.tokens = 0
         """Number of tokens of the turns that have ended."""
         self.discarded = 0

@@ -25,7 +25,7 @@ from gvm_stream.environments.notices import Notices
 from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
 from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.environment import ANSWER_S, EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
-from gvm_stream.producers.episode import Episode, EpisodeOver
+from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episode_time import EpisodeTimer
 from gvm_stream.producers.extra_requests import FIRST_ID
 from gvm_stream.producers.holds import Holds
@@ -44,22 +44,6 @@ Inbox = trio.MemoryReceiveChannel[EnvironmentEvent]
 
 class _PlayAgain(Exception):
     """Another rollout has ended the process of an episode."""
-
-
-async def receive_unless(aborted: trio.Event, inbox: Inbox, timeout_s: float) -> EnvironmentEvent | None:
-    """Return the next event, or None if `aborted` is set or the time is over before it comes."""
-    found: EnvironmentEvent | None = None
-    with trio.move_on_after(timeout_s):
-        async with trio.open_nursery() as nursery:
-
-            async def watch() -> None:
-                await aborted.wait()
-                nursery.cancel_scope.cancel()
-
-            nursery.start_soon(watch)
-            found = await inbox.receive()
-            nursery.cancel_scope.cancel()
-    return found
 
 
 class Episodes(Relay):
@@ -238,14 +222,14 @@ class Episodes(Relay):
         return min(self._processes, key=lambda process: process.rollouts)
 
     async def _hear(
-        self, episode: Episode, process: EnvironmentProcess, inbox: Inbox, rollout: int, unless: trio.Event
+        self, episode: Episode, process: EnvironmentProcess, inbox: Inbox, rollout: int, unless: AbortSignal
     ) -> EnvironmentEvent | None:
         """Return the next event, or None after the time-out or if `unless` is set. Time in which other rollouts hold
         the process does not count."""
         found, since = None, trio.current_time()
         while not (found or unless.is_set()) and episode.waited < self._timeout_s:
             began = trio.current_time()
-            found = await receive_unless(unless, inbox, process.interval_s)
+            found = await unless.receive(inbox, process.interval_s)
             episode.waited += min(trio.current_time() - began, process.interval_s) * process.is_free_for(rollout)
         episode.extra_cost += self._second_cost * (trio.current_time() - since)
         return found

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
@@ -21,8 +20,8 @@ from gvm_stream.producers.agents import AgentEpisodes
 from gvm_stream.producers.engine_thread import EngineThread, Event
 from gvm_stream.producers.engines.base import Completion
 from gvm_stream.producers.environment import ANSWER_S, EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
-from gvm_stream.producers.episode import Episode, EpisodeOver
-from gvm_stream.producers.episodes import Episodes, receive_unless, run_environments
+from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
+from gvm_stream.producers.episodes import Episodes, run_environments
 from gvm_stream.producers.transcript import Transcript
 from gvm_stream.verify.outages.watch import OutageWatch
 
@@ -71,7 +70,7 @@ class ToolEpisodes(Episodes):
         reply, inbox = trio.open_memory_channel[EnvironmentEvent](1)
         call = m.ToolCall(rollout=next(self._numbers), name=name, arguments=json.dumps(arguments))
         self._nursery.start_soon(self._call, episode, call, reply)
-        match event := await receive_unless(episode.aborted, inbox, math.inf):
+        match event := await episode.aborted.receive(inbox):
             case m.ToolResult():
                 if event.failed:
                     self._notices.tell(
@@ -94,14 +93,14 @@ class ToolEpisodes(Episodes):
             if episode.aborted.is_set():
                 return
             episode.extra_cost += self._second_cost * (trio.current_time() - since)
-            cancelled, episode.waited = episode.aborted if concurrent else trio.Event(), 0.0
+            cancelled, episode.waited = episode.aborted if concurrent else AbortSignal(), 0.0
             problem = f"tool {call.name}: no result within environment.timeout_s = {self._timeout_s:g}"
             with process.rollout(call) as inbox:
                 if event := await self._hear(episode, process, inbox, call.rollout, cancelled):
                     reply.send_nowait(event)
                 elif not concurrent:
                     reply.send_nowait(m.EpisodeEnded(rollout=call.rollout, problem=problem))
-                    if not await receive_unless(cancelled, inbox, ANSWER_S):
+                    if not await cancelled.receive(inbox, ANSWER_S):
                         process.kill()
                 elif not cancelled.is_set():
                     reply.send_nowait(await self._end(process, inbox, call.rollout, problem))
