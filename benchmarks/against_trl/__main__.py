@@ -2,6 +2,7 @@
 
 python -m benchmarks.against_trl --cases 1000
 python -m benchmarks.against_trl --first 17 --cases 1 --show
+python -m benchmarks.against_trl --environments --cases 100
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--cases", type=int, default=100)
     parser.add_argument("--show", action="store_true", help="print the scripts")
+    parser.add_argument("--environments", action="store_true", help="generate scripts with environment_factory")
     options = parser.parse_args()
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
     hide_unmatched()
     from transformers.utils.logging import disable_progress_bar
 
     from benchmarks.against_trl.compare import compare
+    from benchmarks.against_trl.environments import EnvironmentScript
     from benchmarks.against_trl.objects import save_models
     from benchmarks.against_trl.scripts import Script
 
@@ -37,7 +40,8 @@ def main() -> int:
     cases, equal, said = Counter[str](), Counter[str](), Counter[str]()
     with tempfile.TemporaryDirectory() as folder:
         save_models(Path(folder))
-        for script in map(Script, range(options.first, options.first + options.cases)):
+        kind = EnvironmentScript if options.environments else Script
+        for script in map(kind, range(options.first, options.first + options.cases)):
             gc.freeze()  # TRL's trainer asks for collections
             if options.show:
                 print(script.source)

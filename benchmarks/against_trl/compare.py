@@ -104,6 +104,8 @@ def _causes(script: Script, theirs: Facts, groups: Sequence[Group]) -> Iterator[
         ("dropout", has("dropout"), ["gradient"]),
         ("router", has("mixtral"), ["gradient"]),
         ("unsaved", has("yarn") and has("gpt_neox"), ["gradient"]),  # it gets a partial_rotary_factor back
+        ("environments", has("names environments"), ["whole groups"]),
+        ("cut_calls", has("tight"), ["truncated"]),
         ("code", has("hook"), ["gradient"]),
     ):
         if present:

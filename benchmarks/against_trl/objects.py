@@ -16,6 +16,11 @@ TEMPLATE = (
     "{% endif %}{% for c in m.tool_calls or [] %}{{ c.function.name }}(){% endfor %}<end>{% endfor %}"
     "{% if add_generation_prompt %}<turn>a:{{ hint }}{% endif %}"
 )
+WITH_TOOLS = (
+    "{{ bos_token }}{{ (tools or []) | tojson }}{% for m in messages %}<turn>{{ m.role[0] }}{{ m.name or '' }}:"
+    "{{ m.content }}{% for c in m.tool_calls or [] %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}</s>"
+    "{% endfor %}{% if add_generation_prompt %}<turn>a:{% endif %}"
+)
 SHAPE = {
     **{"vocab_size": len(VOCABULARY), "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2},
     **{"max_position_embeddings": 256, "initializer_range": 0.2, "bos_token_id": 1, "eos_token_id": 2},
@@ -46,3 +51,7 @@ def save_models(folder: Path) -> None:
         AutoModelForSequenceClassification.from_config(config).save_pretrained(folder / name)
     for name in (*FAMILIES, *CLASSIFIERS):
         tokenizer.save_pretrained(folder / name)
+    config = AutoConfig.for_model("llama", **SHAPE | {"max_position_embeddings": 2048}, **DECODER)
+    tokenizer.chat_template = WITH_TOOLS
+    for part in (AutoModelForCausalLM.from_config(config), tokenizer):
+        part.save_pretrained(folder / "with_tools")

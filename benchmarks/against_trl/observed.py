@@ -27,6 +27,8 @@ class Group:
     numbers: range
     prompt: list[int] = field(default_factory=list)
     completions: list[list[int]] = field(default_factory=list)
+    sampled: list[list[int]] = field(default_factory=list)
+    """For each token of each completion, 1 if it is the model's and 0 if it is a tool's."""
     truncated: list[bool] = field(default_factory=list)
     rewards: list[float] = field(default_factory=list)
 

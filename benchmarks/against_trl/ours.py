@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import nullcontext
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,13 +15,17 @@ import anyio
 import msgspec
 import numpy as np
 import torch
+import trio
 
+from benchmarks.against_trl.environments import MARK
+from benchmarks.against_trl.episodes import play
+from benchmarks.against_trl.objects import VOCABULARY
 from benchmarks.against_trl.observed import Facts, Group, move, received, staleness, watched_steps
 from benchmarks.against_trl.scripts import Script
 from gvm_stream import train
 from gvm_stream.config import Config
 from gvm_stream.data import prepare
-from gvm_stream.data.prompts import Prompt, PromptSet
+from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set
 from gvm_stream.errors import DataError
 from gvm_stream.learner.batch_plan import plan_batch
@@ -31,6 +36,7 @@ from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.methods import load_methods
 from gvm_stream.models.tokens import load_tokenizer, response_decoder
+from gvm_stream.producers.engines.base import Request
 from gvm_stream.verify.external import awaited_function
 from gvm_stream.verify.parts import comparing
 from gvm_stream.verify.parts.gather import parts_of
@@ -40,6 +46,7 @@ from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.verify.reward_function import function_forms
 from gvm_stream.verify.verdict import VerifyItem
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
+from gvm_stream.wire.payload import CONTEXT, OBSERVED, Span
 from gvm_stream.wire.samples import decode_group
 
 
@@ -113,22 +120,59 @@ def run_ours(script: Script, call: dict[str, Any], log: Path, groups: Sequence[G
     asked = [by_row.get((group.split, group.row)) for group in groups]
     facts["prompt tokens"] = [one and np.frombuffer(one.tokens, "<i4").tolist() for one in asked]
     if all(asked):
-        facts["rewards"] = torch.tensor(anyio.run(_rewards, config, prompts, asked, groups))
+        decode = response_decoder(load_tokenizer(config.model.source), prompts.end_tokens)
+        items = {
+            number: VerifyItem(
+                answer=prompt.answer, response=decode(tokens), truncated=truncated, kind=prompt.verifier,
+                question=prompt.text, columns=prompt.columns, token_ids=tokens, max_steps=config.run.steps,
+            )
+            for prompt, group in zip(asked, groups, strict=True)
+            for number, tokens, truncated in zip(group.numbers, group.completions, group.truncated, strict=True)
+        }  # fmt: skip
+        if script.has("environment"):
+            facts |= _episodes(script, config, groups, items, decode)
+        facts["rewards"] = torch.tensor(anyio.run(_rewards, config, prompts, items, groups))
         facts |= received(log, size)
     return facts | _first_batch(script, config, [group for group in groups if group.split == "train"])
 
 
-async def _rewards(config: Config, prompts: PromptSet, asked: Sequence[Prompt], groups: Sequence[Group]) -> list[float]:
-    decode, verdicts = response_decoder(load_tokenizer(config.model.source), prompts.end_tokens), []
+def _episodes(
+    script: Script, config: Config, groups: Sequence[Group], items: dict[int, VerifyItem], decode: Callable[..., str]
+) -> Facts:
+    """Play the episodes, and replace `items` by what these hand to the rewards."""
+    first: dict[int, list[int]] = {}
+
+    def turn_for(request: Request) -> list[int]:
+        first.setdefault(request.id, context := request.prompt_tokens.tolist())
+        return script.sampled(request.id, context.count(VOCABULARY[MARK]))
+
+    usual = {"prompt_tokens": np.zeros(1, np.int32), "max_tokens": config.sampling.max_tokens, "temperature": 1.0}
+    requests = [
+        Request(id=n, judged=msgspec.structs.replace(one, response="", token_ids=()), **usual)
+        for n, one in items.items()
+    ]
+    ended = trio.run(play, config, requests, turn_for)
+    items |= {one.id: ended[one.id].item(one.judged, decode) for one in requests}
+
+    def sampled(number: int) -> list[int]:
+        spans = ended[number].spans
+        return [int(kind not in (CONTEXT, OBSERVED)) for kind, start, stop in spans for _ in range(start, stop)]
+
+    return {
+        "prompt tokens": [first.get(group.numbers[0]) for group in groups],
+        "ends of responses": [[ended[n].tokens[len(first[n]) :].tolist() for n in group.numbers] for group in groups],
+        "sampled tokens": [[sampled(n)[len(first[n]) :] for n in group.numbers] for group in groups],
+        "truncated": [[items[n].truncated for n in group.numbers] for group in groups],
+    }
+
+
+async def _rewards(
+    config: Config, prompts: PromptSet, judged: dict[int, VerifyItem], groups: Sequence[Group]
+) -> list[float]:
+    verdicts = []
     async with LocalPool(config.verifier) as pool:
-        for prompt, group in zip(asked, groups, strict=True):
-            items = [
-                VerifyItem(
-                    answer=prompt.answer, response=decode(tokens), truncated=truncated, kind=prompt.verifier,
-                    question=prompt.text, columns=prompt.columns, token_ids=tokens, max_steps=config.run.steps,
-                )
-                for tokens, truncated in zip(group.completions, group.truncated, strict=True)
-            ]  # fmt: skip
+        for group in groups:
+            items = [judged[number] for number in group.numbers]
             if prompts.comparing:
                 verdicts += await pool.verify_group(items, prompts.comparing, evaluation=group.split != "train")
             else:
@@ -155,6 +199,13 @@ def _unmasked(config: Config) -> object:
     return msgspec.structs.replace(config.learner, mask_truncated=False)
 
 
+def _spans(sampled: Sequence[int]) -> Iterator[Span]:
+    stop = 0
+    for own, run in groupby(sampled):
+        start, stop = stop, stop + len([*run])
+        yield 0 if own else OBSERVED, start, stop
+
+
 @torch.no_grad()
 def _train_group(script: Script, config: Config, model: torch.nn.Module, group: Group) -> TrainGroup:
     width, rollouts = max(map(len, group.completions)), []
@@ -167,8 +218,8 @@ def _train_group(script: Script, config: Config, model: torch.nn.Module, group: 
             rollouts.append(
                 TrainRollout(
                     work=number, reward=group.rewards[at], tokens=np.array(tokens, "<i4").tobytes(), lag=0,
-                    logprobs=logprobs.numpy().tobytes(), spans=((0, 0, len(tokens)),), truncated=group.truncated[at],
-                    coefficient=0.0,
+                    logprobs=logprobs.numpy().tobytes(), spans=tuple(_spans(group.sampled[at])),
+                    truncated=group.truncated[at], coefficient=0.0,
                 )
             )  # fmt: skip
     return TrainGroup(

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
+from torch.nn.utils.rnn import pad_sequence
 from transformers import TrainerCallback
 from trl import GRPOTrainer, is_conversational
 
@@ -30,7 +31,11 @@ class Watched(GRPOTrainer):
         self._open: list[Group] = []
 
     def _given_tokens(self, input_ids: torch.Tensor, generation_config: Any, **_: object) -> torch.Tensor:  # noqa: ANN401
-        tokens = torch.tensor([self.script.sampled(number) for group in self._open for number in group.numbers])
+        if self._begun:
+            turns = [*map(self.script.continued, input_ids.tolist())]
+        else:
+            turns = [self.script.sampled(number) for group in self._open for number in group.numbers]
+        tokens, self._begun = pad_sequence([*map(torch.tensor, turns)], batch_first=True), True
         return torch.cat([input_ids, tokens[:, : generation_config.max_new_tokens]], 1)
 
     def _generate_and_score_completions(self, inputs: list[dict[str, Any]]) -> dict[str, Any]:
@@ -43,6 +48,7 @@ class Watched(GRPOTrainer):
             for at in range(0, len(inputs), size)
         ]
         self.groups += self._open
+        self._begun = False
         batch = super()._generate_and_score_completions(inputs)
         for group, ids, mask in zip(self._open, batch["prompt_ids"][::size], batch["prompt_mask"][::size], strict=True):
             group.prompt = ids[mask.bool()].tolist()
@@ -55,6 +61,13 @@ class Watched(GRPOTrainer):
                 now = self._get_per_token_logps_and_entropies(self.model, ids, mask, length)[0]
             batch["old_per_token_logps"] = now + torch.stack([staleness(first + n, length) for n in range(count)])
         return batch
+
+    def _generate(self, prompts: list[object]) -> tuple[Any, ...]:
+        _, ids, masks, *_ = found = super()._generate(prompts)
+        left = iter(masks or [[1] * len(tokens) for tokens in ids])
+        for group in self._open:
+            group.sampled = [next(left) for _ in group.numbers]
+        return found
 
     def _calculate_rewards(self, inputs: object, prompts: object, texts: object, ids: list[list[int]]) -> torch.Tensor:
         parts = super()._calculate_rewards(inputs, prompts, texts, ids)
@@ -95,6 +108,8 @@ def run_trl(script: Script, call: dict[str, Any], log: Path) -> tuple[Facts, lis
         "sampler": [sampler.temperature, sampler.top_p, sampler.top_k or 0, sampler.min_p or 0],
         "suppressed tokens": trainer.model.generation_config.suppress_tokens,
         "ends of responses": [group.completions for group in groups],
+        "sampled tokens": [group.sampled for group in groups],
+        "truncated": [group.truncated for group in groups],
         "rewards": torch.tensor([reward for group in groups for reward in group.rewards]),
         "advantages": torch.tensor(trainer.advantages),
         "warm-up": torch.tensor(rates[:warmup]) * 1e6,

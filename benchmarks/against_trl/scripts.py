@@ -19,7 +19,7 @@ from trl import GRPOConfig
 def scores(name, given):
     given = {**given.pop("kwargs"), **given}
     state = given.pop("trainer_state")
-    shown = {key: value for key, value in given.items() if isinstance(value, list)}
+    shown = {key: value for key, value in given.items() if isinstance(value, list) and "environment" not in key[:-1]}
     with open(CALLS, "ab") as file:
         pickle.dump((name, shown, state.max_steps), file)
     return [zlib.crc32(repr((name, one)).encode()) % 101 / 100 for one in given["completions"]]
@@ -181,7 +181,7 @@ class Script:
         self._settings()
         self._rewards(self._rows())
         self._model()
-        self._special = ENDINGS.get(self._pick(ENDINGS, 0.15))
+        self._special = ENDINGS.get(self._pick(ENDINGS, 0.15 * (not self.has("environment"))))
         self._pick(["stale"], 0 if "beta" in self.fields else 0.5)
         self._lines.append(f'call["args"] = GRPOConfig(**fields, **{self.fields})')
         self.source = "\n".join(self._lines)
@@ -257,7 +257,7 @@ class Script:
                 f"    r = scores({name!r}, dict(locals()))\n    return {RESULTS[self._pick(RESULTS)]}",
             ]
             rewards.append(WRAPPED[form].format(name))
-        if model := self._pick(REWARD_MODELS, 0.15):
+        if model := self._pick(REWARD_MODELS, 0.15 * (not self.has("environment"))):
             rewards = [*rewards[1:], REWARD_MODELS[model]]
         if self._pick(["reward_weights"], 0.3):
             self.fields["reward_weights"] = self._random.sample([2.0, 0.5, -1.0], len(rewards))

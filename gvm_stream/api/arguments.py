@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from os import PathLike, fspath
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gvm_stream.api.calls import WRITTEN
+from gvm_stream.api.factory import FactoryCall
 from gvm_stream.api.findings import Findings, shown
 from gvm_stream.api.grpo import SHARED, GrpoTranslation, fields_of
 from gvm_stream.api.images import has_images, processor_keys
@@ -32,8 +33,9 @@ from gvm_stream.api.trl_convention import (
     reads_progress,
     with_prompt_keys,
 )
+from gvm_stream.api.trl_notes import NOTES
 from gvm_stream.broker.rollout_log import EACH
-from gvm_stream.config import Config
+from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.checks.images import takes_images
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
@@ -109,13 +111,15 @@ def translate(call: Arguments, staging: Path) -> Translated:
     findings = Findings()
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         findings.refuse("train starts its own processes, so start the script with python, not torchrun or accelerate")
-    of_trainer = call.keywords.get("reward_funcs") is not None
+    of_trainer = call.keywords.get("reward_funcs") is not None or call.keywords.get("environment_factory") is not None
     _take_names_of_trainer(call, findings)
     if isinstance(call.config, str | PathLike):
         findings.refuse(f"config = {str(call.config)!r}: expected a dict of keys; `gvm-stream run` takes a file")
         call.config = None
     if call.config is not None and not isinstance(call.config, Mapping) and call.args is None:
         call.args, call.config = call.config, None
+    given = call.keywords.pop("environment_factory", None)
+    factory = None if given is None else FactoryCall(given, call)
     of_trl = {name: value for name, value in call.keywords.items() if name in TRL_NAMES}
     tools, code_of_tools = saved_tools(call.keywords.pop("tools", None), staging / "tools.py", findings)
     agent, code_of_agent = saved_agent(call.keywords.pop("agent", None), staging / "agent.py", findings)
@@ -146,7 +150,8 @@ def translate(call: Arguments, staging: Path) -> Translated:
     row = first_row(call.data) if complete or of_trainer else {}
     parts = [] if call.reward is None else weighted_parts(call.reward)
     parts = [(naming_completions(part, row) if row else part, weight) for part, weight in parts]
-    rewards = _reward_keys(call, parts, grpo.arguments.reward_weights, found, staging, findings)
+    added = factory.rewards if factory else []
+    rewards = _reward_keys(call, parts, grpo.arguments.reward_weights, found, staging, findings, added)
     found.code += code_of_tools + code_of_agent
     if complete:
         found.trl = grpo.arguments
@@ -160,14 +165,27 @@ def translate(call: Arguments, staging: Path) -> Translated:
             and not images
         ):
             keys = with_prompt_keys(keys, row["prompt"], findings)
-        keys |= _convention_keys([part for part, _ in parts], keys | own | rewards, own, findings)
+        keys |= _convention_keys([part for part, _ in parts] + added, keys | own | rewards, own, findings)
     found.keys = {key: _plain(key, value, findings) for key, value in (keys | own | tools | rewards).items()}
+    if factory:
+        found.keys = _with_factory(factory, found, own, findings)
     for key, problem in bad_values(found.keys, "the call"):
         findings.refuse(problem + (f" (from {grpo.fields[key]})" if key in grpo.fields and key not in own else ""))
     found.notes = findings.conclude()
     earlier = {key: value for key, value in (dict.fromkeys(LATER) | findings.earlier).items() if key not in own}
     found.earlier = {key: value for key, value in (found.keys | earlier).items() if value is not None}
     return found
+
+
+def _with_factory(
+    factory: FactoryCall, found: Translated, own: Mapping[str, object], findings: Findings
+) -> dict[str, object]:
+    budgeted = any(own.get(f"run.{key}") for key in ("steps", *BUDGETS))
+    if found.trl and found.trl.max_steps < 0 and not (factory.has_data or budgeted):
+        findings.refuse("environment_factory without train_dataset has no epochs; expected max_steps")
+    findings.notes += [NOTES["environments"], NOTES["instances"], NOTES["cut_calls"]]
+    patient = factory.reads_progress and "learner.max_skipped" not in own
+    return factory.adapted(found.keys) | ({"learner.max_skipped": NEVER} if patient else {})
 
 
 def _begun(call: Arguments, fields: GrpoArguments, findings: Findings) -> Translated:
@@ -259,7 +277,9 @@ def _whole_name(key: str, findings: Findings) -> str:
         choices = " or ".join(PYTHON_CALL.setting(f"{section}.{name}") for section in sections)
         findings.refuse(f"{key} is a key of several sections; expected {choices}")
         return ""
-    names = {one: one for one in (*TRL_NAMES, *OF_TRAINER)} | {one: f"{part}.{one}" for part, one in reversed(known)}
+    names = {one: one for one in (*TRL_NAMES, *OF_TRAINER, "environment_factory")} | {
+        one: f"{part}.{one}" for part, one in reversed(known)
+    }
     nearest = difflib.get_close_matches(key, names, 1, 0.8)
     hint = f'did you mean "{names[nearest[0]]}"?' if nearest else "it is no key (docs/configuration.md) and not TRL's"
     findings.refuse(f"unknown argument {shown(key)}; {hint}")
@@ -306,7 +326,7 @@ def _data_keys(call: Arguments, staging: Path, notes: list[str] | None, *, image
         call.data, call.eval_data = splits["train"], held_out if call.eval_data is None else call.eval_data
     write = partial(data_source, resume=False, images=images, notes=notes)
     keys: dict[str, object] = {"data.train": write(call.data, "data", staging / "train")}
-    if isinstance(call.eval_data, Mapping) and all(hasattr(one, "column_names") for one in call.eval_data.values()):
+    if isinstance(call.eval_data, Mapping) and all(map(_is_set_of_rows, call.eval_data.values())):
         for name, rows in call.eval_data.items():
             key = "data.heldout_sets." + re.sub(r"\W", "_", str(name), flags=re.ASCII) + ".path"
             if key in keys:
@@ -319,6 +339,12 @@ def _data_keys(call: Arguments, staging: Path, notes: list[str] | None, *, image
     return keys
 
 
+def _is_set_of_rows(value: object) -> bool:
+    return hasattr(value, "column_names") or (
+        isinstance(value, list) and all(isinstance(row, Mapping) for row in value)
+    )
+
+
 def _reward_keys(
     call: Arguments,
     parts: list[tuple[Any, float]],
@@ -326,7 +352,9 @@ def _reward_keys(
     found: Translated,
     staging: Path,
     findings: Findings,
+    added: Sequence[object],
 ) -> dict[str, object]:
+    """`added` are further rewards, for which the call has neither weights nor tokenizers."""
     reward, given = call.reward, call.reward_tokenizers
     tokenizers = given if isinstance(given, list | tuple) else [given] * (given is not None)
     if tokenizers and len(tokenizers) != len(parts):
@@ -335,10 +363,11 @@ def _reward_keys(
     if weights is not None and (len(weights) != len(parts) or isinstance(reward, Mapping)):
         findings.refuse(f"reward_weights = {shown(weights)}: expected one for each of a list of {len(parts)} rewards")
         return {}
-    if reward is None:
+    if reward is None and not added:
         return {}
     if weights:
         parts = [(part, weight) for (part, _), weight in zip(parts, weights, strict=True)]
+    parts, tokenizers = parts + [(part, 1.0) for part in added], tokenizers and [*tokenizers, *[None] * len(added)]
     try:
         keys, found.code = saved_reward(parts, staging / "rewards.py", tokenizers)
     except ConfigError as error:

@@ -178,7 +178,7 @@ class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
         codes = list(nested_codes(function.__code__))
         names = [name for code in codes for name in code.co_names]
         self.looks_up |= function.__globals__ is vars(sys.modules["__main__"]) and not LOOK_UPS.isdisjoint(names)
-        values = [*(function.__defaults__ or ()), *(value for _, value in _referred_to(function))]
+        values = [*(function.__defaults__ or ()), *(value for _, value in referred_to(function))]
         values += [value for code in codes for value in code.co_consts]
         self.facts.append(repr(([code.co_code for code in codes], names, list(filter(_is_scalar, values)))))
 
@@ -204,7 +204,7 @@ def nested_codes(code: CodeType) -> Iterator[CodeType]:
             yield from nested_codes(constant)
 
 
-def _referred_to(function: FunctionType) -> Iterator[tuple[str, object]]:
+def referred_to(function: FunctionType) -> Iterator[tuple[str, object]]:
     """Yield the global and enclosed variables of a function."""
     names = dict.fromkeys(name for code in nested_codes(function.__code__) for name in code.co_names)
     yield from ((name, function.__globals__[name]) for name in names if name in function.__globals__)
@@ -216,7 +216,7 @@ def _referred_to(function: FunctionType) -> Iterator[tuple[str, object]]:
 def _culprit(pickler: _ScriptPickler) -> str:
     """Return the words that name the variable which could not be saved."""
     for function in reversed(pickler.functions):
-        for name, value in _referred_to(function):
+        for name, value in referred_to(function):
             try:
                 _ScriptPickler(io.BytesIO()).dump(None if isinstance(value, FunctionType) else value)
             except Exception:  # raised by the user's object

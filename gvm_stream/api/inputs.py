@@ -183,8 +183,12 @@ def saved_reward(
     return keys, code
 
 
+def reward_name(function: Callable[..., object]) -> str:
+    own = getattr(undecorated(getattr(function, "func", function)), "__name__", type(function).__name__)
+    return own if re.fullmatch(r"[^\W\d]\w*", own) else "reward"
+
+
 def _free_name(function: Callable[..., object], taken: Mapping[str, object]) -> str:
     """Return an unused name for a reward component."""
-    own = getattr(undecorated(getattr(function, "func", function)), "__name__", type(function).__name__)
-    name = own if re.fullmatch(r"[^\W\d]\w*", own) else "reward"
+    name = reward_name(function)
     return next(free for n in range(1, len(taken) + 2) if (free := name + f"_{n}" * (n > 1)) not in taken)

@@ -9,10 +9,10 @@ from os import PathLike
 from typing import Any
 
 from gvm_stream.api.findings import Findings
-from gvm_stream.api.functions import nested_codes
+from gvm_stream.api.functions import nested_codes, referred_to
 from gvm_stream.api.reward_models import is_reward_model
 from gvm_stream.verify.reward.signature import is_for_trl, takes_lists
-from gvm_stream.verify.reward_function import signature_of, undecorated
+from gvm_stream.verify.reward_function import signature_of
 
 OWN_LAYOUT = ("data.prompt_column", "data.prompt_template", "data.answer_column", "data.choice_columns")
 """Keys that show that the rows of a call are not laid out for TRL."""
@@ -49,13 +49,26 @@ def is_list_function(part: object) -> bool:
     return (signature := _signature(part)) is not None and takes_lists(signature.parameters)
 
 
-def reads_progress(part: Any) -> bool:  # noqa: ANN401
+def reads_progress(part: object) -> bool:
     """Return whether a reward names `trainer_state`, so that it may be constant for a long time and then change."""
-    if (signature := _signature(part)) is None:
-        return False
-    code = getattr(undecorated(getattr(part, "func", part)), "__code__", None)
-    constants = [value for one in nested_codes(code) for value in one.co_consts] if code else []
-    return "trainer_state" in (*signature.parameters, *constants)
+    return names_argument(part, "trainer_state")
+
+
+def names_argument(part: object, name: str) -> bool:
+    """Return whether a reward, or a function that it hands its `**kwargs` to, has a parameter or a text `name`."""
+    functions: list[Any] = [part] if _signature(part) else []
+    for one in functions:
+        inner = getattr(one, "func", one)
+        inner = getattr(inner, "__func__", inner) if inspect.isroutine(inner) else type(inner).__call__
+        codes = [*nested_codes(inner.__code__)] if inspect.isfunction(inner) else []
+        signature = signature_of(one)
+        if name in (*(signature.parameters if signature else ()), *(text for code in codes for text in code.co_consts)):
+            return True
+        if codes and codes[0].co_flags & inspect.CO_VARKEYWORDS:
+            functions += [
+                found for _, found in referred_to(inner) if inspect.isfunction(found) and found not in functions
+            ]
+    return False
 
 
 def evaluation_keys(keys: Mapping[str, object]) -> dict[str, object]:

@@ -36,6 +36,9 @@ NOTES = {
     "router": "A mixture of experts gets no load-balancing loss.",
     "unsaved": "Settings of loaded objects that transformers does not save and load again are lost.",
     "code": "Hooks, replaced methods and own classes of a loaded model are not used.",
+    "environments": "Only reward functions that name environments get it, with one rollout a call.",
+    "instances": "Environments run side by side in another process, each in its own thread.",
+    "cut_calls": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
 }
 """`python -m benchmarks.against_trl` fails on a difference that no printed note covers."""
 OF_SAMPLER = (

@@ -153,7 +153,7 @@ IGNORED = _each(
 
 _PLAIN = "the learner reproduces only temperature, top_p, top_k and min_p"
 _OPTIMISER = 'name the optimiser as optimizer="module:Class", with optimizer_options'
-_TOOLS = "give functions as tools, or use an environment of verifiers (docs/environments.md)"
+_TOOLS = "write the rollout as an agent, which gets a client for the model (docs/environments.md)"
 UNSUPPORTED: Mapping[str, tuple[tuple[object, ...], str]] = {
     "repetition_penalty": ((1,), _PLAIN),
     "generation_kwargs": ((), _PLAIN),
@@ -169,7 +169,6 @@ UNSUPPORTED: Mapping[str, tuple[tuple[object, ...], str]] = {
     "optim_args": ((), _OPTIMISER),
     "optim_target_modules": ((), _OPTIMISER),
     "optimizers": (((None, None),), _OPTIMISER),
-    "environment_factory": ((), _TOOLS),
     "rollout_func": ((), _TOOLS),
 }
 """Fields that would change what is learned, with the values that are taken beside empty ones, and the reason."""

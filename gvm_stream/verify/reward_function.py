@@ -186,7 +186,8 @@ async def results(
     function = functools.partial(load_function(path), **taken)
 
     async def invoke(*, as_messages: bool, row: Mapping[str, object] = row) -> list[object]:
-        rows = [row, *(_copied(row) for _ in items[1:])]  # a function may change what it gets
+        # A function may change what it gets, and an agent may give each rollout columns of its own.
+        rows = [row, *(_copied(row) if one.columns == item.columns else {**row, **_row(one)} for one in items[1:])]
         batch = [_values(*pair, logged, as_messages=as_messages) for pair in zip(items, rows, strict=True)]
         if not binding.batched:
             return [(await _invoke(function, binding, [values]))[0] for values in batch]
@@ -229,6 +230,12 @@ def _row(item: VerifyItem) -> Mapping[str, object]:
     return _flat(decode_columns(item.columns))
 
 
+def trainer_state(step: int, max_steps: int, epoch: float) -> SimpleNamespace:
+    return SimpleNamespace(
+        global_step=step, max_steps=max_steps, epoch=epoch, is_world_process_zero=True, is_local_process_zero=True
+    )
+
+
 def _values(
     item: VerifyItem, row: Mapping[str, object], logged: dict[object, object], *, as_messages: bool
 ) -> dict[Source, object]:
@@ -241,13 +248,7 @@ def _values(
         Given.COMPLETION: completion if as_messages else item.response,
         Given.CONVERSATION: messages if as_messages else item.question,
         Given.TOKEN_IDS: list(item.token_ids),
-        Given.TRAINER_STATE: SimpleNamespace(
-            global_step=item.step,
-            max_steps=item.max_steps,
-            epoch=item.epoch,
-            is_world_process_zero=True,
-            is_local_process_zero=True,
-        ),
+        Given.TRAINER_STATE: trainer_state(item.step, item.max_steps, item.epoch),
         Given.LOG_METRIC: lambda name, value: logged.update({name: value}),
         Given.LOG_EXTRA: lambda *_, **__: None,
         Given.NO_DATA_SOURCE: "",

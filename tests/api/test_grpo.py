@@ -121,7 +121,7 @@ print(json.dumps([steps, [*inspect.signature(trl.GRPOTrainer).parameters]]))
 def test_batch_sizes_optimiser_steps_and_arguments_are_those_of_trls_trainer(translated, tmp_path):
     printed = forks.output("-c", ASK_TRAINER, cwd=tmp_path)
     of_trainer, arguments = json.loads(printed.splitlines()[-1])
-    assert {*arguments} <= {"model", "args", "peft_config", "tools", *OF_TRAINER, *TRL_NAMES}
+    assert {*arguments} <= {"model", "args", "peft_config", "tools", "environment_factory", *OF_TRAINER, *TRL_NAMES}
     for given, steps in zip(BATCHES, of_trainer, strict=True):
         args = trl.GRPOConfig(**ON_CPU, **given, warmup_steps=0.1)
         for config, _ in (translated(args=args), translated(**ON_CPU, **given, warmup_ratio=0.1)):

@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks.against_trl.compare import compare
+from benchmarks.against_trl.environments import EnvironmentScript
 from benchmarks.against_trl.objects import save_models
 from benchmarks.against_trl.scripts import Script
 from gvm_stream.api import grpo, model_objects, trl_notes
@@ -41,6 +42,19 @@ def test_a_script_trains_exactly_as_in_trl(models, traits):
     found = compare(script, models)
     assert (found.refused, found.silent, found.said) == ("", {}, {})
     assert {"rewards", "gradient"} <= {*found.equal}
+
+
+@pytest.mark.parametrize(
+    ("traits", "said"),
+    [
+        (("several", "tools", "get_reward", "names environments", "reward_weights", "malformed call"), "whole groups"),
+        (("no prompt", "tight", "environments in a helper", "blocks", "evaluation"), "truncated"),
+    ],
+)
+def test_episodes_of_an_environment_factory_are_those_of_trl(models, traits, said):
+    found = compare(EnvironmentScript(0, traits), models)
+    assert (found.refused, found.silent, found.said.keys() - {said}) == ("", {}, set())
+    assert {"prompt tokens", "sampled tokens", "completions of rewards", "rewards", "gradient"} <= {*found.equal}
 
 
 @pytest.mark.parametrize(
