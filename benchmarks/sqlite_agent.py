@@ -1,6 +1,6 @@
 """Trains the agent of examples/sqlite_agent with `recommended` and with uniform groups, and counts the episodes.
 
-    python -m benchmarks.sqlite_agent FOLDER [--seeds 0 1 2] [--arms recommended uniform] [--target 0.7]
+    python -m benchmarks.sqlite_agent FOLDER [--seeds 0 1 2] [--arms recommended uniform] [--target 0.6]
 
 Each run of `recommended` is killed after its first checkpoint, and resumed. `uniform` differs only in its allocation
 policy. Runs that have a result in FOLDER are not made again, and `--seeds` without a seed only summarises these.
@@ -77,7 +77,7 @@ def main() -> None:
     arguments.add_argument("folder", type=Path)
     arguments.add_argument("--seeds", type=int, nargs="*", default=[0, 1, 2])
     arguments.add_argument("--arms", nargs="+", choices=ARMS, default=[*ARMS])
-    arguments.add_argument("--target", type=float, default=0.7, help="the held-out reward up to which episodes count")
+    arguments.add_argument("--target", type=float, default=0.6, help="the held-out reward up to which episodes count")
     options = arguments.parse_args()
     (folder := options.folder).mkdir(parents=True, exist_ok=True)
     for seed in options.seeds:

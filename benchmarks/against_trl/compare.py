@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import math
+import os
 import tempfile
 import warnings
 from collections.abc import Iterator, Sequence
@@ -14,6 +15,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.against_trl.environments import cut_after_call
 from benchmarks.against_trl.observed import Facts, Group
 from benchmarks.against_trl.ours import run_ours
 from benchmarks.against_trl.reference import run_trl
@@ -73,6 +75,9 @@ def _difference(theirs: Any, ours: Any) -> str:  # noqa: ANN401
         return "" if distance <= TOLERANCE * norm + ROUNDING else f"distance {distance:.3g} at a norm of {norm:.3g}"
     if isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
         return next(filter(None, map(_difference, theirs, ours)), "")
+    if isinstance(theirs, str) and isinstance(ours, str):
+        start = max(0, len(os.path.commonprefix([theirs, ours])) - 60)  # noqa: RUF071
+        theirs, ours = theirs[start:], ours[start:]
     return "" if theirs == ours else f"TRL has {theirs!r:.200}, train has {ours!r:.200}"
 
 
@@ -105,7 +110,8 @@ def _causes(script: Script, theirs: Facts, groups: Sequence[Group]) -> Iterator[
         ("router", has("mixtral"), ["gradient"]),
         ("unsaved", has("yarn") and has("gpt_neox"), ["gradient"]),  # it gets a partial_rotary_factor back
         ("environments", has("names environments"), ["whole groups"]),
-        ("cut_calls", has("tight"), ["truncated"]),
+        ("results", has("tight"), ["truncated"]),
+        ("cut_calls", any(map(cut_after_call, groups)), ["completions of rewards", "columns of rewards", "rewards"]),
         ("code", has("hook"), ["gradient"]),
     ):
         if present:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import random
+from itertools import compress
 
 from benchmarks.against_trl.objects import VOCABULARY
+from benchmarks.against_trl.observed import Group
 from benchmarks.against_trl.scripts import CHATS, Script
 
 CLASSES = '''\
@@ -80,6 +82,13 @@ RESPONSE_TEMPLATE = {
 CALLS = [*(("add", {"n": n}) for n in range(5)), ("double", {"n": 4}), ("reset", {}), ("wait", {})]
 MARK = "#"
 """Every turn begins with it, and with the number of its completion."""
+
+
+def cut_after_call(group: Group) -> bool:
+    """Return whether a completion is truncated in a turn that has the whole JSON of a call."""
+    characters = [*VOCABULARY]
+    texts = ("".join(characters[token] for token in one) for one in compress(group.completions, group.truncated))
+    return any("}}" in text.rpartition(MARK)[2] for text in texts)
 
 
 class EnvironmentScript(Script):

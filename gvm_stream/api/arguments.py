@@ -183,7 +183,7 @@ def _with_factory(
     budgeted = any(own.get(f"run.{key}") for key in ("steps", *BUDGETS))
     if found.trl and found.trl.max_steps < 0 and not (factory.has_data or budgeted):
         findings.refuse("environment_factory without train_dataset has no epochs; expected max_steps")
-    findings.notes += [NOTES["environments"], NOTES["instances"], NOTES["cut_calls"]]
+    findings.notes += [NOTES[name] for name in ("environments", "instances", "results", "cut_calls")]
     patient = factory.reads_progress and "learner.max_skipped" not in own
     return factory.adapted(found.keys) | ({"learner.max_skipped": NEVER} if patient else {})
 

@@ -38,7 +38,8 @@ NOTES = {
     "code": "Hooks, replaced methods and own classes of a loaded model are not used.",
     "environments": "Only reward functions that name environments get it, with one rollout a call.",
     "instances": "Environments run side by side in another process, each in its own thread.",
-    "cut_calls": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
+    "results": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
+    "cut_calls": "The tool calls of a turn that is cut off may be read otherwise, and are not made.",
 }
 """`python -m benchmarks.against_trl` fails on a difference that no printed note covers."""
 OF_SAMPLER = (

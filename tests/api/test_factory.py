@@ -7,20 +7,20 @@ import pytest
 import gvm_stream
 from gvm_stream.cli import main
 from gvm_stream.errors import GvmStreamError
-from tests.support import ROOT, forks
+from tests.support import ROOT
 from tests.support.stream_processes import free_address
 from tests.support.tool_model import save_tool_model
 
 
-@pytest.mark.stream
-@forks.quick_start()
-def test_a_model_learns_in_an_environment_that_makes_its_own_tasks(tmp_path, capsys):
+@pytest.mark.matrix
+@pytest.mark.parametrize(("engine", "dtype"), [("transformers", "float32"), ("vllm", "bfloat16")])
+def test_a_model_learns_in_an_environment_that_makes_its_own_tasks(tmp_path, capsys, engine, dtype):
     class Switch:
         def __init__(self):
             with open(made, "a") as file:
                 file.write(".")
 
-        def reset(self):
+        async def reset(self):
             self.calls = 0
             return "On?"
 
@@ -40,16 +40,25 @@ def test_a_model_learns_in_an_environment_that_makes_its_own_tasks(tmp_path, cap
         log_metric("seen", len(environments))
         return [2 * one.calls for one in environments]
 
-    made, run = str(tmp_path / "made"), tmp_path / "run"
-    result = gvm_stream.train(
-        save_tool_model(tmp_path / "model"), environment_factory=Switch, reward_funcs=twice, reward_weights=[0.5],
-        max_steps=6, num_generations=4, per_device_train_batch_size=16, learning_rate=0.05, optim="sgd", output_dir=run,
-        config={"metrics.port": 0, "stream.address": free_address()},
-    )  # fmt: skip
-    assert result.reward_before < 1.5 < result.reward_after
+    def train(steps):
+        keys = {"metrics.port": 0, "stream.address": free_address(), "producer.engine": engine, "model.dtype": dtype}
+        return gvm_stream.train(
+            model, environment_factory=Switch, reward_funcs=twice, reward_weights=[0.5], max_steps=steps, optim="sgd",
+            num_generations=4, per_device_train_batch_size=16, learning_rate=0.05, output_dir=run, resume=True,
+            config=keys,
+        )  # fmt: skip
+
+    model, made, run = save_tool_model(tmp_path / "model"), str(tmp_path / "made"), tmp_path / "run"
+    train(3)
     assert len((tmp_path / "made").read_text()) <= 1 + 16
+    result = train(6)
+    assert result.run_dir == run
+    assert result.reward_before < 1.5 < result.reward_after
     capsys.readouterr()
-    assert main(["eval", str(run), "--json", "--eval.temperature=0", "--eval.samples=1"]) == 0
+    assert (
+        main(["eval", str(run), "--json", "--eval.temperature=0", "--eval.samples=1", "--producer.engine=transformers"])
+        == 0
+    )
     assert json.loads(capsys.readouterr().out)["parts"].items() >= {"twice": 2, "Switch": 1}.items()
 
 

@@ -48,7 +48,7 @@ def test_a_script_trains_exactly_as_in_trl(models, traits):
     ("traits", "said"),
     [
         (("several", "tools", "get_reward", "names environments", "reward_weights", "malformed call"), "whole groups"),
-        (("no prompt", "tight", "environments in a helper", "blocks", "evaluation"), "truncated"),
+        (("no prompt", "max_tool_calling_iterations", "environments in a helper", "blocks", "evaluation"), ""),
     ],
 )
 def test_episodes_of_an_environment_factory_are_those_of_trl(models, traits, said):

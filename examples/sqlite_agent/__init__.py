@@ -1,0 +1,1 @@
+"""An agent of the OpenAI Agents SDK that looks up ISO codes in SQLite, and its training."""
