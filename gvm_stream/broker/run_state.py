@@ -32,6 +32,7 @@ from gvm_stream.broker.comparability import evaluation_settings
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.broker.evaluation import Evaluation
 from gvm_stream.broker.first_prior import samples_alike, take_prior
+from gvm_stream.broker.history.categories import CategoryShares
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
 from gvm_stream.broker.history.flaky import FlakyPrompts
 from gvm_stream.broker.history.record import EvalRow, Record
@@ -114,6 +115,7 @@ class RunState:
         self.flaky = FlakyPrompts(config.verifier.flaky_share)
         self.record = Record()
         self.rejected = RejectedAnswers()
+        self.categories = CategoryShares(prompts, config.data)
         self.owners: dict[int, str] = {}
         """Maps the id of each work item in flight to the identity of its producer."""
         self.last_seq: dict[str, int] = {}
@@ -381,6 +383,7 @@ class RunState:
             "revision": self.revision,
             "comparing": list(self.comparing),
             "rejected": msgspec.to_builtins(self.rejected),
+            "categories": self.categories.state_dict(),
             **self.methods.state_dict(PromptMethod),
         }
 
@@ -411,6 +414,7 @@ class RunState:
         self.comparing = tuple(state.get("comparing", ()))
         self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
+        self.categories.load_state_dict(state.get("categories", {}))
 
     def continue_from(self, before: RunState) -> None:
         """Take over the state of a run that had another configuration until now. Batches that are planned keep their
@@ -469,6 +473,7 @@ class RunState:
             if finished is not None:
                 if finished.step == 0 and self._takes_prior and (finished.complete or self._rules.prior_from_part):
                     take_prior(self.allocator, finished, self._prompts)
+                self.categories.evaluated(finished)
                 effects.evaluated.append(self.record.evaluated(finished, self.seconds, self.allocator.account))
                 effects.problem = self.record.diagnose_evaluation(
                     finished,
@@ -480,6 +485,7 @@ class RunState:
             tell_result = self.allocator.take(rollout_id, attempt, outcome)
             reception, kept = tell_result.reception, tell_result.kept
             if kept and item is not None and isinstance(outcome, Scored):
+                self.categories.sampled(self.allocator.prompts.position[item.prompt])
                 if method:
                     method.rollout_scored(item, outcome)
                 if result.rejected:

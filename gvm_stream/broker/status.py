@@ -195,7 +195,7 @@ def report(broker: Broker, now: float) -> RunReport:
         },
         conserved=state.conserved,
         final_version=state.newest_version,
-        allocation=allocation(allocator),
+        allocation={**allocation(allocator), "categories": state.categories.table()},
         costs=msgspec.to_builtins(state.costs),
         producer_shares={"verifier": broker.verifying_s / broker.connected_s if broker.connected_s else None},
         quarantined=allocator.quarantined,
@@ -230,6 +230,7 @@ def allocation(allocator: OnlineAllocator) -> AllocationReport:
         "change_points": allocator.estimates.change_points,
         "retired_prompts": len(allocator.retired),
         "by_acceptance": allocator.by_acceptance.table(),
+        "effective_prompts": round(allocator.monitor.effective_prompts(), 1),
     }
 
 
@@ -278,6 +279,11 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
         metrics.set("gvm_budget_per_prompt", value, label=limit)
     _export_difficulty(allocator, broker.version, metrics)
     _export_census(allocator.census(), metrics)
+    metrics.set("gvm_prompts_effective", allocator.monitor.effective_prompts())
+    rows = state.categories.table()
+    for key in ("prompt_share", "rollout_share", "accuracy"):
+        known = {name: figure for name, row in rows.items() if (figure := row[key]) is not None}
+        metrics.set_all(f"gvm_category_{key}", known)
 
 
 def _export_census(census: Census, metrics: Metrics) -> None:

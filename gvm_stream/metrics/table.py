@@ -325,6 +325,20 @@ TABLE: tuple[Spec, ...] = (
         "What `elimination` has planned `gvm_gradient_variance_predicted` to be.",
         start=UNKNOWN,
     ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_prompts_effective",
+        "Effective number of prompts so far: (sum of their groups)^2 / sum of their groups^2.",
+    ),
+    *(
+        Spec("allocator", "gauge", f"gvm_category_{name}", f"{what} of each set or label.", "category", start=UNKNOWN)
+        for name, what in (
+            ("prompt_share", "Share of the training prompts"),
+            ("rollout_share", "Share of the training rollouts so far"),
+            ("accuracy", "Last held-out accuracy"),
+        )
+    ),
     Spec("allocator", "gauge", "gvm_prompts_quarantined", "Prompts that failed too often and wait for another try."),
     Spec(
         "allocator",

@@ -185,6 +185,19 @@ class GainReport(TypedDict):
     """Number of groups that the policy allocated."""
 
 
+class CategoryReport(TypedDict):
+    """A training set, or a value of a label column."""
+
+    prompt_share: float
+    """Its share of the training prompts."""
+    rollout_share: float | None
+    """Its share of the scored training rollouts. A run that 14a68be or earlier began counts from when it is resumed."""
+    accuracy: float | None
+    """Its held-out accuracy in the last complete evaluation; null if that had none of its prompts."""
+    standard_error: float | None
+    """Standard error of `accuracy`, clustered by prompt."""
+
+
 class AllocationReport(TypedDict):
     """The allocation of rollouts to prompts."""
 
@@ -214,6 +227,10 @@ class AllocationReport(TypedDict):
     by_acceptance: list[dict[str, float]]
     """Numbers of `visits` (groups), `rollouts`, `tokens` and `accepted` rollouts, for each bin from `low` to `high` of
     the expected pass rate."""
+    categories: NotRequired[dict[str, CategoryReport]]
+    """The 64 largest categories, as `set NAME` or `COLUMN: VALUE`."""
+    effective_prompts: NotRequired[float]
+    """Number of equally often sampled prompts that would be as diverse: (sum of groups)^2 / sum of groups^2."""
 
 
 class CostsReport(TypedDict):

@@ -50,8 +50,8 @@ def test_names_are_unique_and_say_their_unit() -> None:
 
 
 def test_labels_come_from_closed_sets() -> None:
-    configured = {"gvm_heldout_set_accuracy", "gvm_reward_part_mean"}  # the names of the sets and parts
-    assert all(bool(spec.label) == bool(spec.values) for spec in TABLE if spec.name not in configured)
+    configured = {"set", "part", "category"}
+    assert all(bool(spec.label) == bool(spec.values) for spec in TABLE if spec.label not in configured)
     assert all(bool(spec.buckets) == (spec.kind == "histogram") for spec in TABLE)
     assert all(not spec.label for spec in TABLE if spec.kind == "histogram")
     assert max(len(spec.values) for spec in TABLE) <= 16

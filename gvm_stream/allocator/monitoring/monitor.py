@@ -80,6 +80,11 @@ class Monitor:
             variance_target=self.variance_target,
         )
 
+    def effective_prompts(self) -> float:
+        """Return Kish's effective number of prompts, by the groups that each has had."""
+        groups = self._planner.estimates.groups(np.arange(len(self._prompts.ids))).astype(np.float64)
+        return float(groups.sum() ** 2 / max(groups @ groups, 1))
+
     def explain(self, prompt: PromptId, groups: Iterable[OpenGroup], version: int) -> Explanation:
         return explain(prompt, self._planner, self._prompts, groups, version)
 

@@ -1,4 +1,4 @@
-"""The report's charts of what the allocator knows of the prompts, and what it has saved with that."""
+"""The report's view of what the allocator knows of the prompts, and which of them it has sampled."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Literal
 from gvm_stream.allocator.policies.elimination import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
 from gvm_stream.display.report.verdicts import Z95
+from gvm_stream.display.terminal import share
 from gvm_stream.wire.report import RunReport
 
 
@@ -46,6 +47,19 @@ def census_charts(report: RunReport) -> list[Chart]:
             ),
         ]
     return charts
+
+
+def category_rows(report: RunReport) -> list[tuple[str, str, str, str]]:
+    """Return each category with its shares of prompts and rollouts, and its held-out accuracy."""
+    return [
+        (
+            name,
+            f"{100 * row['prompt_share']:.1f} %",
+            "-" if row["rollout_share"] is None else f"{100 * row['rollout_share']:.1f} %",
+            "-" if row["accuracy"] is None else f"{share(row['accuracy'])} ± {Z95 * (row['standard_error'] or 0):.3f}",
+        )
+        for name, row in report["allocation"].get("categories", {}).items()
+    ]
 
 
 def _calibration(rows: list[dict[str, float]]) -> Chart:

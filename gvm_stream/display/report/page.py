@@ -17,7 +17,7 @@ from gvm_stream.broker.completions.text import ShownRollout, decoded, lines, sho
 from gvm_stream.broker.rollout_log import FOLDER, read_samples
 from gvm_stream.config import UNLIMITED_STEPS, Config
 from gvm_stream.display.report import charts
-from gvm_stream.display.report.census import census_charts
+from gvm_stream.display.report.census import category_rows, census_charts
 from gvm_stream.display.report.charts import Chart, ChartBin, Series, floats
 from gvm_stream.display.report.objective import POINTS, implied
 from gvm_stream.display.report.template import fill
@@ -70,6 +70,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             curves=_curves(report),
             tokens=_tokens(report),
             census=census_charts(report),
+            categories=category_rows(report),
             difficulty=_difficulty(report),
             objective=_objective(report, config),
             **_samples(run or Path(config.run.dir), config),

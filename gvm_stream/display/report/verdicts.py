@@ -26,6 +26,7 @@ bottleneck."""
 MIN_ESS = 0.5
 """Smallest acceptable effective sample size, as a share of the rollouts. Below it, half of the rollouts are wasted
 because they are off-policy."""
+NO_SAVING = 'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform".'
 
 Tone = Literal["good", "bad", "unclear"]
 
@@ -107,24 +108,24 @@ def allocation_helps(report: RunReport) -> Conclusion:
             question, "Not measured", "unclear", f"{visits[0].upper()}{visits[1:]} are too few to compare.",
             "allocation.shadow_uniform sets the share of control groups.",
         )  # fmt: skip
-    same = "as much reward variance to learn from" if measure == "signal" else "the same gradient variance"
+    quantity = "reward variance" if measure == "signal" else "gradient precision"
     text = (
-        f"Uniform sampling needs {gain['gain']:.2f} times the tokens of {allocation['policy']} for {same} "
+        f"Per token, {allocation['policy']} has {gain['gain']:.2f} times the {quantity} of uniform sampling "
         f"(95 % interval {low:.2f} to {high:.2f}, from {visits})."
     )
     timed = allocation.get("time_gain_over_uniform")
     if timed and timed["gain"] is not None and timed["low"] is not None and timed["high"] is not None:
         interval = f"{timed['low']:.2f} to {timed['high']:.2f}"
-        text += f" By the measured costs, it needs {timed['gain']:.2f} times the time ({interval})."
+        text += f" Per second of the measured costs, the factor is {timed['gain']:.2f} ({interval})."
         if report["config"]["allocation"].get("cost") == "seconds":
             low, high = timed["low"], timed["high"]
     elif timed and report.get("costs"):
         known = f"{timed['uniform_visits']} control groups"
         text += f" The gain in time is not known yet: the batches with measured costs have only {known}."
     if low > 1:
-        return Conclusion(question, "Yes", "good", text)
+        return Conclusion(question, "More signal", "good", text, NO_SAVING)
     if high < 1:
-        return Conclusion(question, "No, it costs", "bad", text, 'Use allocation.policy = "uniform" for such a run.')
+        return Conclusion(question, "Less signal", "bad", text, 'Try allocation.policy = "uniform" for such a run.')
     return Conclusion(
         question, "Cannot be told", "unclear", f"{text} The interval includes 1, which means no gain.",
         "The interval narrows with the number of groups, and with a larger allocation.shadow_uniform.",

@@ -154,6 +154,25 @@ ALLOCATION = dashboard(
         ],
         "On whom": [
             graph(
+                "Share of rollouts, by category",
+                "Of each set or label, beside its share of the prompts. Empty if the data has neither.",
+                SHARE,
+                Curve("gvm_category_rollout_share", "{{category}}"),
+                Curve("gvm_category_prompt_share", "{{category}} (prompts)"),
+            ),
+            graph(
+                "Held-out accuracy, by category",
+                "A category that gets few rollouts and does not rise is starved.",
+                SHARE,
+                Curve("gvm_category_accuracy", "{{category}}"),
+            ),
+            graph(
+                "Effective number of prompts",
+                "It rises towards the number of training prompts, unless training narrows to a few.",
+                "none",
+                Curve("gvm_prompts_effective", "prompts"),
+            ),
+            graph(
                 "Group size, by difficulty",
                 "Difficulty is the mean acceptance rate of earlier groups.",
                 "none",

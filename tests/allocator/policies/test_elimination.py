@@ -83,6 +83,15 @@ def test_the_census_finds_the_thirds_if_one_visit_is_enough(form: str) -> None:
     assert census.calibration_error < 0.08
 
 
+def test_the_effective_number_of_prompts_shows_how_far_selection_narrows_training() -> None:
+    uniform, selecting = allocator_with(policy="uniform"), allocator_with()
+    train(uniform, 20)
+    groups = np.array(list(Counter(group.prompt for group in train(selecting, 60)).values()))
+    assert uniform.monitor.effective_prompts() == len(IDS)
+    assert selecting.monitor.effective_prompts() == pytest.approx(1 / np.sum((groups / groups.sum()) ** 2))
+    assert selecting.monitor.effective_prompts() < 0.6 * len(IDS)
+
+
 def test_a_hopeless_prompt_comes_back_when_the_model_has_learned_it() -> None:
     allocator = allocator_with(shadow_uniform=0)
     train(allocator, 300)

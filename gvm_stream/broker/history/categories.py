@@ -1,0 +1,73 @@
+"""Each category's share of the rollouts, beside its share of the prompts and its held-out accuracy."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from functools import cached_property
+from typing import Any
+
+from gvm_stream.allocator.types import PromptId
+from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.config import DataSection
+from gvm_stream.data.prompts import PromptSet, set_of
+from gvm_stream.wire.report import CategoryReport
+
+MAX_SHOWN = 64
+"""Number of categories that are followed. Those with the most training prompts come first."""
+
+
+class CategoryShares:
+    """A category is a training set, or a value of a label column. A prompt can be in several."""
+
+    def __init__(self, prompts: PromptSet | None, data: DataSection) -> None:
+        self._prompts = prompts or PromptSet(train=(), heldout=(), bad_rows=(), end_tokens=())
+        self._columns = data.label_columns or self._prompts.categories
+        self._total = 0
+        self._rollouts: Counter[str] = Counter()
+        self._heldout: dict[str, tuple[float, float]] = {}
+        """Accuracy and its standard error in the last complete evaluation."""
+
+    def sampled(self, position: int) -> None:
+        """Count a scored rollout of the training prompt at this position."""
+        if sizes := self._sizes:
+            prompt = self._prompts.train[position]
+            self._total += 1
+            self._rollouts.update(name for name in self._names(prompt.id, prompt.labels) if name in sizes)
+
+    def evaluated(self, result: EvalRound) -> None:
+        if not result.complete or len(result.prompts) < len(result.rewards):
+            return
+        parts: dict[str, EvalRound] = defaultdict(lambda: EvalRound(result.step, result.version, 0, 0, []))
+        for prompt, reward, success in zip(result.prompts, result.rewards, result.accepted, strict=True):
+            for name in self._names(prompt, self._prompts.heldout_labels.get(prompt, ())):
+                parts[name].add(prompt, reward, success=success)
+        self._heldout = {name: (one.accuracy, one.standard_error) for name, one in parts.items() if name in self._sizes}
+
+    def table(self) -> dict[str, CategoryReport]:
+        rows: dict[str, CategoryReport] = {}
+        for name, size in self._sizes.items():
+            accuracy, error = self._heldout.get(name, (None, None))
+            rows[name] = {
+                "prompt_share": size / len(self._prompts.train),
+                "rollout_share": self._rollouts[name] / self._total if self._total else None,
+                "accuracy": accuracy,
+                "standard_error": error,
+            }
+        return rows
+
+    def state_dict(self) -> dict[str, Any]:
+        heldout = {name: list(pair) for name, pair in self._heldout.items()}
+        return {"total": self._total, "rollouts": dict(self._rollouts), "heldout": heldout}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._total, self._rollouts = state.get("total", 0), Counter(state.get("rollouts", {}))
+        self._heldout = {name: tuple(pair) for name, pair in state.get("heldout", {}).items()}
+
+    @cached_property
+    def _sizes(self) -> dict[str, int]:
+        sizes = Counter(name for prompt in self._prompts.train for name in self._names(prompt.id, prompt.labels))
+        return dict(sorted(sizes.most_common(MAX_SHOWN)))
+
+    def _names(self, prompt: PromptId, labels: tuple[str | None, ...]) -> list[str]:
+        names = [f"{column}: {label}" for column, label in zip(self._columns, labels, strict=False) if label]
+        return [*names, f"set {name}"] if (name := set_of(prompt)) else names
