@@ -101,8 +101,8 @@ def gain(status: Status) -> str:
     if status.biased:
         return "not comparable: the policy estimates another gradient"
     if status.gain is None or status.gain_interval is None:
-        return "token efficiency over uniform sampling: not measured yet"
-    return f"token efficiency over uniform sampling: {number(status.gain)} ({interval(status.gain_interval)})"
+        return "signal per token over uniform sampling: not measured yet"
+    return f"signal per token over uniform sampling: {number(status.gain)} ({interval(status.gain_interval)})"
 
 
 def without_verdict(reasons: dict[str, int]) -> str:

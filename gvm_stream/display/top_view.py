@@ -40,8 +40,8 @@ ESS          effective sample size of the importance weights; 1 is on-policy
 mismatch     mean |log-prob of the learner - log-prob at sampling|
 variance     gradient variance of a batch
 noise/signal gradient variance over the squared norm of the mean gradient
-gain         tokens that uniform sampling needs for the same learning signal,
-             divided by this run's; above 1, allocation saves tokens
+gain         reward variance or gradient precision per token, over that of
+             uniform sampling; it is not the speed of learning
 not spent    expected tokens of the prompts that were skipped
 off by       mean difference between predicted and observed pass rates
 spool        the allocator's state on disk

@@ -24,6 +24,7 @@ from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.models.description import Files, description, end_tokens_in, fields, to_json
 from gvm_stream.models.files import RECORD as RECORD
+from gvm_stream.models.files import text_settings
 from gvm_stream.models.quantization import bitsandbytes_arguments
 from gvm_stream.models.tokens import load_tokenizer, read_template
 
@@ -45,7 +46,7 @@ def trained_files(config: Config, run: Path, source: str = "") -> Files:
     files = description(source, data.chat_template)
     chat = data.format == "chat" and not config.environment.id
     sets = {one.name: one.data for one in prompt_sources(data, "train")}
-    record = {
+    record: dict[str, Any] = {
         "base_model": config.model.source,
         "environment": config.environment.id,
         "format": "chat" if config.environment.id else data.format,
@@ -58,6 +59,9 @@ def trained_files(config: Config, run: Path, source: str = "") -> Files:
     }
     if source == config.model.source and config.model.quantized:
         record["base_quantization_config"] = bitsandbytes_arguments(config.model.quantized, config.model.dtype)
+        stored = text_settings(source).get("quantization_config") or {}
+        if (skipped := stored.get("llm_int8_skip_modules")) is not None:
+            record["base_quantization_config"]["llm_int8_skip_modules"] = skipped
     if data.images:
         files, record["processor_kwargs"] = with_processor(files, source, data), data.processor_kwargs
     return files | {RECORD: to_json(record), README: _readme(files.get(README, b""), record)}

@@ -197,7 +197,7 @@ TABLE: tuple[Spec, ...] = (
         "gauge",
         "gvm_allocator_gain",
         "How many times more tokens uniform allocation would need for the same gradient variance, with its 95 % "
-        "interval. Above 1, the policy saves tokens. It is estimated from the control groups "
+        "interval. It is not the speed of learning. It is estimated from the control groups "
         "(`allocation.shadow_uniform`). For `elimination` without `unbiased`, it is the reward variance per token of "
         "the selected prompts divided by that of uniformly drawn ones.",
         "bound",

@@ -206,9 +206,9 @@ class AllocationReport(TypedDict):
     design: str
     """The [design](allocation.md#designs) in use."""
     gain_over_uniform: GainReport
-    """Measured token efficiency."""
+    """Gain per token. It is not the speed of learning."""
     time_gain_over_uniform: NotRequired[GainReport]
-    """Measured efficiency in seconds, by the measured `costs`."""
+    """Gain per second, by the measured `costs`."""
     gain_measure: NotRequired[Literal["signal", "variance"] | None]
     """What the gain holds equal: the reward variance to learn from (`signal`) or the variance of the gradient. Null if
     the control groups are like all others."""

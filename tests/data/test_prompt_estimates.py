@@ -77,11 +77,19 @@ def test_the_list_shows_wrong_golds_and_the_next_run_starts_from_it(run, tmp_pat
 
 
 @pytest.mark.stream
+def test_the_report_has_the_rollouts_and_accuracies_of_the_labels(run) -> None:
+    rows = json.loads((run / "report.json").read_text())["allocation"]["categories"].values()
+    assert sum(row["prompt_share"] for row in rows) == pytest.approx(60 / 62)
+    assert 0.9 < sum(row["rollout_share"] for row in rows) < 1
+    assert any(row["accuracy"] is not None for row in rows)
+
+
+@pytest.mark.stream
 def test_report_and_top_show_what_the_policy_does(run) -> None:
     report, page = json.loads((run / "report.json").read_text()), (run / "report.html").read_text()
     for title in ("Prompts", "Calibration", "Tokens not spent", "Variance and its target"):
         assert f'role="img" aria-label="{title}"' in page
-    assert "for as much reward variance" in allocation_helps(report).text
+    assert "times the reward variance" in allocation_helps(report).text
     census = msgspec.convert(report["history"]["steps"][-1]["census"], Census)
     assert sum(census.prompts.values()) == 62
 

@@ -73,8 +73,8 @@ def test_an_interrupted_run_is_judged_by_its_last_evaluation() -> None:
 @pytest.mark.parametrize(
     ("gain", "answer"),
     [
-        ({"gain": 1.3, "low": 1.1, "high": 1.6}, "Yes"),
-        ({"gain": 0.7, "low": 0.5, "high": 0.9}, "No, it costs"),
+        ({"gain": 1.3, "low": 1.1, "high": 1.6}, "More signal"),
+        ({"gain": 0.7, "low": 0.5, "high": 0.9}, "Less signal"),
         ({"gain": 1.0, "low": 0.9, "high": 1.1}, "Cannot be told"),
         ({"gain": None, "low": None, "high": None}, "Not measured"),
     ],

@@ -27,7 +27,6 @@ DID_NOT_HAPPEN = {
     "gvm_engine_quarantined": "an engine computes with wrong weights",
     "gvm_gpu_utilization": "there is a GPU",
     "gvm_ledger_conserved": "a bug",
-    **{f"gvm_category_{name}": "there are sets or labels" for name in ("prompt_share", "rollout_share", "accuracy")},
     "gvm_heldout_set_accuracy": "there are several held-out sets",
     "gvm_learner_shared_tokens": "prompts are long enough for prefix trees",
     "gvm_learner_skips": "a batch is skipped",

@@ -80,7 +80,7 @@ ALLOCATION = dashboard(
             GAIN,
             graph(
                 "Gain in time",
-                "Seconds that uniform allocation would need, over those of the policy, with the 95 % interval.",
+                "Signal per second over that of uniform sampling, with its 95 % interval.",
                 "none",
                 Curve("gvm_allocator_time_gain", "{{bound}}"),
             ),

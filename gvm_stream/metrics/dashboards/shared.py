@@ -40,7 +40,7 @@ SPEED = graph(
 )
 GAIN = graph(
     "Gain of the allocation",
-    "Tokens that uniform sampling needs for as much, as a factor, with its 95 % interval. Around 1: none is shown.",
+    "Signal per token over that of uniform sampling, with its 95 % interval. It is not the speed of learning.",
     "none",
     Curve("gvm_allocator_gain", "{{bound}}"),
 )
