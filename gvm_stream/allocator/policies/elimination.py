@@ -14,6 +14,7 @@ from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts
 from gvm_stream.allocator.policies.base import Capabilities, PromptStats, register
 from gvm_stream.allocator.policies.cochran import FLAT, accepted_rounds, groups_of_size, variance_between
 from gvm_stream.allocator.policies.upfront import Neyman
+from gvm_stream.allocator.selection.inclusion import capped_shares
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 
@@ -60,6 +61,10 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     wrong, a single failure would otherwise eliminate the hard prompts, too."""
     probe: float = 0.005
     """Minimum sampling probability q, which solved and hopeless prompts keep so that a change is noticed."""
+    max_ratio: float = 0.0
+    """A prompt is drawn at most this many times as often as uniform sampling draws it, and at most this many times more
+    rarely. The same then holds for every category and length class, and no prompt is solved or hopeless before its
+    first rollout. 0 means no bound."""
     choose_size: bool = False
     """Choose the mean group size at which a batch has the least gradient variance for its cost, as `cochran` does. The
     batch keeps its number of rollouts, and so gets more or fewer prompts."""
@@ -77,6 +82,8 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         for name, (low, high) in ranges.items():
             if not low <= (value := getattr(self, name)) <= high:
                 raise ValueError(f"{name} = {value} must be from {low} to {high}")
+        if self.max_ratio and not 1 < self.max_ratio < math.inf:
+            raise ValueError(f"max_ratio = {self.max_ratio} must be a finite number above 1, or 0 for no bound")
         for name in ("focus", "cost_power", "probe") if self.unbiased else ():
             if (value := getattr(self, name)) != getattr(Elimination(), name):
                 raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
@@ -93,7 +100,8 @@ class Elimination(Neyman, frozen=True, kw_only=True):
 
     def states(self, posterior: Posterior, groups: Ints, grades: Grades | None = None) -> Ints:
         """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""
-        p, margin = posterior.mean(), self.margin * np.where(groups < self.min_visits, EARLY_MARGIN, 1)
+        widest = self.margin * (groups > 0) if self.max_ratio else self.margin
+        p, margin = posterior.mean(), widest * np.where(groups < self.min_visits, EARLY_MARGIN, 1)
         states = np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
         return states if grades is None else np.where(grades.within > margin * (1 - margin), ACTIVE, states)
 
@@ -112,7 +120,8 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             value = view.weight * view.reward_variance() * grad_sq_norm / cost**self.cost_power
             power, min_share = self.focus, self.probe
         relative = np.minimum(value / np.quantile(value[active], self.quantile), 1)
-        return np.where(active, np.maximum(relative**power, min_share), min_share)
+        chances = np.where(active, np.maximum(relative**power, min_share), min_share)
+        return _bounded(chances, self.max_ratio) if self.max_ratio else chances
 
     def between_prompts(self, view: PromptStats) -> Floats:
         return variance_between(view, SIGNAL_SHARE) if self.choose_size else super().between_prompts(view)
@@ -145,3 +154,11 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         price = budget.price if isinstance(budget, Price) else price
         threshold = math.inf if math.isnan(price) else price * view.price_factor
         return accepted_rounds(view, threshold * cost, view.min_rollouts)._replace(price=price)
+
+
+def _bounded(chances: Floats, ratio: float) -> Floats:
+    """Return sampling probabilities that are within a factor of `ratio` of their mean: a uniform part, plus a capped
+    part in proportion to `chances`."""
+    floor = 1 / ratio
+    relative = floor + capped_shares(chances, (1 - floor) * len(chances), ratio - floor)
+    return relative / float(relative.max())
