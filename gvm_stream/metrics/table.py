@@ -197,7 +197,7 @@ TABLE: tuple[Spec, ...] = (
         "gauge",
         "gvm_allocator_gain",
         "How many times more tokens uniform allocation would need for the same gradient variance, with its 95 % "
-        "interval. Above 1, the policy saves tokens. It is estimated from the control groups "
+        "interval. It is not the speed of learning. It is estimated from the control groups "
         "(`allocation.shadow_uniform`). For `elimination` without `unbiased`, it is the reward variance per token of "
         "the selected prompts divided by that of uniformly drawn ones.",
         "bound",
@@ -324,6 +324,20 @@ TABLE: tuple[Spec, ...] = (
         "gvm_gradient_variance_target",
         "What `elimination` has planned `gvm_gradient_variance_predicted` to be.",
         start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_prompts_effective",
+        "Effective number of prompts so far: (sum of their groups)^2 / sum of their groups^2.",
+    ),
+    *(
+        Spec("allocator", "gauge", f"gvm_category_{name}", f"{what} of each set or label.", "category", start=UNKNOWN)
+        for name, what in (
+            ("prompt_share", "Share of the training prompts"),
+            ("rollout_share", "Share of the training rollouts so far"),
+            ("accuracy", "Last held-out accuracy"),
+        )
     ),
     Spec("allocator", "gauge", "gvm_prompts_quarantined", "Prompts that failed too often and wait for another try."),
     Spec(
