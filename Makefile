@@ -60,6 +60,7 @@ test-matrix: $(WITH_VLLM)
 # A thousand generated calls, each compared with TRL's GRPOTrainer.
 against-trl: $(READY)
 	$(BIN)/python -m benchmarks.against_trl --cases 1000
+	$(BIN)/python -m benchmarks.against_trl --environments --cases 50
 
 # The files of ops/slurm under Debian's SLURM, which this installs. It needs root; five minutes.
 test-slurm: $(READY)

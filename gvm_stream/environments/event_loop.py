@@ -51,7 +51,7 @@ class WatchedLoop(asyncio.SelectorEventLoop):
         self._shared = state
         self.set_default_executor(ThreadPoolExecutor(THREADS))
 
-    def call_soon(  # type: ignore[override]
+    def call_soon(
         self, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> asyncio.Handle:
         return super().call_soon(self._watched, callback, args, context=context)

@@ -29,7 +29,9 @@ class ProducerLink:
         os.dup2(2, 1)
         sys.stdout = sys.stderr
         self._messages = map(msgspec.msgpack.Decoder(m.ToEnvironment).decode, iter(lambda: read_frame(source), None))
-        self.setup: m.Setup = next(self._messages)
+        setup = next(self._messages)
+        assert isinstance(setup, m.Setup)
+        self.setup = setup
         self._sending, self._lock = threading.Lock(), threading.Lock()
         self._turns = count(os.getpid() << 32)  # a late reply to an earlier worker fits no turn of this one
         self._rollouts: dict[str, int] = {}

@@ -28,7 +28,8 @@ class Notices:
         if kind in self._told or len(self._told) >= MAX_NOTICES:
             return
         self._told.add(kind)
-        log.warning("%s", text)
+        for line in text.splitlines():
+            log.warning("%s", line)
         if path := os.environ.get(FILE_VARIABLE):
             with suppress(OSError), open(path, "ab", buffering=0) as file:
                 file.write(f"{json.dumps([kind, text])}\n".encode())

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import importlib.metadata
+import resource
 import signal
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol
@@ -37,6 +38,8 @@ from gvm_stream.environments.messages import (
 )
 from gvm_stream.program import run_program
 
+OPEN_FILES = 2**16
+"""Limit of open files. Each episode holds both ends of a connection, so the usual 1,024 are too few."""
 Play = Callable[[Any], Awaitable[FromEnvironment]]
 Speaker = Callable[[str], None]
 """Called with the identity of every conversation of a rollout before the model generates in it."""
@@ -113,7 +116,11 @@ class EnvironmentWorker:
 
     async def _serve(self, play: Play, ready: Ready) -> None:
         messages: asyncio.Queue[ToEnvironment | None] = asyncio.Queue()
-        deliver = partial(asyncio.get_running_loop().call_soon_threadsafe, messages.put_nowait)
+        loop = asyncio.get_running_loop()
+
+        def deliver(message: ToEnvironment | None) -> None:
+            loop.call_soon_threadsafe(messages.put_nowait, message)
+
         threading.Thread(target=self._link.read, args=[deliver], daemon=True).start()
         self._link.send(ready)
         while message := await messages.get():
@@ -141,6 +148,9 @@ class EnvironmentWorker:
 
 
 def main() -> int:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILES)), hard))
     signal.signal(INTERRUPT, cancel_blocking_code)
     EnvironmentWorker(ProducerLink()).run()
     return 0

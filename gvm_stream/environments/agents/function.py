@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any
 
 from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import NotImportable, import_path
 
-Agent = Callable[..., Awaitable[object]]
 EXPECTED = "expected `async def fn(row, client)`"
 
 
@@ -23,7 +22,7 @@ def agent_problem(agent: Any) -> str:  # noqa: ANN401
     return ""
 
 
-def load_agent(path: str, args: Mapping[str, object]) -> Agent:
+def load_agent(path: str, args: Mapping[str, object]) -> partial[Awaitable[object]]:
     """Return the function of a row and a client. Raise ConfigError."""
     try:
         agent: Any = import_path(path)

@@ -16,7 +16,7 @@ from gvm_stream.environments.agents.function import load_agent
 from gvm_stream.environments.link import ProducerLink
 from gvm_stream.verify.reward.columns import ROW, decode_columns, encode_columns
 from gvm_stream.verify.reward.result import finite_number, read_result
-from gvm_stream.verify.verdict import VerdictScored
+from gvm_stream.verify.verdict import VerdictUnscorable
 
 CURRENT: ContextVar[m.Begin] = ContextVar("begin")
 """The rollout that the current task plays."""
@@ -62,8 +62,8 @@ def read_returned(value: Any) -> m.EpisodeEnded:  # noqa: ANN401
     verdict = None
     if value.keys() & {"reward", "score"}:
         verdict = read_result({key: one for key, one in value.items() if key not in RESULT_KEYS}, "it returned")
-        if not isinstance(verdict, VerdictScored):
-            return m.EpisodeEnded(rollout=0, problem=verdict.reason)
+    if isinstance(verdict, VerdictUnscorable):
+        return m.EpisodeEnded(rollout=0, problem=verdict.reason)
     if response is None and chat:
         last = next((one.get("content") for one in reversed(chat) if one["role"] == "assistant"), None)
         response = last if isinstance(last, str) else None

@@ -116,7 +116,7 @@ def _text(content: object) -> str:
 
 
 def _function(call: Mapping[str, Any]) -> dict[str, Any]:
-    arguments = call.get("arguments") or {}
+    arguments: Any = call.get("arguments") or {}
     with suppress(ValueError, TypeError, RecursionError):
         arguments = json.loads(arguments)
     return {"name": call["name"], "arguments": arguments}

@@ -45,7 +45,7 @@ class ToolCalls:
         if call.name in self.ready.concurrent:
             started = self._start(call)
         else:
-            self._plain.put((call, result := Future()))
+            self._plain.put((call, result := Future[object]()))
             started = await asyncio.wrap_future(result)
         if isinstance(started, m.ToolResult | m.EpisodeEnded):
             return started

@@ -6,6 +6,7 @@ from typing import Any
 
 from gvm_stream.config import Config
 from gvm_stream.environments.agents.function import load_agent
+from gvm_stream.environments.factory import FactoryAgent
 from gvm_stream.environments.tools.functions import Schema, tool_schemas
 from gvm_stream.environments.tools.syntax import ChatMessage, ToolSyntax
 from gvm_stream.errors import ConfigError
@@ -19,13 +20,17 @@ CALLS = [{"type": "function", "function": {"name": NAME, "arguments": {"x": "y"}
 def check_tools(config: Config) -> None:
     """Raise ConfigError unless the agent can be called, or the tools can be used with the chat template."""
     environment = config.environment
-    if environment.agent:
-        load_agent(environment.agent, environment.args)
-        ToolSyntax(config)
-    elif environment.tools:
-        schemas = tool_schemas(environment.tools)
-        if problem := template_problem(config, ToolSyntax(config), schemas):
-            raise ConfigError(f"{environment.setting}, but {problem}")
+    if not (environment.agent or environment.tools):
+        return
+    tool_sets = [tool_schemas(environment.tools)]
+    if environment.agent and isinstance(agent := load_agent(environment.agent, environment.args).func, FactoryAgent):
+        tool_sets += agent.schemas.values()
+    syntax = ToolSyntax(config)
+    for schemas in filter(None, tool_sets):
+        if problem := template_problem(config, syntax, schemas):
+            raise ConfigError(
+                f"{environment.setting if environment.tools else 'environment_factory has tools'}, but {problem}"
+            )
 
 
 def template_problem(config: Config, syntax: ToolSyntax, schemas: list[Schema]) -> str:
