@@ -165,7 +165,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
             and not images
         ):
             keys = with_prompt_keys(keys, row["prompt"], findings)
-        keys |= _convention_keys([part for part, _ in parts] + added, keys | own | rewards, own, findings)
+        keys |= _convention_keys([*(part for part, _ in parts), *added], keys | own | rewards, own, findings)
     found.keys = {key: _plain(key, value, findings) for key, value in (keys | own | tools | rewards).items()}
     if factory:
         found.keys = _with_factory(factory, found, own, findings)

@@ -153,6 +153,9 @@ class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if kind is type(_CACHED) and not _is_importable(obj):
             limits = obj.cache_parameters()
             return operator.call, (_Called(functools.lru_cache, (limits["maxsize"], limits["typed"])), obj.__wrapped__)
+        if kind is CodeType:  # cloudpickle would drop the name of the file, which tracebacks need
+            code = _Called(*self.dispatch_table[kind](obj))
+            return operator.methodcaller("replace", co_filename=obj.co_filename), (code,)
         reduced = self._reduced(obj)
         if kind is FunctionType and reduced is not NotImplemented:
             self._note(obj)

@@ -64,7 +64,7 @@ def names_argument(part: object, name: str) -> bool:
         signature = signature_of(one)
         if name in (*(signature.parameters if signature else ()), *(text for code in codes for text in code.co_consts)):
             return True
-        if codes and codes[0].co_flags & inspect.CO_VARKEYWORDS:
+        if inspect.isfunction(inner) and inner.__code__.co_flags & inspect.CO_VARKEYWORDS:
             functions += [
                 found for _, found in referred_to(inner) if inspect.isfunction(found) and found not in functions
             ]

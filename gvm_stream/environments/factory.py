@@ -50,7 +50,7 @@ class EnvironmentReward:
     def __call__(
         self, completions: object, environment_rewards: Sequence[Any], log_metric: Callable[[str, float], None]
     ) -> list[float | None]:
-        found = [one[self._position] if isinstance(one, list) else (None, {}) for one in environment_rewards]
+        found: list[Any] = [one[self._position] if isinstance(one, list) else (None, {}) for one in environment_rewards]
         for name in {name for _, logged in found for name in logged}:
             values = [logged[name] for _, logged in found if name in logged]
             log_metric(name, sum(values) / len(values))
@@ -156,7 +156,7 @@ class ClientChat:
         self._prompt_tokens = self._prompt_tokens or len(prompt)
         self.completion_ids = prompt[self._prompt_tokens :] + choice["token_ids"]
         self._messages.append(message := choice["message"])
-        turn = {"role": "assistant", "content": message["content"] or ""}
+        turn: ChatMessage = {"role": "assistant", "content": message["content"] or ""}
         if reasoning := message.get("reasoning_content"):
             turn["reasoning_content"] = reasoning
         for call in message.get("tool_calls") or ():
@@ -167,6 +167,7 @@ class ClientChat:
 
 def _with_observation(prompt: Any, observation: object) -> list[ChatMessage]:  # noqa: ANN401
     """Return the prompt with what `reset` has returned at the end of its last message."""
+    last: ChatMessage
     *earlier, last = prompt if prompt and isinstance(prompt, list) else [{"role": "user", "content": prompt or ""}]
     if observation is not None:
         text, content = result_text("reset", observation), last["content"]
