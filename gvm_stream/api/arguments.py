@@ -306,8 +306,8 @@ def _model_keys(
         )
         path, lora = found.origin.source, lora or found.origin.lora
     source, keys = with_revision(path, revision), dict[str, object]({"model.path": path})
-    if found.origin and found.origin.quantization:
-        keys["model.quantization"] = found.origin.quantization
+    if found.origin and (quantization := model_objects.quantized_on_loading(model, source)):
+        keys["model.quantization"] = quantization
     if tokenizer is not None:
         if template := model_objects.own_template(tokenizer, source):
             keys["data.chat_template"] = template

@@ -35,8 +35,6 @@ class Origin(NamedTuple):
     source: str
     lora: object = None
     """The `LoraConfig` of an adapter that the object has, and that changes nothing yet."""
-    quantization: str = ""
-    """The `model.quantization` with which the files give the weights of the object."""
 
 
 _trained: weakref.WeakKeyDictionary[torch.nn.Module, tuple[Origin, str]] = weakref.WeakKeyDictionary()
@@ -86,16 +84,15 @@ def origin_of(
         findings.notes += lost_in_copy(base, tokenizer, path)
         if same_weights or not adapters:
             findings.earlier["model.path"] = earlier
-    quantization = "" if suffix else _quantized_on_loading(base, source)
     if not trained:
-        return Origin(path, next(iter(adapters), None), quantization)
+        return Origin(path, next(iter(adapters), None))
     options = {"save_embedding_layers": False} if suffix else {}  # the copy has them, resized or not
     model.save_pretrained(folder := earlier + suffix, **options)
     _save_tokenizer(base, tokenizer, source, folder)
     if suffix:  # the copy is found beside the adapter, wherever both are moved
         file, of_base = Path(folder) / ADAPTER, {"base_model_name_or_path": Path(path).name, "revision": None}
         file.write_text(json.dumps(json.loads(file.read_bytes()) | of_base))
-    return Origin(folder, quantization=quantization)
+    return Origin(folder)
 
 
 def with_tokenizer(path: str, revision: str, tokenizer: Any, staging: Path, findings: Findings) -> str:  # noqa: ANN401
@@ -214,7 +211,7 @@ def _stored_settings(model: PreTrainedModel, weights: dict[str, torch.Tensor], s
     return model_settings(loaded) if same else None
 
 
-def _quantized_on_loading(model: PreTrainedModel, source: str) -> str:
+def quantized_on_loading(model: PreTrainedModel, source: str) -> str:
     """Return the quantization of a model whose files have whole weights, or else an empty text."""
     settings = model.config.to_dict().get("quantization_config")
     return quantization_name(settings, "model") if settings and not stored_quantization(source) else ""
@@ -223,7 +220,7 @@ def _quantized_on_loading(model: PreTrainedModel, source: str) -> str:
 def _loaded_again(model: PreTrainedModel, source: str) -> PreTrainedModel:
     """Return the model that a run would make of the files."""
     layers, options = [*quantized_layers(model).values()], dict[str, Any](dtype=model.dtype)
-    if layers and (quantization := _quantized_on_loading(model, source)):
+    if layers and (quantization := quantized_on_loading(model, source)):
         weight = layers[0].weight  # the rounding depends on its device and on the type that it had
         options = {"dtype": weight.quant_state.dtype, "device_map": {"": weight.device}}
         options["quantization_config"] = BitsAndBytesConfig(**bitsandbytes_arguments(quantization, "float32"))
