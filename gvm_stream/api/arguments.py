@@ -165,7 +165,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
             and not images
         ):
             keys = with_prompt_keys(keys, row["prompt"], findings)
-        keys |= _convention_keys([part for part, _ in parts] + added, keys | own | rewards, own, findings)
+        keys |= _convention_keys([*(part for part, _ in parts), *added], keys | own | rewards, own, findings)
     found.keys = {key: _plain(key, value, findings) for key, value in (keys | own | tools | rewards).items()}
     if factory:
         found.keys = _with_factory(factory, found, own, findings)
@@ -306,8 +306,8 @@ def _model_keys(
         )
         path, lora = found.origin.source, lora or found.origin.lora
     source, keys = with_revision(path, revision), dict[str, object]({"model.path": path})
-    if found.origin and found.origin.quantization:
-        keys["model.quantization"] = found.origin.quantization
+    if found.origin and (quantization := model_objects.quantized_on_loading(model, source)):
+        keys["model.quantization"] = quantization
     if tokenizer is not None:
         if template := model_objects.own_template(tokenizer, source):
             keys["data.chat_template"] = template
