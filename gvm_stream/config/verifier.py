@@ -15,7 +15,7 @@ from gvm_stream.config.judges import JudgeSection, RewardModelSection, judge_pro
 
 VerifierKind = Literal[
     "exact", "numeric", "math", "gsm8k", "choice", "regex", "json", "code", "reasoning_gym", "python", "http", "format",
-    "judge", "reward_model", "agent",
+    "agent", "judge", "reward_model",
 ]  # fmt: skip
 
 

@@ -149,8 +149,8 @@ VERIFIERS: Mapping[str, Callable[[VerifierSection, VerifyItem], Verdict]] = {
     "reasoning_gym": reasoning_gym,
     "python": python,
     "http": http_service,
-    "agent": _agent,
     "format": response_format,
+    "agent": _agent,
     **dict.fromkeys(
         sorted(MODEL_KINDS), lambda *_: VerdictUnscorable("judges and reward models are asked by a VerifierPool")
     ),

@@ -41,6 +41,7 @@ USABLE = {
     "python": ("", "None", "anything"),
     "http": ("None", "anything"),
     "format": ("", "None"),
+    "agent": ("", "any text"),
     "judge": ("", "any text"),
     "reward_model": ("", "any text"),
 }
@@ -77,7 +78,7 @@ def test_a_remark_is_no_answer_for_verifiers_that_compare_with_it(kind: str, gol
     assert gold_problem(ANY, kind, gold) == f"{kind}: {gold!r} says that there is no answer"
 
 
-@pytest.mark.parametrize("kind", sorted(set(VERIFIER_KINDS) - {"format", "python", "http", "judge", "reward_model"}))
+@pytest.mark.parametrize("kind", [*PROSE_KINDS, "json", "code", "reasoning_gym"])
 def test_nothing_is_no_answer(kind: str) -> None:
     assert gold_problem(ANY, kind, " ") == f"{kind}: the gold answer is empty"
 
