@@ -24,7 +24,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.long_races.heldout import HeldOut
 from benchmarks.long_races.measure import LAST_SAMPLES, measure
 from benchmarks.long_races.supervised import fine_tune, with_small_vocabulary
-from benchmarks.long_races.tasks import MODEL, TASKS, Splits
+from benchmarks.long_races.tasks import TASKS, Splits
 from benchmarks.long_races.trial import Trial
 from benchmarks.report import say
 
@@ -37,7 +37,7 @@ def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
     with FileLock(keep / f"{task}.lock"):
         if not (keep / task).exists():
             texts = [row[key] for row in splits.warm_up[:VOCABULARY_ROWS] for key in ("prompt", "solution")]
-            parts = with_small_vocabulary(MODEL, texts)
+            parts = with_small_vocabulary(TASKS[task].model, texts)
             fine_tune(*parts, splits.warm_up, *TASKS[task].warm_up)
             for part in parts:
                 part.save_pretrained(keep / f"{task}.new")
@@ -48,7 +48,7 @@ def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
 def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     task = TASKS[trial.task]
     splits = task.read(folder)
-    model = warmed_up(trial.task, splits, own.parent)
+    model = warmed_up(trial.task, splits, own.parent) if task.warm_up else Path(task.model)
     if trial.arm == "supervised":
         parts = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
         fine_tune(*parts, splits.train, *CEILING)

@@ -15,7 +15,9 @@ from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 
 class HeldOut:
     def __init__(self, task: Task, rows: list[Row], model: Path) -> None:
-        chats = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in rows]
+        chats = rows
+        if isinstance(rows[0]["prompt"], str):
+            chats = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in rows]
         self._rows, self._kinds = Rows(task, chats, str(model)), np.array([row["kind"] for row in rows])
 
     def measure(self, samples: int, weights: Path | None = None) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.long_races.heldout import HeldOut
+from benchmarks.long_races.tasks import TASKS
 from benchmarks.long_races.trial import Trial
 from benchmarks.published import cpu_seconds
 
@@ -23,7 +24,7 @@ CURVE_SAMPLES, LAST_SAMPLES = 2, 8
 def measure(trial: Trial, folder: Path, model: Path, heldout: HeldOut, own: Path) -> dict[str, Any]:
     """Make the run in the empty folder `own`. Raise CalledProcessError if it fails."""
     command = [sys.executable, "-m", "benchmarks.long_races.trial", folder, model, own / "run", trial]
-    seconds = _keep_weights(list(map(str, command)), own)
+    seconds = _keep_weights(list(map(str, command)), own, TASKS[trial.task].keep_every)
     report = json.loads((own / "run" / "report.json").read_bytes())
     steps = report["history"]["steps"]
     tokens = {step["version"]: step["generated"] for step in reversed(steps) if step["version"] in seconds}
@@ -45,7 +46,7 @@ def measure(trial: Trial, folder: Path, model: Path, heldout: HeldOut, own: Path
     }
 
 
-def _keep_weights(command: list[str], own: Path) -> dict[int, float]:
+def _keep_weights(command: list[str], own: Path, every: int) -> dict[int, float]:
     """Run `command`, and link its newest weights into `own` now and then. Return the CPU seconds by version."""
     seconds: dict[int, float] = {}
     with (own / "log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
@@ -56,8 +57,12 @@ def _keep_weights(command: list[str], own: Path) -> dict[int, float]:
             now = now if process.returncode is not None else max(now, cpu_seconds(process.pid))
             with suppress(ValueError, OSError):  # there are no new ones
                 newest = max((own / "run" / "weights").glob("v*.safetensors"))
-                os.link(newest, own / f"{int(newest.stem[1:])}.safetensors")
-                seconds[int(newest.stem[1:])] = now
+                version, before = int(newest.stem[1:]), max(seconds, default=-every)
+                os.link(newest, own / f"{version}.safetensors")
+                seconds[version] = now
+                if before // every == version // every:
+                    (own / f"{before}.safetensors").unlink()
+                    del seconds[before]
     if process.returncode:
         raise subprocess.CalledProcessError(process.returncode, command)
     return seconds

@@ -1,5 +1,5 @@
 """Two tasks from public data, with responses that are longer than their prompts. Each row has a `solution` for
-supervised training and a `kind`."""
+supervised training and a `kind`. The third task, `slots`, is for a larger model without a warm-up."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.real_tasks import sources
+from benchmarks.real_tasks import tasks as real
 from benchmarks.real_tasks.sources import Row
 
-MODEL = "EleutherAI/pythia-14m"
 TRAINING, HELD_OUT = 800, 400
 """Prompts for RL, which makes three epochs in 300 batches of eight, and prompts in each held-out split."""
 OMITTED_ARGUMENTS, WRONG_DIGITS = 0.3, 0.25
@@ -35,11 +35,14 @@ class Splits(NamedTuple):
 class Task(NamedTuple):
     read: Callable[[Path], Splits]
     reward: Callable[[str, str], float]
-    warm_up: tuple[int, float]
+    warm_up: tuple[int, float] | None
     """Steps and learning rate."""
-    budget: int
-    """Generated tokens of a run: those of about 300 batches of 64 rollouts."""
+    keys: dict[str, object]
+    """Keys of all its runs, with their length."""
     max_tokens: int = 56
+    model: str = "EleutherAI/pythia-14m"
+    keep_every: int = 1
+    """Of so many consecutive versions of the weights, one is kept for the learning curve."""
 
 
 def calls(folder: Path) -> Splits:
@@ -122,7 +125,15 @@ def same_result(response: str, answer: str) -> float:
     return float(response.strip().endswith(f"={answer}"))
 
 
-TASKS = {
-    "calls": Task(calls, same_call, (700, 7e-4), 490_000),
-    "sums": Task(sums, same_result, (1300, 1e-3), 370_000),
+def slots(folder: Path) -> Splits:
+    train, heldout = ([row | {"kind": row["slot"]} for row in rows] for rows in SLOTS.rows(folder))
+    return Splits(train[:1000], train[-HELD_OUT:], heldout[:HELD_OUT], [])
+
+
+SLOTS = real.TASKS["slots"]
+SMALL = {"producer.slots": 128, "producer.kv_policy": "keep", "allocation.max_lag": 1}
+TASKS = {  # the tokens are those of about 300 batches of 64 rollouts
+    "calls": Task(calls, same_call, (700, 7e-4), SMALL | {"run.max_generated_tokens": 490_000}),
+    "sums": Task(sums, same_result, (1300, 1e-3), SMALL | {"run.max_generated_tokens": 370_000}),
+    "slots": Task(slots, SLOTS.reward, None, {"run.steps": 200}, SLOTS.max_tokens, real.MODEL, keep_every=70),
 }

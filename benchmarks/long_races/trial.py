@@ -15,9 +15,6 @@ FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
 COMMON = {
     "producer.engine": "transformers",
-    "producer.slots": 128,
-    "producer.kv_policy": "keep",
-    "allocation.max_lag": 1,
     "learner.kl_coefficient": 0.0,
     "eval.prompts": 1,
     "eval.samples": 1,
@@ -47,7 +44,7 @@ class Trial(NamedTuple):
     def config(self) -> dict[str, Any]:
         recipe, *words = self.arm.split()
         task = TASKS[self.task]
-        run = {"run.recipe": recipe, "run.seed": self.seed, "run.max_generated_tokens": task.budget}
+        run = {"run.recipe": recipe, "run.seed": self.seed} | task.keys
         own = {key: json.loads(value) for key, value in (word.split("=", 1) for word in words)}
         return COMMON | run | {"sampling.max_tokens": task.max_tokens} | own
 

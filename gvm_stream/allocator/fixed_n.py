@@ -229,7 +229,7 @@ class FixedGroups:
 
 def _check_policy(settings: Settings) -> None:
     does, policy = settings.capabilities, policy_in_words(settings)
-    if does.design != "planned" or does.refills:
+    if does.design != "planned" or does.refills or does.max_draws > 1:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")
     if does.sets_prompt_count:
         warnings.warn(

@@ -240,3 +240,5 @@ class OpenBatch(msgspec.Struct):
     piloting: int = 0
     """Number of groups of a two-stage policy whose pilot has not ended."""
     variance_target: float | None = None
+    draws: int = 1
+    """Number of times that the batch has drawn prompts."""

@@ -84,7 +84,7 @@ class Planner:
         settings, budget = self.settings, self.settings.budget
         bound = isinstance(budget, Rollouts) and budget.rollouts in (settings.min_rollouts, settings.max_rollouts)
         alike = self.capabilities.equal_sizes or (bound and not self.capabilities.sets_prompt_count)
-        return None if alike and not self.capabilities.changes_plan else "variance"
+        return None if alike and not self.capabilities.changes_groups else "variance"
 
     def describe(self, prompts: Ints, features: Encoded) -> None:
         self.estimates.population.describe(prompts, features)
@@ -106,17 +106,26 @@ class Planner:
         self.estimates.population.expect_differences(capped)
         self._size_candidates(np.concatenate([part.prompts for part in parts]))
 
-    def plan_batch(self, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]) -> list[PlannedGroup]:
+    def plan_batch(
+        self,
+        prompts: Prompts,
+        step: int,
+        version: int,
+        busy: Callable[[int], bool],
+        exclude: frozenset[int] = frozenset(),
+    ) -> list[PlannedGroup]:
         """Select the prompts of a batch and return their groups; none if no prompt can be sampled. `busy` tells whether
-        a prompt has an open group."""
+        a prompt has an open group, and `exclude` has the prompts of the batch's earlier draws."""
 
         def stats(positions: Ints, stream: int) -> PromptStats:
-            return self.view(positions, version, self._rng(step, stream), step)
+            return self.view(positions, version, self._rng(step, stream, len(exclude)), step)
 
         count, budget = self.settings.prompts_per_step, self._known(self.settings.budget)
-        request = SelectionRequest(prompts, count, budget, version, busy, stats, self.shadow_share)
+        request = SelectionRequest(prompts, count, budget, version, busy, stats, self.shadow_share, exclude)
         chosen = self.selector.choose(request)
-        return self.plan(chosen.positions, step, version, chosen.budget, chosen.selection) if chosen.positions else []
+        if not chosen.positions:
+            return []
+        return self.plan(chosen.positions, step, version, chosen.budget, chosen.selection, len(exclude))
 
     def plan(
         self,
@@ -125,10 +134,11 @@ class Planner:
         version: int,
         budget: AnyBudget | None = None,
         selection: Selection | None = None,
+        earlier: int = 0,
     ) -> list[PlannedGroup]:
         """Return the groups of the prompts of a step, in the same order. `budget`, if it is given, replaces that of the
-        settings for each prompt. `selection` says how the prompts were drawn."""
-        rng = self._rng(step, 0)
+        settings for each prompt. `selection` says how the prompts were drawn, after `earlier` others of the step."""
+        rng = self._rng(step, 0, earlier)
         view = self.view(np.array(prompts), version, rng, step)
         mean = self._shadow_rollouts
         share = self.shadow_share
@@ -263,8 +273,9 @@ class Planner:
         if self.capabilities.draws_prompts:
             self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
-    def _rng(self, step: int, purpose: int) -> np.random.Generator:
-        return np.random.default_rng((self._seed, step, purpose))
+    def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
+        key = self._seed, step, purpose
+        return np.random.default_rng((*key, earlier) if earlier else key)
 
     def state_dict(self) -> dict[str, Any]:
         selector = self.selector.state_dict()

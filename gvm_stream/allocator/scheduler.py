@@ -82,9 +82,7 @@ class GroupScheduler:
     def open_batch(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
         batch = self.batches[number] = OpenBatch(number=number, min_version=min_version)
         batch.variance_target = self._planner.variance_target
-        for p in planned:
-            if p.rollouts:
-                self._open(batch, p)
+        self._open_all(batch, planned)
 
     def next_to_launch(self) -> OpenGroup | None:
         """Return the group whose rollouts are issued next, or None if there is nothing to issue."""
@@ -215,6 +213,11 @@ class GroupScheduler:
         """Return whether the group is open and has rollouts to issue."""
         return self.is_open(number) and len(self.groups[number].rollout_ids) < self.groups[number].target
 
+    def _open_all(self, batch: OpenBatch, planned: Iterable[PlannedGroup]) -> None:
+        for plan in planned:
+            if plan.rollouts:
+                self._open(batch, plan)
+
     def _open(self, batch: OpenBatch, plan: PlannedGroup, tried: int = 0) -> OpenGroup:
         group = OpenGroup(self._next_group, batch.number, plan, tried)
         if group.rule is not None:
@@ -310,7 +313,21 @@ class GroupScheduler:
             self._committed(group)
         else:
             self._closed[group.number] = closed
+        if not (batch.open or dropped) and batch.draws < self._capabilities.max_draws and self._lacks_signal(batch):
+            self._draw_again(batch)
         return (closed,)
+
+    def _lacks_signal(self, batch: OpenBatch) -> bool:
+        """Return whether a batch whose groups have ended has verdicts, but too few groups with signal."""
+        scored = self.batch(batch.number) or ()
+        signal = sum(any(member.coefficient for member in group.members) for group in scored)
+        return bool(scored) and signal < self._capabilities.min_signal_groups
+
+    def _draw_again(self, batch: OpenBatch) -> None:
+        """Add groups of further prompts. Those without signal stay, so that rewards and gains are measured on all."""
+        batch.draws += 1
+        taken = frozenset(self.groups[number].prompt for number in batch.groups)
+        self._open_all(batch, self._planner.plan_batch(self._prompts, batch.number, self.version, self.is_busy, taken))
 
     def _straggler(self, group: OpenGroup, item: WorkItem, outcome: Outcome) -> None:
         """Record the outcome of a rollout whose group had already ended."""

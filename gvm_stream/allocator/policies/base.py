@@ -95,13 +95,19 @@ class PromptStats:
         """
         if self.time is None:
             return self.group_cost + rollouts * self.cost
-        all_fail = self.posterior.moment(0, rollouts)
-        trained = 1 - all_fail - self.offset * self.posterior.moment(rollouts, 0)
-        failures = self.posterior.moment(0, 1) - all_fail
-        if self.grades is not None:  # graded rewards differ within a class, too, and about half are below the baseline
-            graded = self.grades.within > MIN_WITHIN
-            trained, failures = np.where(graded, 1.0, trained), np.where(graded, 0.5, failures)
-        return self.time.seconds(self.prompt_tokens, rollouts, self.cost, trained, failures)
+        failures = self.posterior.moment(0, 1) - self.posterior.moment(0, rollouts)
+        if self.grades is not None:  # about half of the graded rewards are below the baseline
+            failures = np.where(self.grades.within > MIN_WITHIN, 0.5, failures)
+        return self.time.seconds(self.prompt_tokens, rollouts, self.cost, self.signal_probability(rollouts), failures)
+
+    def signal_probability(self, rollouts: int) -> Floats:
+        """Return the probability [B] that a group of each prompt has an advantage other than zero.
+
+        Args:
+            rollouts: Size of the group.
+        """
+        binary = 1 - self.posterior.moment(0, rollouts) - self.offset * self.posterior.moment(rollouts, 0)
+        return binary if self.grades is None else np.where(self.grades.within > MIN_WITHIN, 1.0, binary)
 
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""
@@ -198,6 +204,8 @@ class Capabilities:
         needs_entropies: Prompts are ranked by the entropies of their responses.
         uses_costs: `PromptStats.time` takes the place of tokens where it is given.
         learned_estimates: `estimates = "auto"` means the learned estimates.
+        min_signal_groups: A batch that ends with fewer groups whose advantages are not all zero draws further prompts.
+        max_draws: Greatest number of times that a batch draws its prompts for that, each with the whole budget.
     """
 
     design: Design = "planned"
@@ -214,10 +222,17 @@ class Capabilities:
     needs_entropies: bool = False
     uses_costs: bool = False
     learned_estimates: bool = False
+    min_signal_groups: int = 0
+    max_draws: int = 1
 
     @property
     def changes_plan(self) -> bool:
         """True if outcomes of a batch change the plan of that same batch."""
+        return self.changes_groups or self.max_draws > 1
+
+    @property
+    def changes_groups(self) -> bool:
+        """True if outcomes of a group decide on its size, or on whether it is kept."""
         return self.design != "planned" or self.two_stage or self.refills
 
 

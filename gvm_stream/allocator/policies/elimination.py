@@ -26,6 +26,7 @@ MAX_WEIGHT_RATIO = 10.0
 SIGNAL_SHARE = 1.0
 """With `choose_size`: the `signal_share` of `cochran`."""
 MAX_CHOSEN_SIZE, MIN_CHOSEN_PROMPTS = 16, 4
+MAX_DRAWS = 4
 
 
 @register("elimination")
@@ -68,6 +69,10 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     choose_size: bool = False
     """Choose the mean group size at which a batch has the least gradient variance for its cost, as `cochran` does. The
     batch keeps its number of rollouts, and so gets more or fewer prompts."""
+    min_signal_groups: int = 0
+    """A batch that ends with fewer groups with signal, whose advantages are not all zero, draws as many prompts again,
+    up to four times its budget in all. The relative variance of its gradient falls like one over their number.
+    `choose_size` then takes no size that leaves too few prompts for this number."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -78,6 +83,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             "margin": (0, 0.5),
             "min_visits": (0, 1000),
             "probe": (0.001, 1),
+            "min_signal_groups": (0, 100_000),
         }
         for name, (low, high) in ranges.items():
             if not low <= (value := getattr(self, name)) <= high:
@@ -96,6 +102,8 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             sets_prompt_count=self.choose_size or type(self).prompts_of_step is not Elimination.prompts_of_step,
             uses_costs=True,
             learned_estimates=True,
+            min_signal_groups=self.min_signal_groups,
+            max_draws=MAX_DRAWS if self.min_signal_groups else 1,
         )
 
     def states(self, posterior: Posterior, groups: Ints, grades: Grades | None = None) -> Ints:
@@ -132,7 +140,10 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         total, drawn = prompts * budget.rollouts, self.chances(view)
         between, within = drawn @ self.between_prompts(view), drawn @ view.variance(self.alpha)
         largest = max(min(view.max_rollouts, MAX_CHOSEN_SIZE, int(total / MIN_CHOSEN_PROMPTS)), view.min_rollouts)
-        sizes = range(view.min_rollouts, largest + 1)
+        sizes = list(range(view.min_rollouts, largest + 1))
+        if self.min_signal_groups:
+            expected = {n: total / n * np.average(view.signal_probability(n), weights=drawn) for n in sizes}
+            sizes = [n for n in sizes if expected[n] >= min(self.min_signal_groups, max(expected.values()))]
         products = np.array([(between + within / (n - view.offset)) * (drawn @ view.group_seconds(n)) for n in sizes])
         return groups_of_size(view, total, sizes[int(np.argmax(products <= FLAT * products.min()))])
 

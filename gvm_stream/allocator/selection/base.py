@@ -33,9 +33,11 @@ class SelectionRequest(NamedTuple):
     """The statistics of some prompts, with the random stream of this number."""
     shadow_share: float
     """Share of the prompts to draw uniformly, as controls."""
+    exclude: frozenset[int] = frozenset()
+    """Prompts that the batch has already."""
 
     def next(self, count: int) -> list[int]:
-        return self.prompts.next(count, self.version, self.busy)
+        return self.prompts.next(count, self.version, self.busy, self.exclude)
 
 
 class Selection(NamedTuple):
