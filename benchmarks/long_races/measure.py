@@ -34,7 +34,7 @@ def measure(trial: Trial, folder: Path, model: Path, heldout: HeldOut, own: Path
     for version in [*sorted(versions), last]:
         end = heldout.measure(LAST_SAMPLES if version == last else CURVE_SAMPLES, own / f"{version}.safetensors")
         curve.append([tokens[version], round(seconds[version]), end["accuracy"]])
-    late = [step["stats"] for step in steps[-len(steps) // 5 :] if step["trained"]]
+    late = [step["stats"] for step in steps[-len(steps) // 5 :] if step["trained"] and "stats" in step]
     names = "entropy", "reward_mean", "groups", "zero_signal_groups"
     return end | {
         "curve": curve,

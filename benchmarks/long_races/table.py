@@ -1,15 +1,36 @@
-"""Print the results of a queue, with 95 % intervals over seeds: `python -m benchmarks.long_races.table RESULTS`."""
+"""Print the results of a queue, with 95 % intervals over seeds.
+
+    python -m benchmarks.long_races.table RESULTS [--compare TASK ARM BASELINE] [--split tuning]
+
+A comparison says how many times the tokens and CPU seconds of ARM the BASELINE takes to its own final accuracy.
+"""
 
 from __future__ import annotations
 
+import argparse
 import json
-import sys
 from collections import defaultdict
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 from benchmarks.long_races.trial import Trial
-from gvm_stream.commands.compare.intervals import mean_interval
+from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
+
+Runs = dict[int, dict[str, Any]]
+"""The results of an arm, by seed."""
+TOKENS, SECONDS, ACCURACY = range(3)
+"""Columns of a learning curve."""
+
+
+def read(results: Path) -> dict[tuple[str, str, str], Runs]:
+    """Return the runs by task, split and arm."""
+    arms: dict[tuple[str, str, str], Runs] = defaultdict(dict)
+    for run in map(json.loads, results.read_text().splitlines()):
+        trial = Trial.parse(run["trial"])
+        arms[trial.task, trial.split, trial.arm][trial.seed] = run
+    return dict(sorted(arms.items()))
 
 
 def interval(values: list[float]) -> str:
@@ -17,17 +38,62 @@ def interval(values: list[float]) -> str:
     return f"{found['mean']:.3f}" + (f" ± {found['half_width']:.3f}" if len(values) > 1 else "")
 
 
-def main(results: str) -> None:
-    arms = defaultdict(list)
-    for run in map(json.loads, Path(results).read_text().splitlines()):
-        trial = Trial.parse(run["trial"])
-        arms[trial.task, trial.split, trial.arm].append(run)
+def needed(curve: list[list[float]], column: int, target: float) -> float | None:
+    """Return the interpolated cost at which a curve first reaches an accuracy, or None if it never does."""
+    if curve[0][ACCURACY] >= target:
+        return curve[0][column]
+    for low, high in pairwise(curve):
+        if high[ACCURACY] >= target:
+            share = (target - low[ACCURACY]) / (high[ACCURACY] - low[ACCURACY])
+            return low[column] + share * (high[column] - low[column])
+    return None
+
+
+def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
+    """Return the savings and differences over the common seeds. Both sides stop counting when they first reach the
+    baseline's mean final accuracy. A run that misses it counts with all that it took."""
+    pairs = [(arm[seed], baseline[seed]) for seed in arm.keys() & baseline.keys()]
+    target = fmean(other["accuracy"] for _, other in pairs)
+
+    def saving(column: int) -> object:
+        own, other = (
+            [needed(run["curve"], column, target) or run["curve"][-1][column] for run in side]
+            for side in zip(*pairs, strict=True)
+        )
+        return ratio_interval(other, own, paired=True)
+
+    return {
+        "seeds": len(pairs),
+        "missed": sum(needed(own["curve"], TOKENS, target) is None for own, _ in pairs),
+        "tokens": saving(TOKENS),
+        "seconds": saving(SECONDS),
+        "reported_gains": [own["gain"] for own, _ in pairs],
+        **{key: interval([own[key] - other[key] for own, other in pairs]) for key in ("accuracy", "pass")},
+        "kinds": {
+            kind: interval([own["kinds"][kind] - other["kinds"][kind] for own, other in pairs])
+            for kind in pairs[0][0]["kinds"]
+        },
+    }
+
+
+def main() -> None:
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("results", type=Path)
+    arguments.add_argument("--compare", nargs=3, metavar=("TASK", "ARM", "BASELINE"))
+    arguments.add_argument("--split", choices=["proof", "tuning"], default="proof", help="of the comparison")
+    options = arguments.parse_args()
+    arms = read(options.results)
+    if options.compare:
+        task, *names = options.compare
+        print(json.dumps(compare(*(arms[task, options.split, name] for name in names)), ensure_ascii=False))
+        return
     print("| Task | Split | Arm | Seeds | Accuracy | pass@8 | CPU seconds |\n" + "|---" * 7 + "|")
-    for names, runs in sorted(arms.items()):
+    for names, by_seed in arms.items():
+        runs = list(by_seed.values())
         figures = [interval([run[key] for run in runs]) for key in ("accuracy", "pass")]
-        seconds = f"{fmean(run['curve'][-1][1] for run in runs):.0f}" if "curve" in runs[0] else ""
+        seconds = f"{fmean(run['curve'][-1][SECONDS] for run in runs):.0f}" if "curve" in runs[0] else ""
         print("|", " | ".join([*names, str(len(runs)), *figures, seconds]), "|")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import gvm_stream
 from benchmarks.long_races.tasks import TASKS
 from benchmarks.report import free_address
+from gvm_stream.unmatched import hide_unmatched
 
 FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
@@ -27,7 +28,7 @@ class Trial(NamedTuple):
     task: str
     seed: int
     arm: str
-    """A recipe, followed by KEY=JSON for each key that differs from it."""
+    """A recipe or `trl`, followed by KEY=JSON for each key that differs from it."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
@@ -41,12 +42,18 @@ class Trial(NamedTuple):
     def split(self) -> str:
         return "tuning" if self.seed < FIRST_PROOF_SEED else "proof"
 
+    @property
+    def recipe(self) -> str:
+        return self.arm.split()[0]
+
+    @property
+    def own_keys(self) -> dict[str, Any]:
+        return {key: json.loads(value) for key, value in (word.split("=", 1) for word in self.arm.split()[1:])}
+
     def config(self) -> dict[str, Any]:
-        recipe, *words = self.arm.split()
         task = TASKS[self.task]
-        run = {"run.recipe": recipe, "run.seed": self.seed} | task.keys
-        own = {key: json.loads(value) for key, value in (word.split("=", 1) for word in words)}
-        return COMMON | run | {"sampling.max_tokens": task.max_tokens} | own
+        run = {"run.recipe": self.recipe, "run.seed": self.seed} | task.keys
+        return COMMON | run | {"sampling.max_tokens": task.max_tokens} | self.own_keys
 
 
 def main(folder: str, model: str, run: str, line: str) -> None:
@@ -56,7 +63,13 @@ def main(folder: str, model: str, run: str, line: str) -> None:
         [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
         for rows in task.read(Path(folder))[:2]
     )
-    gvm_stream.train(model, train, task.reward, eval_data=heldout, output_dir=run, config=config)
+    if trial.recipe == "trl":
+        hide_unmatched()
+        from benchmarks.long_races import with_trl
+
+        with_trl.train(task, model, train, Path(run), trial.own_keys | {"seed": trial.seed})
+    else:
+        gvm_stream.train(model, train, task.reward, eval_data=heldout, output_dir=run, config=config)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,31 @@
+"""The arithmetic by which long races are compared, and the solutions of their task `sums`."""
+
+import random
+
+import pytest
+
+from benchmarks.long_races.table import compare
+from benchmarks.long_races.tasks import same_result, worked
+
+
+def runs(*accuracies, seconds=10):
+    curve = [[100 * number, seconds * number, accuracy] for number, accuracy in enumerate(accuracies, 1)]
+    return {100: {"curve": curve, "accuracy": accuracies[-1], "pass": 0.9, "kinds": {}, "gain": None}}
+
+
+def test_a_baseline_is_not_charged_for_its_plateau():
+    found = compare(runs(0.4, 0.6, 0.7, 0.7, seconds=20), runs(0.3, 0.4, 0.5, 0.5))
+    assert (found["tokens"]["times"], found["seconds"]["times"]) == pytest.approx((2, 1))
+    assert (found["accuracy"], found["missed"]) == ("0.200", 0)
+
+
+def test_a_run_that_misses_the_target_is_counted_as_such():
+    assert compare(runs(0.3, 0.4), runs(0.3, 0.5))["missed"] == 1
+
+
+def test_worked_solutions_end_in_the_right_result():
+    rng = random.Random(0)
+    for _ in range(200):
+        (small, large), digit = sorted(rng.choices(range(5000), k=2)), rng.randrange(10)
+        for operator, result in (("+", large + small), ("-", large - small)):
+            assert same_result(worked(f"* {operator} {large} {small} {digit}")["solution"], str(result * digit))
