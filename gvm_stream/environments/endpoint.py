@@ -7,7 +7,7 @@ own thread, so that a synchronous client does not wait for itself.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from http import HTTPStatus
 
@@ -52,7 +52,7 @@ class Endpoint:
 
     async def _models(self, request: web.Request) -> web.Response:
         setup = self._link.setup
-        if setup.agent and not self._link.admits(_key(request)):
+        if setup.agent and not self.admits(request.headers):
             return _unauthorized()
         # The producer keeps to the length of the context, and has to see a prompt that exceeds it.
         card = {"id": setup.model, "object": "model", "created": 0, "owned_by": "gvm-stream"}
@@ -63,9 +63,16 @@ class Endpoint:
         return _error(HTTPStatus.NOT_FOUND, reason, "unknown_url")
 
     async def _chat(self, request: web.Request) -> web.Response:
-        if not self._link.admits(key := _key(request)):
+        if not self.admits(request.headers):
             return _unauthorized()
-        reply = await self._link.ask(key, m.ChatRequest(body=await request.read()))
+        return await self.chat(request.headers, await request.read())
+
+    def admits(self, headers: Mapping[str, str]) -> bool:
+        return self._link.admits(_key(headers))
+
+    async def chat(self, headers: Mapping[str, str], body: bytes) -> web.Response:
+        """Answer a request for chat completions, in any event loop."""
+        reply = await self._link.ask(_key(headers), m.ChatRequest(body=body))
         if not isinstance(reply, m.ChatResponse):
             return _unauthorized()
         if reply.problem:
@@ -105,8 +112,8 @@ class Endpoint:
         return web.json_response({"request_id": f"turn-{completion.turn}", "choices": [choice]})
 
 
-def _key(request: web.Request) -> str:
-    return request.headers.get("Authorization", "").removeprefix("Bearer ")
+def _key(headers: Mapping[str, str]) -> str:
+    return headers.get("Authorization", "").removeprefix("Bearer ")
 
 
 def _unauthorized() -> web.Response:

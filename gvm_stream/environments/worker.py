@@ -39,7 +39,7 @@ from gvm_stream.environments.messages import (
 from gvm_stream.program import run_program
 
 OPEN_FILES = 2**16
-"""Limit of open files. Each episode holds both ends of a connection, so the usual 1,024 are too few."""
+"""Limit of open files. An episode may hold both ends of a connection, so the usual 1,024 are too few."""
 Play = Callable[[Any], Awaitable[FromEnvironment]]
 Speaker = Callable[[str], None]
 """Called with the identity of every conversation of a rollout before the model generates in it."""

@@ -43,6 +43,8 @@ STOPPING_OTHERS = ("block", "ignore signals", "crash")
 ROUNDS = [
     [("calls_tools",), ("streams",), ("sets_fields",), ("continues",), ("keeps_its_key",)],
     [("tries_other_keys",), *STOPS, *WANDERS, *(("runs_out", then) for then in ("raise", "return", "retry"))],
+    [("uses_its_client_otherwise",)],
+    [("is_traced",)],
     [("blames", "MaxTurnsExceeded"), ("blames", "ModelBehaviorError")],
     [("fails", how) for how in FAILURES if how not in STOPPING_OTHERS],
     *([("fails", how), ("stands_by", how)] for how in STOPPING_OTHERS),
@@ -98,7 +100,9 @@ def trained(completion):
         yield from (completion.tokens[begin : end + 1].tolist() for end in range(start, stop) if version >= 0)
 
 
-@pytest.mark.parametrize("way", ["calls_tools", "streams", "sets_fields", "tries_other_keys"])
+@pytest.mark.parametrize(
+    "way", ["calls_tools", "streams", "sets_fields", "tries_other_keys", "uses_its_client_otherwise", "is_traced"]
+)
 def test_an_agent_gets_the_replies_that_it_expects(done, way):
     assert (verdict(done[way,]).reward, done[way,].finish) == (1, "stop")
 

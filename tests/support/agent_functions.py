@@ -6,9 +6,11 @@ import random
 import re
 import sqlite3
 import sys
+from unittest.mock import patch
 
 import openai
 import pytest
+from openai.resources.chat import AsyncCompletions
 
 TOOLS = [{"type": "function", "function": {"name": "act", "parameters": {"type": "object"}}}]
 DATABASE = sqlite3.connect(":memory:")  # works in the thread of its import only
@@ -63,6 +65,32 @@ async def sets_fields(client):
         await client.responses.create(model="any", input="7")
     with openai.OpenAI(base_url=client.base_url, api_key=client.api_key) as blocking:
         return len(blocking.chat.completions.create(model="any", messages=[user("@")], n=3, max_tokens=1).choices) == 3
+
+
+async def uses_its_client_otherwise(client):
+    async def prompt(messages, through=client, **fields):
+        create, extra = through.chat.completions.with_raw_response.create, {"return_token_ids": True}
+        return (await create(model="any", messages=messages, extra_body=extra, **fields)).parse().prompt_token_ids
+
+    chat = [user("W"), (await ask(client, "W", tools=TOOLS)).message, {"role": "tool", "content": "7"}]
+    async with openai.AsyncOpenAI(base_url=client.base_url, api_key=client.api_key) as usual:
+        expected = await prompt(chat, usual, tools=TOOLS)
+    for messages in (chat, iter(chat), [{**chat[0], "name": openai.omit}, *chat[1:]]):
+        assert await prompt(messages, tools=TOOLS) == expected
+    with pytest.raises(openai.APITimeoutError):
+        await ask(client, "@", max_tokens=30, timeout=1e-6)
+    return (await asyncio.to_thread(asyncio.run, ask(client, "7"))).message.content == "!"
+
+
+async def is_traced(client):
+    def traced(self, **fields):
+        seen.append(fields["messages"])
+        return create(self, **fields)
+
+    create, seen = AsyncCompletions.create, []
+    with patch.object(AsyncCompletions, "create", traced):
+        await ask(client, "7")
+    return seen == [[user("7")]]
 
 
 async def stops(client, stop):

@@ -7,12 +7,13 @@ import secrets
 import ssl
 from collections.abc import Mapping
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
-from openai import AsyncOpenAI, DefaultAsyncHttpxClient
-
 from gvm_stream.environments import messages as m
+from gvm_stream.environments.agents.client import make_client
 from gvm_stream.environments.agents.function import load_agent
+from gvm_stream.environments.endpoint import Endpoint
 from gvm_stream.environments.link import ProducerLink
 from gvm_stream.verify.reward.columns import ROW, decode_columns, encode_columns
 from gvm_stream.verify.reward.result import finite_number, read_result
@@ -25,21 +26,17 @@ RESULT_KEYS = ("response", "messages", "columns")
 
 class AgentPlayer:
     def __init__(self, link: ProducerLink, url: str) -> None:
-        self._link, self._url = link, url
+        self._link = link
         self._agent = load_agent(link.setup.agent, link.setup.args)
-        self._tls = ssl.create_default_context()  # each client would load the certificates again
-        _ = self._client("none").chat.completions  # imported at first use, for which no rollout should wait
+        tls = ssl.create_default_context()  # each client would load the certificates again
+        self._client = partial(make_client, Endpoint(link), url, tls=tls)
+        self._client("none")  # the first one imports modules, for which no rollout should wait
 
     async def play(self, begin: m.Begin) -> m.EpisodeEnded:
         CURRENT.set(begin)
         self._link.admit(begin.rollout, key := secrets.token_urlsafe())
         async with self._client(key) as client:
             return read_returned(await self._agent(decode_columns(begin.data)[ROW], client))
-
-    def _client(self, key: str) -> AsyncOpenAI:
-        """Return a client that uses no proxy. It waits without limit, since a retry would be sampled again."""
-        http = DefaultAsyncHttpxClient(verify=self._tls, trust_env=False)
-        return AsyncOpenAI(base_url=self._url, api_key=key, http_client=http, timeout=None, max_retries=0)
 
 
 def read_returned(value: Any) -> m.EpisodeEnded:  # noqa: ANN401
