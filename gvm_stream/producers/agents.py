@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from functools import cached_property, partial
 
-import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config
@@ -18,7 +17,7 @@ from gvm_stream.environments.tools.check import template_problem
 from gvm_stream.environments.tools.syntax import ToolSyntax
 from gvm_stream.producers.engine_thread import EngineThread
 from gvm_stream.producers.engines.base import Completion
-from gvm_stream.producers.environment import EnvironmentProcess
+from gvm_stream.producers.environment import Workers
 from gvm_stream.producers.episode import Episode
 from gvm_stream.producers.episodes import NO_REWARD, Episodes
 
@@ -26,15 +25,8 @@ from gvm_stream.producers.episodes import NO_REWARD, Episodes
 class AgentEpisodes(Episodes):
     NAME = "agent"
 
-    def __init__(
-        self,
-        config: Config,
-        engine: EngineThread,
-        processes: list[EnvironmentProcess],
-        nursery: trio.Nursery,
-        syntax: ToolSyntax,
-    ) -> None:
-        super().__init__(config, engine, processes, nursery)
+    def __init__(self, config: Config, engine: EngineThread, workers: Workers, syntax: ToolSyntax) -> None:
+        super().__init__(config, engine, workers)
         self._syntax = syntax
 
     async def _play(self, episode: Episode) -> Completion:

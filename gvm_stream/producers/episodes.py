@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Any
@@ -22,9 +21,15 @@ from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.agents.request import TurnLimits, without_effect
 from gvm_stream.environments.notices import Notices
-from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
+from gvm_stream.producers.engine_thread import Completed, EngineThread
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.environment import ANSWER_S, EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
+from gvm_stream.producers.environment import (
+    ANSWER_S,
+    EnvironmentEvent,
+    EnvironmentProcess,
+    ProcessEnded,
+    Workers,
+)
 from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episode_time import EpisodeTimer
 from gvm_stream.producers.extra_requests import FIRST_ID
@@ -50,16 +55,11 @@ class Episodes(Relay):
     NAME = "environment"
 
     def __init__(
-        self,
-        config: Config,
-        engine: EngineThread,
-        processes: list[EnvironmentProcess],
-        nursery: trio.Nursery,
-        outages: OutageWatch | None = None,
+        self, config: Config, engine: EngineThread, workers: Workers, outages: OutageWatch | None = None
     ) -> None:
         """With `outages`, episodes that fail because the environment is down are played again when it is back."""
-        super().__init__(engine, nursery)
-        self._processes, self._config = processes, config
+        super().__init__(engine, workers.nursery)
+        self._processes, self._config = workers.processes, config
         self.timer, self._notices = EpisodeTimer(), Notices()
         self._in_flight = trio.CapacityLimiter(config.environment.max_in_flight or math.inf)
         self._max_prompt_tokens = config.data.max_prompt_tokens
@@ -321,14 +321,3 @@ class Episodes(Relay):
         async with self._loading:
             self._stops = self._stops or await trio.to_thread.run_sync(StopStrings, self._config)
         return self._stops
-
-
-@asynccontextmanager
-async def run_environments(
-    config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event], outages: OutageWatch | None = None
-) -> AsyncIterator[Episodes]:
-    """Start the processes with the environment, and end them and all their rollouts with the block."""
-    async with run_processes(config) as (processes, nursery):
-        episodes = Episodes(config, engine, processes, nursery, outages)
-        nursery.start_soon(episodes.pass_on, events)
-        yield episodes

@@ -19,9 +19,16 @@ from gvm_stream.environments.tools.syntax import ToolSyntax
 from gvm_stream.producers.agents import AgentEpisodes
 from gvm_stream.producers.engine_thread import EngineThread, Event
 from gvm_stream.producers.engines.base import Completion
-from gvm_stream.producers.environment import ANSWER_S, EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
+from gvm_stream.producers.environment import (
+    ANSWER_S,
+    EnvironmentEvent,
+    EnvironmentProcess,
+    ProcessEnded,
+    Workers,
+    run_processes,
+)
 from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
-from gvm_stream.producers.episodes import Episodes, run_environments
+from gvm_stream.producers.episodes import Episodes
 from gvm_stream.producers.transcript import Transcript
 from gvm_stream.verify.outages.watch import OutageWatch
 
@@ -29,15 +36,9 @@ SPEAKER = "assistant"
 
 
 class ToolEpisodes(Episodes):
-    def __init__(
-        self,
-        config: Config,
-        engine: EngineThread,
-        processes: list[EnvironmentProcess],
-        nursery: trio.Nursery,
-        syntax: ToolSyntax,
-    ) -> None:
-        super().__init__(config, engine, processes, nursery)
+    def __init__(self, config: Config, engine: EngineThread, workers: Workers, syntax: ToolSyntax) -> None:
+        super().__init__(config, engine, workers)
+        processes = workers.processes
         self._syntax, self._max_iterations = syntax, config.environment.max_tool_calling_iterations
         self._names = {schema["function"]["name"] for schema in processes[0].loaded.schemas}
         self._concurrent = processes[0].loaded.concurrent
@@ -119,13 +120,11 @@ async def run_episodes(
     config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event], outages: OutageWatch | None = None
 ) -> AsyncIterator[Episodes]:
     """Start the workers, and end them and all their rollouts with the block."""
-    if config.environment.id:
-        async with run_environments(config, engine, events, outages) as episodes:
-            yield episodes
-        return
-    async with run_processes(config) as (processes, nursery):
-        syntax = await trio.to_thread.run_sync(ToolSyntax, config, processes[0].loaded.schemas)
-        kind = ToolEpisodes if config.environment.tools else AgentEpisodes
-        episodes = kind(config, engine, processes, nursery, syntax)
-        nursery.start_soon(episodes.pass_on, events)
+    async with run_processes(config) as workers:
+        if config.environment.id:
+            episodes = Episodes(config, engine, workers, outages)
+        else:
+            syntax = await trio.to_thread.run_sync(ToolSyntax, config, workers.processes[0].loaded.schemas)
+            episodes = (ToolEpisodes if config.environment.tools else AgentEpisodes)(config, engine, workers, syntax)
+        workers.nursery.start_soon(episodes.pass_on, events)
         yield episodes

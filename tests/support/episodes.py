@@ -14,8 +14,9 @@ from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.producers.engine_thread import Completed, Event, run_engine
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.episodes import Episodes, run_environments
+from gvm_stream.producers.episodes import Episodes
 from gvm_stream.producers.main import prepare_engine
+from gvm_stream.producers.tools import run_episodes
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support import ROOT
 from tests.support.environments.ways import WAYS
@@ -32,7 +33,7 @@ async def environments(config: Config) -> AsyncIterator[Episodes]:
     make, _ = prepare_engine(config, "test")
     send, events = trio.open_memory_channel[Event](math.inf)
     with trio.fail_after(300):
-        async with run_engine(make, send) as engine, run_environments(config, engine, events) as episodes:
+        async with run_engine(make, send) as engine, run_episodes(config, engine, events) as episodes:
             yield episodes
 
 
