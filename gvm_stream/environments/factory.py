@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from gvm_stream.environments.notices import Notices
 from gvm_stream.environments.tools.functions import Schema, Tool
 from gvm_stream.environments.tools.loop import ChatMessage, tool_loop
 from gvm_stream.environments.tools.results import error_text, result_text
@@ -25,8 +26,6 @@ from gvm_stream.verify.reward_function import MESSAGES, signature_of, trainer_st
 
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
-
-log = logging.getLogger(__name__)
 
 REWARDS = "environment_rewards"
 """Column with the rewards of an episode. In the data it has the row's number, which keeps equal rows apart."""
@@ -71,7 +70,11 @@ class Instance:
             except (StopIteration, SystemExit) as error:  # these would stall or end the event loop
                 raise RuntimeError(str(error) or type(error).__name__) from error
 
-        result = await asyncio.wrap_future(self._thread.submit(call))
+        try:
+            result = await asyncio.wrap_future(self._thread.submit(call))
+        except asyncio.CancelledError as error:  # its traceback lacks the frames of the thread
+            error.add_note(f"It was waiting for {getattr(function, '__qualname__', type(function).__name__)}.")
+            raise
         return await result if inspect.isawaitable(result) else result
 
     def when_idle(self, action: Callable[[Instance], None]) -> None:
@@ -87,7 +90,10 @@ class FactoryAgent:
     rewards: Sequence[Callable[..., object] | list[str | None]]
     """Functions that take `environments`, or the names of the factories whose `get_reward` is one reward."""
     _idle: dict[str | None, list[Instance]] = field(default_factory=lambda: defaultdict(list))
-    _failed: set[str] = field(default_factory=set)
+
+    @cached_property
+    def _notices(self) -> Notices:
+        return Notices()
 
     async def __call__(self, row: dict[str, Any], client: AsyncOpenAI, max_iterations: int = 0) -> dict[str, object]:
         name = None if None in self.factories else row[CHOICE]
@@ -110,10 +116,7 @@ class FactoryAgent:
             try:
                 result = await instance.run(tools[tool], **arguments)
             except Exception as error:  # as in TRL, the model is told
-                if tool not in self._failed:
-                    self._failed.add(tool)
-                    log.warning("tool %s has raised its first error, which the model is told: %.300r", tool, error)
-                return error_text(error)
+                self._notices.tell_tool_error(tool, result := error_text(error))
             return result_text(tool, result)
 
         environment, tools = instance.environment, tools_of(instance.environment, self.tools)

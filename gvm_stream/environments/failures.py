@@ -5,6 +5,7 @@ from __future__ import annotations
 from traceback import extract_tb, format_exception
 
 from gvm_stream.environments.messages import EpisodeEnded, encodable
+from gvm_stream.environments.tools.results import UnsupportedResult
 
 MAX_PROBLEM, MAX_TRACEBACK = 1000, 20_000
 """Largest numbers of characters."""
@@ -16,6 +17,8 @@ failures would be missing from accuracy and baseline."""
 
 def failed(error: BaseException) -> EpisodeEnded:
     """Return the end of a rollout that has raised an error. That of a cancellation shows where it has waited."""
+    if isinstance(error, UnsupportedResult):
+        return EpisodeEnded(rollout=0, problem=str(error))
     inner = error
     while isinstance(inner, BaseExceptionGroup):
         inner = inner.exceptions[0]

@@ -108,6 +108,12 @@ class TurnCompletion(EnvironmentMessage, tag="said", frozen=True, kw_only=True):
     """True if the completion was truncated at `max_tokens`."""
     problem: str = ""
     """Why the model cannot generate. With `truncated`, there is no room for another token."""
+    with_stop: tuple[int, ...] = ()
+    """The sampled tokens, if they end with a stop string."""
+
+    @property
+    def sampled(self) -> tuple[int, ...]:
+        return self.with_stop or self.tokens
 
 
 class EndEpisode(EnvironmentMessage, tag="end", frozen=True, kw_only=True):

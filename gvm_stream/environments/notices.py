@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,12 @@ log = logging.getLogger(__name__)
 
 FILE_VARIABLE = "GVM_STREAM_NOTICES"
 MAX_NOTICES = 50
+VALUES = re.compile(r"\d+|(?<!\w)['\"].*", re.DOTALL)
+"""What differs between repetitions of a problem: numbers, and everything from the first quoted text on."""
+
+
+def kind_of(problem: str) -> str:
+    return VALUES.sub("", problem)[:100]
 
 
 class Notices:
@@ -33,6 +40,9 @@ class Notices:
         if path := os.environ.get(FILE_VARIABLE):
             with suppress(OSError), open(path, "ab", buffering=0) as file:
                 file.write(f"{json.dumps([kind, text])}\n".encode())
+
+    def tell_tool_error(self, name: str, result: str) -> None:
+        self.tell(name, f"tool {name} has raised its first error; the model is told {result:.300}")
 
 
 class NoticeFile:

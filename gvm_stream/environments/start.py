@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from urllib.request import getproxies
 
 import msgspec
 
@@ -50,6 +51,9 @@ def command_of(config: Config) -> tuple[list[str], dict[str, str]]:
     searched.append(os.getcwd())
     # Tasks that come out of a set have the same order in every process.
     variables = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": os.pathsep.join(filter(None, searched))}
+    proxies = getproxies()
+    if proxies.keys() & {"http", "all"} and proxies.get("no") != "*":  # the clients of frameworks would use them
+        variables["no_proxy"] = variables["NO_PROXY"] = f"{proxies.get('no', '')},127.0.0.1".lstrip(",")
     return [config.environment.python or sys.executable, "-m", "gvm_stream.environments.worker"], variables
 
 

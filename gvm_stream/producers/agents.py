@@ -9,15 +9,17 @@ from msgspec.structs import replace
 
 from gvm_stream.config import Config
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.limits import max_prompt_characters
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.agents.history import ChatHistory
 from gvm_stream.environments.agents.request import InvalidRequest, read_request
 from gvm_stream.environments.agents.response import response_body
+from gvm_stream.environments.notices import kind_of
 from gvm_stream.environments.tools.check import template_problem
 from gvm_stream.environments.tools.syntax import ToolSyntax
 from gvm_stream.producers.engine_thread import EngineThread
 from gvm_stream.producers.engines.base import Completion
-from gvm_stream.producers.environment import Workers
+from gvm_stream.producers.environment import EpisodeWorkers
 from gvm_stream.producers.episode import Episode
 from gvm_stream.producers.episodes import NO_REWARD, Episodes
 
@@ -25,7 +27,7 @@ from gvm_stream.producers.episodes import NO_REWARD, Episodes
 class AgentEpisodes(Episodes):
     NAME = "agent"
 
-    def __init__(self, config: Config, engine: EngineThread, workers: Workers, syntax: ToolSyntax) -> None:
+    def __init__(self, config: Config, engine: EngineThread, workers: EpisodeWorkers, syntax: ToolSyntax) -> None:
         super().__init__(config, engine, workers)
         self._syntax = syntax
 
@@ -59,10 +61,12 @@ class AgentEpisodes(Episodes):
             body, others = read_request(asked.body)
             if body.tools and self._tools_problem:
                 raise InvalidRequest(self._tools_problem)
+            if sum(len(one["content"]) for one in body.messages) > max_prompt_characters(self._config.max_length):
+                return m.ChatResponse(turn=asked.turn, problem=self._no_room(episode).problem, code=m.NO_ROOM)
             prompt = history.prompt(body)
         except InvalidRequest as error:
             reason = m.encodable(str(error))
-            self._notices.tell(reason[:40], f"a request of the agent is refused: {reason}")
+            self._notices.tell(kind_of(reason), f"a request of the agent is refused: {reason}")
             return m.ChatResponse(turn=asked.turn, problem=reason, code=m.INVALID)
         self._name_unused(episode, others)
         turns = []

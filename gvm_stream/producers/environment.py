@@ -188,18 +188,18 @@ class EnvironmentProcess:
             await process.wait()
 
 
-class Workers(NamedTuple):
+class EpisodeWorkers(NamedTuple):
     processes: list[EnvironmentProcess]
     nursery: trio.Nursery
 
 
 @contextlib.asynccontextmanager
-async def run_processes(config: Config) -> AsyncIterator[Workers]:
+async def run_processes(config: Config) -> AsyncIterator[EpisodeWorkers]:
     """Yield the processes when they are ready, and their nursery. All its tasks end with the block."""
     async with trio.open_nursery() as nursery:
         processes = [EnvironmentProcess(config) for _ in range(config.environment.processes)]
         async with trio.open_nursery() as starting:
             for process in processes:
                 starting.start_soon(nursery.start, process.run)
-        yield Workers(processes, nursery)
+        yield EpisodeWorkers(processes, nursery)
         nursery.cancel_scope.cancel()

@@ -20,15 +20,15 @@ import trio
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.agents.request import TurnLimits, without_effect
-from gvm_stream.environments.notices import Notices
+from gvm_stream.environments.notices import Notices, kind_of
 from gvm_stream.producers.engine_thread import Completed, EngineThread
 from gvm_stream.producers.engines.base import Completion, Request
 from gvm_stream.producers.environment import (
     ANSWER_S,
     EnvironmentEvent,
     EnvironmentProcess,
+    EpisodeWorkers,
     ProcessEnded,
-    Workers,
 )
 from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episode_time import EpisodeTimer
@@ -55,7 +55,7 @@ class Episodes(Relay):
     NAME = "environment"
 
     def __init__(
-        self, config: Config, engine: EngineThread, workers: Workers, outages: OutageWatch | None = None
+        self, config: Config, engine: EngineThread, workers: EpisodeWorkers, outages: OutageWatch | None = None
     ) -> None:
         """With `outages`, episodes that fail because the environment is down are played again when it is back."""
         super().__init__(engine, workers.nursery)
@@ -249,7 +249,7 @@ class Episodes(Relay):
         origin, traceback = (ended.origin, ended.traceback) if ended else ("", "")
         if traceback and cause != "timeout":
             traceback += "If this is the model's mistake, catch it and return a low reward."
-        self._notices.tell(origin or reason[:40], f"a rollout has no reward: {reason}\n{traceback}".strip())
+        self._notices.tell(origin or kind_of(reason), f"a rollout has no reward: {reason}\n{traceback}".strip())
         return EpisodeOver(verdict=VerdictUnscorable(reason, cause))
 
     def _crash(self, reason: str) -> EpisodeOver:
@@ -296,6 +296,7 @@ class Episodes(Relay):
     ) -> m.TurnCompletion:
         tokens: list[int] = []
         logprobs: list[float] = []
+        with_stop: tuple[int, ...] = ()
         while left := request.max_tokens - len(tokens):
             context, size = [*prompt, *tokens], min(left, max(FIRST_PIECE, len(tokens))) if stops else left
             piece = msgspec.structs.replace(request, prompt_tokens=np.array(context, np.int32), max_tokens=size)
@@ -308,14 +309,16 @@ class Episodes(Relay):
                 raise EpisodeOver(done.finish, done.error)
             tokens, logprobs = tokens + done.tokens.tolist(), logprobs + done.logprobs.tolist()
             if stops and (found := (await self._stop_strings()).find(tokens, stops)):
-                surplus, tokens = len(tokens) - found[0], found[1]
+                with_stop, surplus, tokens = tuple(tokens[: found[0]]), len(tokens) - found[0], found[1]
                 done, logprobs = first_tokens(done, done.tokens.size - surplus), [0.0] * len(tokens)
                 episode.discarded += surplus
             episode.transcripts[speaker].add(context, done)
             episode.tokens += done.tokens.size
             if done.finish == "stop" or done.tokens.size < size:
                 break
-        return m.TurnCompletion(tokens=tuple(tokens), logprobs=tuple(logprobs), truncated=done.finish == "length")
+        return m.TurnCompletion(
+            tokens=tuple(tokens), logprobs=tuple(logprobs), truncated=done.finish == "length", with_stop=with_stop
+        )
 
     async def _stop_strings(self) -> StopStrings:
         async with self._loading:

@@ -23,8 +23,8 @@ from gvm_stream.producers.environment import (
     ANSWER_S,
     EnvironmentEvent,
     EnvironmentProcess,
+    EpisodeWorkers,
     ProcessEnded,
-    Workers,
     run_processes,
 )
 from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
@@ -36,7 +36,7 @@ SPEAKER = "assistant"
 
 
 class ToolEpisodes(Episodes):
-    def __init__(self, config: Config, engine: EngineThread, workers: Workers, syntax: ToolSyntax) -> None:
+    def __init__(self, config: Config, engine: EngineThread, workers: EpisodeWorkers, syntax: ToolSyntax) -> None:
         super().__init__(config, engine, workers)
         processes = workers.processes
         self._syntax, self._max_iterations = syntax, config.environment.max_tool_calling_iterations
@@ -74,9 +74,7 @@ class ToolEpisodes(Episodes):
         match event := await episode.aborted.receive(inbox):
             case m.ToolResult():
                 if event.failed:
-                    self._notices.tell(
-                        name, f"tool {name} has raised its first error; the model is told {event.text:.300}"
-                    )
+                    self._notices.tell_tool_error(name, event.text)
                 return event.text
             case m.EpisodeEnded():
                 raise self._failure(

@@ -35,6 +35,7 @@ FAILURES = {
     "block": "no reply within 2 s",
     "ignore signals": "no reply within 2 s",
     "silence": "expected a request through the client",
+    "long prompt": "longer than data.max_prompt_tokens",
     "nan": "it returned nan; expected a finite number",
     "object": "expected a finite number",
     "text": "it returned no reward",
@@ -43,7 +44,7 @@ STOPPING_OTHERS = ("block", "ignore signals", "crash")
 ROUNDS = [
     [("calls_tools",), ("streams",), ("sets_fields",), ("continues",), ("keeps_its_key",)],
     [("tries_other_keys",), *STOPS, *WANDERS, *(("runs_out", then) for then in ("raise", "return", "retry"))],
-    [("uses_its_client_otherwise",)],
+    [("uses_its_client_otherwise",), ("edits",)],
     [("is_traced",)],
     [("blames", "MaxTurnsExceeded"), ("blames", "ModelBehaviorError")],
     [("fails", how) for how in FAILURES if how not in STOPPING_OTHERS],
@@ -111,6 +112,7 @@ def test_rewards_get_the_conversation_and_the_figures_of_the_agent(done):
     completion = done["calls_tools",]
     assert [one["role"] for one in json.loads(completion.messages)] == ["assistant", "tool", "tool", "assistant"]
     assert (completion.result.response, verdict(completion).parts) == ("!", {"calls": 2})
+    assert [one["content"] for one in json.loads(done["edits",].messages)] == ["edited", "7", "!"]
 
 
 @pytest.mark.parametrize("way", ["calls_tools", "continues"])
@@ -136,6 +138,7 @@ def test_a_turn_ends_with_the_token_that_completes_its_stop_string(done, model):
         assert stop not in decode(completion.last_turn[:-1])
         assert completion.finish == ("stop" if stop in text else "length")
         assert completion.result.response == text.partition(stop)[0]
+        assert json.loads(completion.result.columns)["ids"] == completion.last_turn.tolist()
         assert np.count_nonzero(completion.kept.counts) == completion.sampled.size
 
 
@@ -167,6 +170,7 @@ def test_what_a_framework_raises_for_a_fault_of_the_model_is_scored(done, name, 
 @pytest.mark.parametrize("how", FAILURES)
 def test_an_agent_that_fails_has_no_reward(done, how):
     assert FAILURES[how] in done["fails", how].verdict.reason
+    assert FAILURES[how] in done["notices"]
 
 
 def test_the_user_sees_where_an_agent_raised_or_hung(done):

@@ -94,7 +94,14 @@ async def is_traced(client):
 
 
 async def stops(client, stop):
-    return {"reward": 1, "response": (await ask(client, "@", stop=stop)).message.content}
+    turn = await ask(client, "@", stop=stop, extra_body={"return_token_ids": True})
+    return {"reward": 1, "response": turn.message.content, "columns": {"ids": turn.token_ids}}
+
+
+async def edits(client):
+    await ask(client, "#")
+    await ask(client, [user("#"), {"role": "assistant", "content": "edited"}, user("7")])
+    return 1
 
 
 async def continues(client):
@@ -162,7 +169,7 @@ async def fails(client, how):
 
     if how == "silence":
         return 1
-    await ask(client, "7")
+    await ask(client, "7" * (10**6 if how == "long prompt" else 1))
     if how == "exit":
         await asyncio.gather(leave())
     if how == "wait":

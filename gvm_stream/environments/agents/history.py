@@ -53,9 +53,10 @@ class ChatHistory:
         return reply
 
     def completion(self) -> list[ChatMessage]:
-        """Return the last conversation from its first sampled turn on."""
+        """Return the last conversation from its first sampled turn on, even if the agent has edited that turn."""
         last = self._exchanges[-1].messages
-        return last[min(len(one.request.messages) for one in self._exchanges if _begins(last, one.messages)) :]
+        starts = (len(one.request.messages) for one in self._exchanges if _begins(last[:-1], one.request.messages))
+        return last[min(start for start in starts if last[start]["role"] == "assistant") :]
 
     def _continued(self, request: ChatBody) -> list[int] | None:
         for earlier in reversed(self._exchanges):

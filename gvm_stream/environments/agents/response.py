@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from gvm_stream.environments.agents.request import ChatBody
-from gvm_stream.environments.messages import TurnCompletion
+from gvm_stream.environments.messages import TurnCompletion, encodable
 from gvm_stream.environments.tools.loop import ChatMessage
 
 CALL_ID_CHARACTERS = 9
@@ -18,7 +18,7 @@ CALL_ID_CHARACTERS = 9
 
 def response_body(body: ChatBody, prompt: Sequence[int], turns: Sequence[tuple[ChatMessage, TurnCompletion]]) -> bytes:
     choices = [{"index": index, **_choice(body, *turn)} for index, turn in enumerate(turns)]
-    sampled = sum(len(turn.tokens) for _, turn in turns)
+    sampled = sum(len(turn.sampled) for _, turn in turns)
     usage = {"prompt_tokens": len(prompt), "completion_tokens": sampled, "total_tokens": len(prompt) + sampled}
     head = {"id": f"chatcmpl-{secrets.token_hex(12)}", "created": int(time.time()), "model": body.model}
     if body.return_token_ids:
@@ -37,12 +37,12 @@ def _choice(body: ChatBody, message: ChatMessage, turn: TurnCompletion) -> dict[
         calls = calls if body.parallel_tool_calls else calls[:1]
         message = {**message, "content": message["content"] or None, "tool_calls": calls}
     finish = "length" if turn.truncated else "tool_calls" if calls else "stop"
-    ids = {"token_ids": turn.tokens} if body.return_token_ids else {}
+    ids = {"token_ids": turn.sampled} if body.return_token_ids else {}
     return {"message": message, "finish_reason": finish, "logprobs": None, **ids}
 
 
 def _call(name: str, arguments: object) -> dict[str, Any]:
-    function = {"name": name, "arguments": json.dumps(arguments, ensure_ascii=False)}
+    function = {"name": encodable(name), "arguments": encodable(json.dumps(arguments, ensure_ascii=False))}
     return {"id": secrets.token_hex()[:CALL_ID_CHARACTERS], "type": "function", "function": function}
 
 

@@ -72,4 +72,4 @@ class ToolCalls:
             return m.EpisodeEnded(rollout=call.rollout, problem=str(error))
         if len(text) > self._limit:
             text = f"{text[: self._limit]} [truncated]"
-        return m.ToolResult(rollout=call.rollout, text=m.encodable(text), failed=failed)
+        return m.ToolResult(rollout=call.rollout, text=text, failed=failed)

@@ -6,6 +6,8 @@ import inspect
 import re
 from collections.abc import Mapping
 
+from gvm_stream.environments.messages import encodable
+
 MEDIA = {"image", "image_url", "input_image", "audio", "audio_url", "input_audio", "video", "video_url"}
 """Types of content blocks that are not text."""
 ADDRESS = re.compile(r"<.* at 0x[0-9a-fA-F]+>")
@@ -23,8 +25,8 @@ def result_text(name: str, result: object) -> str:
             "and dicts of them"
         )
     if isinstance(result, list) and result and all(map(_is_text_block, result)):
-        return "".join(block["text"] for block in result)
-    return str(result)
+        result = "".join(block["text"] for block in result)
+    return encodable(str(result))
 
 
 def error_text(error: BaseException | str) -> str:
