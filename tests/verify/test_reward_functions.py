@@ -2,6 +2,10 @@
 
 import asyncio
 import json
+import subprocess
+import threading
+from contextlib import contextmanager
+from unittest.mock import patch
 
 import pytest
 from trl import rewards as trl_rewards
@@ -224,6 +228,19 @@ overlong = trl_rewards.get_soft_overlong_punishment(4, 2)
 repetition = trl_rewards.get_repetition_penalty_reward(2)
 
 
+@contextmanager
+def ending_processes():
+    """TRL never ends the process in which it grades, nor the thread that reads from it."""
+    popen, threads = subprocess.Popen, set(threading.enumerate())
+    with patch.object(popen, "__init__", autospec=True, side_effect=popen.__init__) as start:
+        yield
+    for process in (call.args[0] for call in start.call_args_list):
+        with process:
+            process.kill()
+            for thread in set(threading.enumerate()) - threads:
+                thread.join(5)
+
+
 def test_the_functions_that_trl_ships_give_what_they_give_there():
     shipped = ("accuracy_reward", "reasoning_accuracy_reward", "think_format_reward")
     functions = {name: getattr(trl_rewards, name) for name in shipped}
@@ -234,10 +251,11 @@ def test_the_functions_that_trl_ships_give_what_they_give_there():
     with BlockingVerifier(settings) as verifier:
         right, wrong = verifier.verify([item(settings, response, token_ids=ids) for response in responses])
     assert (right.accepted, wrong.accepted) == (True, False)
-    for found, response in zip((right, wrong), responses, strict=True):
-        chat = [[{"role": "assistant", "content": response}]]
-        given = {"completions": chat, "solution": ["42"], "completion_ids": [ids]}
-        assert found.parts == {name: function(**given)[0] for name, function in (functions | made).items()}
+    with ending_processes():
+        for found, response in zip((right, wrong), responses, strict=True):
+            chat = [[{"role": "assistant", "content": response}]]
+            given = {"completions": chat, "solution": ["42"], "completion_ids": [ids]}
+            assert found.parts == {name: function(**given)[0] for name, function in (functions | made).items()}
 
 
 def shortest(completions, **kwargs):
