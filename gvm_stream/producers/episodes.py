@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Any
@@ -21,10 +20,16 @@ import trio
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.agents.request import TurnLimits, without_effect
-from gvm_stream.environments.notices import Notices
-from gvm_stream.producers.engine_thread import Completed, EngineThread, Event
+from gvm_stream.environments.notices import Notices, kind_of
+from gvm_stream.producers.engine_thread import Completed, EngineThread
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.environment import ANSWER_S, EnvironmentEvent, EnvironmentProcess, ProcessEnded, run_processes
+from gvm_stream.producers.environment import (
+    ANSWER_S,
+    EnvironmentEvent,
+    EnvironmentProcess,
+    EpisodeWorkers,
+    ProcessEnded,
+)
 from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episode_time import EpisodeTimer
 from gvm_stream.producers.extra_requests import FIRST_ID
@@ -50,16 +55,11 @@ class Episodes(Relay):
     NAME = "environment"
 
     def __init__(
-        self,
-        config: Config,
-        engine: EngineThread,
-        processes: list[EnvironmentProcess],
-        nursery: trio.Nursery,
-        outages: OutageWatch | None = None,
+        self, config: Config, engine: EngineThread, workers: EpisodeWorkers, outages: OutageWatch | None = None
     ) -> None:
         """With `outages`, episodes that fail because the environment is down are played again when it is back."""
-        super().__init__(engine, nursery)
-        self._processes, self._config = processes, config
+        super().__init__(engine, workers.nursery)
+        self._processes, self._config = workers.processes, config
         self.timer, self._notices = EpisodeTimer(), Notices()
         self._in_flight = trio.CapacityLimiter(config.environment.max_in_flight or math.inf)
         self._max_prompt_tokens = config.data.max_prompt_tokens
@@ -249,7 +249,7 @@ class Episodes(Relay):
         origin, traceback = (ended.origin, ended.traceback) if ended else ("", "")
         if traceback and cause != "timeout":
             traceback += "If this is the model's mistake, catch it and return a low reward."
-        self._notices.tell(origin or reason[:40], f"a rollout has no reward: {reason}\n{traceback}".strip())
+        self._notices.tell(origin or kind_of(reason), f"a rollout has no reward: {reason}\n{traceback}".strip())
         return EpisodeOver(verdict=VerdictUnscorable(reason, cause))
 
     def _crash(self, reason: str) -> EpisodeOver:
@@ -296,6 +296,7 @@ class Episodes(Relay):
     ) -> m.TurnCompletion:
         tokens: list[int] = []
         logprobs: list[float] = []
+        with_stop: tuple[int, ...] = ()
         while left := request.max_tokens - len(tokens):
             context, size = [*prompt, *tokens], min(left, max(FIRST_PIECE, len(tokens))) if stops else left
             piece = msgspec.structs.replace(request, prompt_tokens=np.array(context, np.int32), max_tokens=size)
@@ -308,27 +309,18 @@ class Episodes(Relay):
                 raise EpisodeOver(done.finish, done.error)
             tokens, logprobs = tokens + done.tokens.tolist(), logprobs + done.logprobs.tolist()
             if stops and (found := (await self._stop_strings()).find(tokens, stops)):
-                surplus, tokens = len(tokens) - found[0], found[1]
+                with_stop, surplus, tokens = tuple(tokens[: found[0]]), len(tokens) - found[0], found[1]
                 done, logprobs = first_tokens(done, done.tokens.size - surplus), [0.0] * len(tokens)
                 episode.discarded += surplus
             episode.transcripts[speaker].add(context, done)
             episode.tokens += done.tokens.size
             if done.finish == "stop" or done.tokens.size < size:
                 break
-        return m.TurnCompletion(tokens=tuple(tokens), logprobs=tuple(logprobs), truncated=done.finish == "length")
+        return m.TurnCompletion(
+            tokens=tuple(tokens), logprobs=tuple(logprobs), truncated=done.finish == "length", with_stop=with_stop
+        )
 
     async def _stop_strings(self) -> StopStrings:
         async with self._loading:
             self._stops = self._stops or await trio.to_thread.run_sync(StopStrings, self._config)
         return self._stops
-
-
-@asynccontextmanager
-async def run_environments(
-    config: Config, engine: EngineThread, events: trio.MemoryReceiveChannel[Event], outages: OutageWatch | None = None
-) -> AsyncIterator[Episodes]:
-    """Start the processes with the environment, and end them and all their rollouts with the block."""
-    async with run_processes(config) as (processes, nursery):
-        episodes = Episodes(config, engine, processes, nursery, outages)
-        nursery.start_soon(episodes.pass_on, events)
-        yield episodes
