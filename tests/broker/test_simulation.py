@@ -20,6 +20,14 @@ def test_a_run_with_every_kind_of_fault_keeps_the_promises(seed):
     assert run.faults.total() > 0
 
 
+@pytest.mark.parametrize("number", range(4))
+def test_batches_that_draw_further_prompts_keep_the_promises(number):
+    scenario = Scenario.of(number * len(METHODS), 20)
+    keys = scenario.keys | {"allocation.options.min_signal_groups": 3}
+    run = simulate(replace(scenario, keys=keys, faults=FAULTS, fault_every=4, silent_share=0.4))
+    assert run.report["rollouts"] > 1.3 * run.report["steps"] * 4 * keys["allocation.prompts_per_step"]
+
+
 def test_two_thousand_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the_state_level():
     scenario = Scenario.of(0, 2000)
     keys = scenario.keys | {"run.epochs": 0, "allocation.max_lag": 2, "eval.every_steps": 20}
