@@ -12,7 +12,6 @@ from typing import Any
 
 import trl
 from datasets import Dataset
-from safetensors.torch import save_file
 from transformers import TrainerCallback, TrainerState
 
 from benchmarks.long_races.tasks import Task
@@ -45,8 +44,8 @@ def train(task: Task, model: str, rows: list[Row], run: Path, keys: dict[str, An
         def on_step_end(self, args: object, state: TrainerState, control: object, **_: object) -> None:
             steps.append({"version": state.global_step, "generated": sum(lengths), "trained": True})
             if state.global_step % 10 == 0 or state.global_step == state.max_steps:
-                save_file(trainer.model.state_dict(), run / "new")
-                (run / "new").rename(run / "weights" / f"v{state.global_step:06}.safetensors")
+                trainer.model.save_pretrained(run)
+                (run / "model.safetensors").rename(run / "weights" / f"v{state.global_step:06}.safetensors")
 
     fields = FIELDS | keys
     options, size = fields.pop("allocation", None), fields["num_generations"]
