@@ -18,6 +18,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -185,6 +186,37 @@ class Shrunken(Advantage, frozen=True):
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
         return super().of_batch(in_unit_range(groups))
+
+
+@ADVANTAGES.register("posterior")
+class PosteriorBaseline(Advantage, frozen=True, kw_only=True):
+    """r_j minus the allocator's posterior mean of the pass rate without rollout j, as in `shrunken`, for rewards of 0
+    and 1. A group of equal outcomes thus has a signal if they were not expected.
+
+    Other rewards are split in two. The gap between the batch's worst success and its best failure has that baseline,
+    and the rest the mean of the group's other rollouts. So graded rewards without a gap get `rloo`, as does a batch
+    with only successes or only failures.
+    """
+
+    failed: Annotated[float, Meta(ge=0)] = 1.0
+    """Factor on negative advantages. It scales the gradient of a pass rate p by about 1 - p + `failed` p."""
+    threshold: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    """A group of equal rewards is not trained on if its advantages are below this share of the batch's range of
+    rewards. That saves the learner's time, at a small bias."""
+
+    def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
+        rewards, won = np.concatenate([g.rewards for g in groups]), np.concatenate([g.accepted for g in groups])
+        gap = max(rewards[won].min() - rewards[~won].max(), 0) if 0 < won.mean() < 1 else 0
+        found = []
+        for group in groups:
+            s, n, (a, b) = group.accepted.astype(float), len(group.rewards), group.prior
+            advantages = gap * (s - (a + s.sum() - s) / (a + b + n - 1))
+            if not same(group.rewards):
+                advantages += Rloo().of_group(replace(group, rewards=group.rewards - gap * s))
+            elif np.abs(advantages).max() < self.threshold * np.ptp(rewards):
+                advantages = np.zeros(n)
+            found.append(np.where(advantages < 0, self.failed * advantages, advantages))
+        return found
 
 
 @ADVANTAGES.register("order_stat")
