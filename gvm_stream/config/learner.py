@@ -30,9 +30,9 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         str,
         Meta(
             description="How the advantage of a rollout is computed: allocated (with the coefficients of the "
-            "allocator), rloo, raft, grpo, dr_grpo, opo, opob, otb, shrunken, order_stat, bnpo, reinforce_pp, dypo, "
-            "poise, remax, brpo (the last two need extra answers to every prompt), or a class of your own as "
-            "module:Class."
+            "allocator), posterior, rloo, raft, grpo, dr_grpo, opo, opob, otb, shrunken, order_stat, bnpo, "
+            "reinforce_pp, dypo, poise, remax, brpo (the last two need extra answers to every prompt), or a class of "
+            "your own as module:Class."
         ),
     ] = "allocated"
     advantage_options: Annotated[
@@ -40,7 +40,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Meta(
             description="Hyper-parameters of the advantage. raft: failed, the strength with which failed rollouts are "
             "pushed down; grpo: mixed_only, to train only on groups with a success and a failure; "
-            "order_stat: size, top; opob and otb: cap; dypo: share, beta; poise: decay, penalty; "
+            "allocated: failed; posterior: failed, threshold; order_stat: size, top; opob and otb: cap; "
+            "dypo: share, beta; poise: decay, penalty; "
             "brpo: budgets, prior (linear, uniform, base), samples, text, answer_tokens."
         ),
     ] = {}

@@ -38,17 +38,18 @@ _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
 RECIPES = {
     "recommended": Recipe(
-        "prompts and group sizes chosen by measured costs, and many small steps on the rollouts above their baseline",
+        "prompts and group sizes chosen by measured costs, with the estimated pass rate as the baseline",
         {
             "allocation.policy": "elimination",
-            "allocation.options": {"focus": 1.0, "choose_size": True},
+            "allocation.options": {"focus": 1.0, "cost_power": 0.5, "max_ratio": 4.0, "choose_size": True},
             "allocation.cost": "seconds",
             "allocation.coefficient": "rloo",
             "allocation.rollouts_per_prompt": 4,
-            "learner.advantage": "allocated",
-            "learner.advantage_options": {"failed": 0.0},
+            "learner.advantage": "posterior",
+            "learner.advantage_options": {"failed": 0.5, "threshold": 0.05},
             "learner.loss": "pg",
-            **_SMALL_STEPS,
+            "learner.aggregate": "token_mean",
+            "learner.mini_batches": 2,
         },
     ),
     "single": Recipe(
@@ -151,6 +152,10 @@ BELONGS_TO = {
 """Keys of a recipe that hold only with the recipe's own value of another key."""
 OVERLONG_PARTS = 5
 """DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
+MIN_SIGNAL_PROBABILITY = 0.05
+"""In `recommended`, a prompt is solved or hopeless if fewer of its groups would have both outcomes."""
+SIGNAL_PARTS = 4
+"""In `recommended`, a batch needs a group with signal for every so many of `allocation.prompts_per_step`."""
 
 
 def check_recipe(name: object, place: str) -> None:
@@ -183,7 +188,8 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
         del keys["learner.advantage_options"]
     if name == "recommended":
-        keys["allocation.options"] = _fitting(keys["allocation.options"], given)
+        keys["allocation.options"] = _fitting(keys["allocation.options"], given) | _by_size(keys, given)
+        keys |= _fitting_learner(keys, given)
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
 
@@ -192,9 +198,33 @@ def _fitting(options: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, 
     """Return the options of `elimination` without those that the given keys rule out, and with rounds that leave
     room for a second one."""
     own = found if isinstance(found := given.get("allocation.options"), dict) else {}
-    needs = {"budget": ["rollouts"], "design": ["auto", "planned"], "coefficient": ["rloo"]}
-    free = all(given.get(f"allocation.{key}", values[0]) in values for key, values in needs.items())
-    fits = {"choose_size": free and "allocation.rollouts_per_prompt" not in given, "focus": not own.get("unbiased")}
+    free = _has_planned_groups(given) and given.get("allocation.budget", "rollouts") == "rollouts"
+    fits = dict.fromkeys(("focus", "cost_power"), not own.get("unbiased"))
+    fits["choose_size"] = free and "allocation.rollouts_per_prompt" not in given
     sized = given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
     rounds = {"round_size": 2} if given.get("allocation.design") == "sequential" and not sized else {}
-    return {name: value for name, value in options.items() if fits[name] or name in own} | rounds
+    return {name: value for name, value in options.items() if fits.get(name, True) or name in own} | rounds
+
+
+def _by_size(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of `elimination` that follow from the sizes of group and batch."""
+    group = given.get("allocation.rollouts_per_prompt", keys["allocation.rollouts_per_prompt"])
+    prompts = given.get("allocation.prompts_per_step", AllocationSection().prompts_per_step)
+    if not (isinstance(group, int | float) and group >= 1 and isinstance(prompts, int)):
+        return {}
+    return {"margin": MIN_SIGNAL_PROBABILITY / group, "min_signal_groups": prompts // SIGNAL_PARTS}
+
+
+def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the advantage `allocated` in place of `posterior`, unless whole groups of a planned size are compared."""
+    planned = _has_planned_groups(given) and given.get("allocation.policy", "uniform") in ("elimination", "uniform")
+    fitting = "posterior" if planned and not given.get("allocation.keep") else "allocated"
+    if given.get("learner.advantage", fitting) != "allocated":
+        return {}
+    failed = keys["learner.advantage_options"]["failed"]
+    return {"learner.advantage": "allocated", "learner.advantage_options": {"failed": failed}}
+
+
+def _has_planned_groups(given: Mapping[str, Any]) -> bool:
+    planned = given.get("allocation.design", "auto") in ("auto", "planned")
+    return planned and given.get("allocation.coefficient", "rloo") == "rloo"

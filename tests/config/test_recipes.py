@@ -36,6 +36,8 @@ def stored(config: Config, folder: Path) -> Path:
 def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
     config = with_recipe(name)
     keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
+    if name == "recommended":
+        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.0125, "min_signal_groups": 16}
     assert {key: values_of(config)[key] for key in keys} == keys
     without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
     assert not list(unused_keys(without_name))
@@ -77,15 +79,12 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("gvm_raft_pp", "allocation.policy=neyman", "allocation.options", {}),
         ("grpo", "allocation.rollouts_per_prompt=16", "allocation.rollouts_per_prompt", 16),
         ("grpo", "allocation.rollouts_per_prompt=64", "allocation.max_rollouts", 64),
-        ("recommended", "allocation.rollouts_per_prompt=4", "allocation.options", {"focus": 1.0}),
-        ("recommended", "allocation.design=sequential", "allocation.options", {"focus": 1.0, "round_size": 2}),
-        ("recommended", "allocation.budget=variance", "allocation.options", {"focus": 1.0}),
-        (
-            "recommended",
-            "allocation.options.unbiased=true",
-            "allocation.options",
-            {"unbiased": True, "choose_size": True},
-        ),
+        ("recommended", "allocation.policy=uniform", "learner.advantage", "posterior"),
+        ("recommended", "allocation.policy=reinforce_ada_pos", "learner.advantage", "allocated"),
+        ("recommended", "allocation.design=sequential", "learner.advantage", "allocated"),
+        ("recommended", "allocation.coefficient=reinforce", "learner.advantage", "allocated"),
+        ("recommended", "allocation.keep=2", "learner.advantage", "allocated"),
+        ("recommended", "learner.advantage=allocated", "learner.advantage_options", {"failed": 0.5}),
         ("recommended", "allocation.policy=uniform", "allocation.cost", "tokens"),
         ("recommended", "learner.advantage=rloo", "learner.advantage_options", {}),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
@@ -97,6 +96,24 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
 def test_an_explicit_key_wins_and_the_recipe_follows_it(name: str, override: str, key: str, value: object) -> None:
     config = with_recipe(name, override)
     assert values_of(config)[key] == value
+    assert not list(unused_keys(config))
+
+
+@pytest.mark.parametrize(
+    ("override", "changed"),
+    [
+        ("rollouts_per_prompt=10", {"choose_size": None, "margin": 0.005}),
+        ("prompts_per_step=40", {"min_signal_groups": 10}),
+        ("prompts_per_step=3", {"min_signal_groups": 0}),
+        ("design=sequential", {"choose_size": None, "round_size": 2}),
+        ("budget=variance", {"choose_size": None}),
+        ("options.unbiased=true", {"unbiased": True, "focus": None, "cost_power": None}),
+    ],
+)
+def test_the_options_of_the_recommended_recipe_follow_the_other_keys(override: str, changed: dict) -> None:
+    config = with_recipe("recommended", f"allocation.{override}")
+    before, after = with_recipe("recommended").allocation.options, config.allocation.options
+    assert {name: after.get(name) for name in before | after if before.get(name) != after.get(name)} == changed
     assert not list(unused_keys(config))
 
 

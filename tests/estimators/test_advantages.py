@@ -99,6 +99,15 @@ def shrunken(batch: Sequence[Group], g: Group, j: int) -> float:
     return float(g.rewards[j]) - (strength * mean + sum(r)) / (strength + len(r))
 
 
+def posterior(batch: Sequence[Group], g: Group, j: int) -> float:
+    """`rloo`, with the others' pass rate replaced by its posterior mean, in units of the gap."""
+    rewards = [r for x in batch for r in x.rewards]
+    gap = min((good - bad for good in rewards for bad in rewards if bad < 0.5 <= good), default=0)
+    rest = others(g.rewards, j)
+    mean = (g.prior[0] + sum(r >= 0.5 for r in rest)) / (sum(g.prior) + len(rest))
+    return g.rewards[j] - statistics.fmean(r + gap * (mean - (r >= 0.5)) for r in rest or g.rewards)
+
+
 def order_stat(size: int, top: int) -> Reference:
     """size * (mean of the objective over subsets with j - mean over those without)."""
 
@@ -149,6 +158,7 @@ REFERENCES: dict[str, Reference] = {
     "opob": lambda batch, g, j: float(g.rewards[j]) - statistics.fmean(others(g.rewards, j)),  # until measured
     "otb": lambda batch, g, j: float(g.rewards[j]) - statistics.fmean(others(g.rewards, j)),
     "shrunken": shrunken,
+    "posterior": posterior,
     "order_stat": order_stat(4, 1),
     "bnpo": bnpo,
     "reinforce_pp": reinforce_pp,
@@ -341,6 +351,27 @@ def mean_gradient(estimator: Advantage, n: int) -> Floats:
 @pytest.mark.parametrize("estimator", [Rloo(), Opo(), Shrunken(), Raft(), OrderStat(size=1)])
 def test_the_mean_gradient_is_that_of_the_expected_reward(estimator: Advantage, n: int) -> None:
     np.testing.assert_allclose(mean_gradient(estimator, n), PI * (REWARD - PI @ REWARD), atol=1e-12)
+
+
+@pytest.mark.parametrize("n", [2, 3])
+@pytest.mark.parametrize("reward", [REWARD, np.array([1.0, 0.0, 0.2, 1.2])])
+def test_the_posterior_baseline_is_unbiased_under_a_wrong_prior_where_other_groups_set_the_gap(reward, n) -> None:
+    total = np.zeros(4)
+    for actions, probability in samples(n):
+        own, _ = advantages("posterior", group(reward[actions], prior=(0.3, 2.0)), group(reward))
+        total += probability * np.array(own) @ SCORES[actions] / n
+    np.testing.assert_allclose(total, PI * (reward - PI @ reward), atol=1e-12)
+
+
+def test_the_posterior_baseline_trains_on_equal_outcomes_unless_they_were_expected() -> None:
+    batch = [group(rewards, prior=prior) for prior in ((1, 3), (0.02, 0.98)) for rewards in ([1, 1], [0, 0], [1, 0])]
+    expected = [[0.6, 0.6], [-0.1, -0.1], [0.8, -0.2], [0.49, 0.49], [0, 0], [0.99, -0.255]]
+    np.testing.assert_allclose(advantages("posterior", *batch, failed=0.5, threshold=0.05), expected)
+
+
+@pytest.mark.parametrize("reward", [0, 1])
+def test_the_posterior_baseline_makes_no_update_if_a_reward_rejects_or_accepts_everything(reward) -> None:
+    assert not np.any(advantages("posterior", group([reward] * 2), group([reward] * 2, prior=(1, 9))))
 
 
 def test_a_shrunken_baseline_needs_no_second_rollout() -> None:

@@ -50,7 +50,7 @@ def implied(config: Config, design: str) -> Implied:
         )
     elif advantage in UNBIASED:
         curve, text = np.ones(len(POINTS)), "Every prompt's gradient counts the same, whatever its difficulty."
-    elif advantage == "allocated":
+    elif advantage in ("allocated", "posterior"):
         curve, text = _of_allocator(config, design, n)
         if allocation.coefficient == "rloo" and (failed := config.learner.advantage_options.get("failed", 1)) != 1:
             curve = curve * (1 - POINTS + failed * POINTS)

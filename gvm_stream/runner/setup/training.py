@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
-from gvm_stream.config import LearnerSection
+from gvm_stream.config import UNLIMITED_STEPS, LearnerSection
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import DataError
 from gvm_stream.gpu_info import Gpu
@@ -26,6 +26,8 @@ LARGE_SIZE, PUBLISHED_SIZE, PUBLISHED_RATE = 1e9, 7e9, 1e-6
 """Between these sizes, the rate falls by a power of the size to that of verl's GRPO example for Qwen2-7B."""
 WARMUP_STEPS = 20
 """Number of optimiser steps of a large model's warm-up: the memory of AdamW's second moment, 1 / (1 - 0.95)."""
+LONG_RUN, LONG_WARMUP_STEPS = 50, 10
+"""Number of batches from which the rate of `recommended` decays, and the optimiser steps of its warm-up then."""
 MAX_ROLLOUTS = 2048
 """Largest number of rollouts to which a batch grows with the engines."""
 MIN_EPOCH = 8
@@ -101,6 +103,8 @@ def decide_training(
     if size > LARGE_SIZE and "learner.lr" not in draft.fixed:
         _decide_warmup(draft)
         draft.notes.append(f"learner.lr = {draft.given('learner.lr')} is derived from published runs, and {UNTESTED}.")
+    if config.run.recipe == "recommended" and not tiny:
+        _decide_decay(draft, len(checksums) - heldout)
 
 
 def _fill_engines(draft: Draft, cards: Sequence[Gpu], available: int) -> None:
@@ -120,6 +124,18 @@ def _decide_warmup(draft: Draft) -> None:
         draft.decide("learner.warmup_steps", steps, f"optimiser steps, while AdamW's moments settle; {UNTESTED}")
 
 
+def _decide_decay(draft: Draft, prompts: int) -> None:
+    """Let the rate decay unless the run is known to be short, or has no end to decay towards."""
+    config = draft.config()
+    run = config.run
+    batches = min(run.steps, run.epochs * prompts / config.allocation.prompts_per_step or math.inf)
+    endless = batches == UNLIMITED_STEPS and not (run.max_seconds or run.max_generated_tokens)
+    if batches >= LONG_RUN and not endless and "learner.schedule" not in draft:
+        draft.decide("learner.schedule", "linear", "at a constant rate, the noise of the last steps stays in the model")
+        if batches < UNLIMITED_STEPS:  # a budget may end after a few batches
+            draft.decide("learner.warmup_steps", LONG_WARMUP_STEPS, "optimiser steps, while AdamW's moments settle")
+
+
 def _decide_rate(draft: Draft, size: float, *, tiny: bool) -> None:
     """Decide on the learning rate. Fewer steps a batch take larger ones, and large models smaller ones."""
     config = draft.config()
@@ -137,4 +153,5 @@ def _decide_rate(draft: Draft, size: float, *, tiny: bool) -> None:
 
 
 def _trains_on_failures(learner: LearnerSection) -> bool:
-    return bool(learner.advantage_options.get("failed", learner.advantage != "raft"))
+    """Return whether failures have more than half the weight of successes."""
+    return bool(learner.advantage_options.get("failed", learner.advantage != "raft") > 1 / 2)

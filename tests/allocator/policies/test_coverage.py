@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import OnlineAllocator, Rollouts, Settings
-from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.recipes import recipe_keys
 from tests.support.allocator_host import run_steps, scored
 
 TASKS = {"short": (0.4, 200), "long": (0.4, 2000), "hard": (0.06, 200), "solved": (1.0, 200)}
@@ -19,9 +19,10 @@ def task_of(prompt: str) -> str:
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("with_shares", "least"), [(False, 0.008), (True, 0.24)])
+@pytest.mark.parametrize(("with_shares", "least"), [(False, 0.06), (True, 0.24)])
 def test_a_thousand_batches_have_every_prompt_and_keep_returning_to_every_task(with_shares: bool, least: float) -> None:
-    keys, random = RECIPES["recommended"].keys, np.random.default_rng(0)
+    keys = recipe_keys({"run.recipe": "recommended", "allocation.prompts_per_step": 16})
+    random = np.random.default_rng(0)
     recipe = {name: keys[f"allocation.{name}"] for name in ("policy", "options", "coefficient")}
     allocator = OnlineAllocator(Settings(**recipe, budget=Rollouts(rollouts=4), prompts_per_step=16, max_lag=0), seed=0)
     for task in TASKS:

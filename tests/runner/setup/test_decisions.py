@@ -286,7 +286,9 @@ def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question
     [
         ("Llama", [], ("transformers", 2, 2e-5)),
         ("Llama", ["learner.lora_rank=4"], ("transformers", 2, 2e-4)),
-        ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 8, 1e-6)),
+        ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 2, 1e-6)),
+        ("Llama", ["run.recipe=single"], ("transformers", 2, 2e-5)),
+        ("Llama", ["run.recipe=single", "learner.lr=1e-6"], ("transformers", 8, 1e-6)),
         ("Llama", ["producer.engine=vllm", "learner.mini_batches=8"], ("vllm", 8, 5e-6)),
         ("Llama", ["run.recipe=rloo"], ("transformers", 1, 2e-5)),
         ("Llama", ["run.recipe=grpo"], ("transformers", 1, 2e-5)),
@@ -317,6 +319,27 @@ def test_a_larger_model_gets_less_of_the_higher_rate_for_few_steps(size, rate):
     draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", "run.recipe=grpo"])
     decide_training(draft, range(0, 2**32, 2**22), size=size, tiny=False, gpu=True)
     assert draft.config().learner.lr == rate
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("run.steps=100", ("linear", 10)),
+        ("learner.lr=1e-5", ("linear", 10)),
+        ("run.epochs=3", ("linear", 10)),
+        ("run.max_seconds=600", ("linear", 0)),
+        ("learner.warmup_steps=3", ("linear", 3)),
+        ("run.steps=20", ("constant", 0)),
+        ("run.epochs=0.5", ("constant", 0)),
+        ("run.target_accuracy=0.8", ("constant", 0)),
+        ("learner.schedule=constant", ("constant", 0)),
+        ("run.recipe=grpo", ("constant", 0)),
+    ],
+)
+def test_the_rate_of_the_recommended_recipe_decays_in_long_runs_that_have_an_end(given, expected):
+    draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", "run.recipe=recommended", given])
+    decide_training(draft, range(0, 2**32, 2**22), tiny=False, gpu=False)
+    assert (draft.config().learner.schedule, draft.config().learner.warmup_steps) == expected
 
 
 def test_categories_are_named_as_used_by_the_recipes_that_learn_from_them(tmp_path):

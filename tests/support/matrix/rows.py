@@ -255,6 +255,8 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.policy in ("seconds", "sequential"):
         design = {"options": {"choose_size": True}} if row.policy == "seconds" else {"design": "sequential"}
         config["allocation"] |= {"policy": "elimination", "cost": "seconds", **design}
+    if row.policy == "seconds":
+        config["run"]["recipe"] = "recommended"
     if row.extra == "budget":
         config["run"]["recipe"] = "grpo"
         config["eval"] |= {"temperature": 0.6, "top_p": 0.9, "max_tokens": 48}
