@@ -65,7 +65,7 @@ def test_choices_are_explained_and_an_adapter_gets_its_own_rate():
     notes = " ".join(draft.notes)
     assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float32"; compute capability 7.5 has no bfloat16.' in notes
     assert "learner.lora_rank = 16; training all weights does not fit" in notes
-    assert (draft.config().learner.lr, draft.config().producer.engine) == (3.5e-5, "vllm")
+    assert (draft.config().learner.lr, draft.config().producer.engine) == (4.1e-5, "vllm")
 
 
 @pytest.mark.parametrize(("name", "size", "engine"), [("T4", "3B", "transformers"), ("24 GB", "7B", "vllm")])
@@ -99,7 +99,7 @@ def test_a_large_model_on_many_gpus_gets_a_low_rate_a_warm_up_and_a_batch_for_al
     assert (config.learner.lr, config.learner.warmup_steps) == (1e-6, 20)
     assert 256 < config.run.producers * config.producer.slots <= step_budget(config.allocation) <= 2048
     assert "untested at this size" in " ".join(draft.notes)
-    assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 0, 16)
+    assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 10, 16)
 
 
 def test_a_gpu_that_vllm_is_not_built_for_gets_the_other_engine():
