@@ -38,7 +38,7 @@ METHODS = {
     **{f"loss {name}": {"loss": name, **TEACHER} for name in ("distill", "distill_top_k", "pg_top_k")},
     **{f"demonstrations {name}": {"demonstrations": name, "advantage": "grpo"} for name in ("hapo", "dypo", "egspo")},
     "reference and entropy": {"kl_coefficient": 0.3, "entropy_bonus": 0.1},
-    "adapter and reference": {"lora_rank": 4, "kl_coefficient": 0.3, "gradient_checkpointing": True, "lr": 0.03},
+    "adapter and reference": {"lora_rank": 4, "kl_coefficient": 0.3, "gradient_checkpointing": True},
     "norms of rollouts": {"energies": "lm_head"},
     "eager and offloaded": {"attention": "eager", "gradient_checkpointing": True, "offload_activations": True},
     "turns with a teacher": {"loss": "distill", "turns": True, **TEACHER},
