@@ -257,6 +257,7 @@ def write_config(row: Row, folder: Path) -> Path:
         config["allocation"] |= {"policy": "elimination", "cost": "seconds", **design}
     if row.policy == "seconds":
         config["run"]["recipe"] = "recommended"
+        config["learner"]["mini_batches"] = 1  # in a second step, log-probs differ from the engine's
     if row.extra == "budget":
         config["run"]["recipe"] = "grpo"
         config["eval"] |= {"temperature": 0.6, "top_p": 0.9, "max_tokens": 48}
