@@ -1,6 +1,6 @@
 """Print the results of a queue, with 95 % intervals over seeds.
 
-    python -m benchmarks.long_races.table RESULTS [--compare TASK ARM BASELINE] [--split tuning]
+    python -m benchmarks.long_races.table RESULTS [--published | --compare TASK ARM BASELINE [--split tuning]]
 
 A comparison says how many times the tokens and CPU seconds of ARM the BASELINE takes to its own final accuracy.
 """
@@ -9,90 +9,76 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections import defaultdict
-from itertools import pairwise
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
-from benchmarks.long_races.trial import Trial
-from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
+from benchmarks.long_races.published import ARMS
+from benchmarks.long_races.results import SECONDS, Runs, compare, interval, published, read
+from gvm_stream.commands.compare.intervals import RatioInterval
 
-Runs = dict[int, dict[str, Any]]
-"""The results of an arm, by seed."""
-TOKENS, SECONDS, ACCURACY = range(3)
-"""Columns of a learning curve."""
+ENDS = "Seeds", "Accuracy", "pass@8", "CPU seconds"
+DIFFERENCES = "Accuracy", "pass@8", "Times fewer tokens", "Times less CPU time"
 
 
-def read(results: Path) -> dict[tuple[str, str, str], Runs]:
-    """Return the runs by task, split and arm."""
-    arms: dict[tuple[str, str, str], Runs] = defaultdict(dict)
-    for run in map(json.loads, results.read_text().splitlines()):
-        trial = Trial.parse(run["trial"])
-        arms[trial.task, trial.split, trial.arm][trial.seed] = run
-    return dict(sorted(arms.items()))
+def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
 
 
-def interval(values: list[float]) -> str:
-    found = mean_interval(values)
-    return f"{found['mean']:.3f}" + (f" ± {found['half_width']:.3f}" if len(values) > 1 else "")
+def ends(by_seed: Runs) -> list[str]:
+    runs = list(by_seed.values())
+    seconds = f"{fmean(run['curve'][-1][SECONDS] for run in runs):.0f}" if "curve" in runs[0] else ""
+    return [str(len(runs)), *(interval([run[key] for run in runs]) for key in ("accuracy", "pass")), seconds]
 
 
-def needed(curve: list[list[float]], column: int, target: float) -> float | None:
-    """Return the interpolated cost at which a curve first reaches an accuracy, or None if it never does."""
-    if curve[0][ACCURACY] >= target:
-        return curve[0][column]
-    for low, high in pairwise(curve):
-        if high[ACCURACY] >= target:
-            share = (target - low[ACCURACY]) / (high[ACCURACY] - low[ACCURACY])
-            return low[column] + share * (high[column] - low[column])
-    return None
+def differences(arm: Runs, baseline: Runs) -> list[str]:
+    """Return the cells of a comparison. It has no savings if most runs miss the baseline's accuracy."""
+    found = compare(arm, baseline)
+    reached = 2 * found["missed"] <= found["seeds"]
+    savings = [_ratio(found[key]) if reached else "not reached" for key in ("tokens", "seconds")]
+    return [found["accuracy"], found["pass"], *savings]
 
 
-def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
-    """Return the savings and differences over the common seeds. Both sides stop counting when they first reach the
-    baseline's mean final accuracy. A run that misses it counts with all that it took."""
-    pairs = [(arm[seed], baseline[seed]) for seed in arm.keys() & baseline.keys()]
-    target = fmean(other["accuracy"] for _, other in pairs)
+def _ratio(ratio: RatioInterval) -> str:
+    return f"{ratio['times']:.2f}" + (" ({:.2f} to {:.2f})".format(*ratio["interval"]) if ratio["interval"] else "")
 
-    def saving(column: int) -> object:
-        own, other = (
-            [needed(run["curve"], column, target) or run["curve"][-1][column] for run in side]
-            for side in zip(*pairs, strict=True)
-        )
-        return ratio_interval(other, own, paired=True)
 
-    return {
-        "seeds": len(pairs),
-        "missed": sum(needed(own["curve"], TOKENS, target) is None for own, _ in pairs),
-        "tokens": saving(TOKENS),
-        "seconds": saving(SECONDS),
-        "reported_gains": [own["gain"] for own, _ in pairs],
-        **{key: interval([own[key] - other[key] for own, other in pairs]) for key in ("accuracy", "pass")},
-        "kinds": {
-            kind: interval([own["kinds"][kind] - other["kinds"][kind] for own, other in pairs])
-            for kind in pairs[0][0]["kinds"]
-        },
-    }
+def published_tables(results: Path) -> list[str]:
+    """Return the tables of docs/results.md: where each arm ends, and how it differs from its baselines."""
+    tasks = published(results)
+    arms = [(task, name, runs) for task, named in tasks.items() for name, runs in named.items()]
+    pairs = [
+        [task, name, other, *differences(runs, tasks[task][other])]
+        for task, name, runs in arms
+        for other in ARMS[task][name].baselines
+        if runs.keys() & tasks[task].get(other, {})
+    ]
+    return [
+        markdown(["Task", "Arm", *ENDS], ([task, name, *ends(runs)] for task, name, runs in arms)),
+        markdown(["Task", "Arm", "Baseline", *DIFFERENCES], pairs),
+    ]
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("results", type=Path)
-    arguments.add_argument("--compare", nargs=3, metavar=("TASK", "ARM", "BASELINE"))
+    view = arguments.add_mutually_exclusive_group()
+    view.add_argument("--published", action="store_true", help="the tables of docs/results.md")
+    view.add_argument("--compare", nargs=3, metavar=("TASK", "ARM", "BASELINE"), help="published names, or keys")
     arguments.add_argument("--split", choices=["proof", "tuning"], default="proof", help="of the comparison")
     options = arguments.parse_args()
     arms = read(options.results)
-    if options.compare:
+    if options.published:
+        print(*published_tables(options.results), sep="\n\n")
+    elif options.compare:
         task, *names = options.compare
-        print(json.dumps(compare(*(arms[task, options.split, name] for name in names)), ensure_ascii=False))
-        return
-    print("| Task | Split | Arm | Seeds | Accuracy | pass@8 | CPU seconds |\n" + "|---" * 7 + "|")
-    for names, by_seed in arms.items():
-        runs = list(by_seed.values())
-        figures = [interval([run[key] for run in runs]) for key in ("accuracy", "pass")]
-        seconds = f"{fmean(run['curve'][-1][SECONDS] for run in runs):.0f}" if "curve" in runs[0] else ""
-        print("|", " | ".join([*names, str(len(runs)), *figures, seconds]), "|")
+        named = published(options.results).get(task, {}) if options.split == "proof" else {}
+        arm, baseline = (named.get(name) or arms.get((task, options.split, name), {}) for name in names)
+        if not arm.keys() & baseline.keys():
+            arguments.error(f"{options.results} has no {options.split} seed of {task} for both of {names}")
+        print(json.dumps(compare(arm, baseline), ensure_ascii=False))
+    else:
+        print(markdown(["Task", "Split", "Arm", *ENDS], ([*names, *ends(runs)] for names, runs in arms.items())))
 
 
 if __name__ == "__main__":

@@ -5,8 +5,7 @@
 learning: held-out accuracy before and after `--steps` batches of `gvm_stream.train` with its defaults.
 cost: its CPU seconds for `--steps` batches, over those of a plain loop. Neither evaluates; start-up counts.
 time: wall seconds to an accuracy, beside TRL's GRPOTrainer.
-recipes: wall seconds and tokens to an accuracy, `recommended` beside `--arms`; also for the task `pool`.
-With `--keep DIR`, finished runs are not made again; with `--judge-later`, their weights wait there.
+With `--keep DIR`, finished runs are not made again.
 """
 
 from __future__ import annotations
@@ -23,8 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.real_tasks.race import GROUPS_OF_FOUR, Race, train_command
-from benchmarks.real_tasks.recipes import ARMS, Comparison
-from benchmarks.real_tasks.tasks import MODEL, TASKS, WORK
+from benchmarks.real_tasks.tasks import TASKS
 from benchmarks.report import finish, machine, parser, say
 
 
@@ -56,34 +54,21 @@ def cost(folder: Path, name: str, steps: int) -> dict[str, Any]:
 def main() -> None:
     arguments = parser(__doc__)
     arguments.add_argument("folder", type=Path)
-    arguments.add_argument("--tasks", nargs="+", choices=WORK, default=list(TASKS))
-    arguments.add_argument("--measure", choices=("learning", "cost", "time", "recipes"), default="learning")
+    arguments.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    arguments.add_argument("--measure", choices=("learning", "cost", "time"), default="learning")
     arguments.add_argument("--steps", type=int, default=8, help="batches, for learning and cost (default: 8)")
-    arguments.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="for time and recipes")
-    arguments.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS), help="for recipes")
-    arguments.add_argument("--model", default=MODEL, help="for recipes")
-    arguments.add_argument("--seconds", type=float, default=0, help="for recipes: of a run (default: by task)")
+    arguments.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="for time")
     arguments.add_argument("--tune", action="store_true", help="for time: try every setting first, with another seed")
     arguments.add_argument("--keep", type=Path, help="a folder for the curves of finished runs")
-    arguments.add_argument("--judge-later", action="store_true", help="for recipes: only train; needs --keep")
     options, tasks = arguments.parse_args(), {}
-    if options.judge_later and not (options.keep and options.measure == "recipes"):
-        arguments.error("--judge-later needs --keep and --measure recipes")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     for name in options.tasks:
-        WORK[name].rows(options.folder)  # says at once if a file is missing
-        if name not in TASKS and options.measure != "recipes":
-            arguments.error(f"the task {name} is for --measure recipes")
+        TASKS[name].rows(options.folder)  # says at once if a file is missing
     for name in options.tasks:
         if options.measure == "learning":
             tasks[name] = train(options.folder, name, {"run.steps": options.steps, "eval.prompts": 128})
         elif options.measure == "cost":
             tasks[name] = cost(options.folder, name, options.steps)
-        elif options.measure == "recipes":
-            with tempfile.TemporaryDirectory() as own:
-                comparison = Comparison(options.folder, name, options.keep or Path(own), options.model, options.seconds)
-                measure = comparison.train if options.judge_later else comparison.result
-                tasks[name] = measure(options.seeds, options.arms)
         else:
             with tempfile.TemporaryDirectory() as own:
                 tasks[name] = Race(options.folder, name, options.keep or Path(own)).result(

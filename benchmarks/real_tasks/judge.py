@@ -58,8 +58,8 @@ class Rows:
 class Judge:
     """Samples for the first held-out prompts."""
 
-    def __init__(self, task: Task | Pool, folder: Path, prompts: int, samples: int, model: str = MODEL) -> None:
-        self.heldout, self._samples = Rows(task, task.rows(folder)[1][:prompts], model), samples
+    def __init__(self, task: Task | Pool, folder: Path, prompts: int, samples: int) -> None:
+        self.heldout, self._samples = Rows(task, task.rows(folder)[1][:prompts]), samples
 
     def __call__(self, weights: Path | None) -> float:
         return float(self.heldout.rewards(self.engine(weights), range(len(self.heldout.rows)), self._samples).mean())

@@ -1,11 +1,15 @@
 """The arithmetic by which long races are compared, and the solutions of their task `sums`."""
 
 import random
+from pathlib import Path
 
 import pytest
 
-from benchmarks.long_races.table import compare
+from benchmarks.long_races.results import compare
+from benchmarks.long_races.table import differences, published_tables
 from benchmarks.long_races.tasks import same_result, worked
+
+ROOT = Path(__file__).parents[2]
 
 
 def runs(*accuracies, seconds=10):
@@ -21,6 +25,16 @@ def test_a_baseline_is_not_charged_for_its_plateau():
 
 def test_a_run_that_misses_the_target_is_counted_as_such():
     assert compare(runs(0.3, 0.4), runs(0.3, 0.5))["missed"] == 1
+
+
+def test_a_short_run_that_misses_the_target_has_no_saving():
+    assert differences(runs(0.4), runs(0.3, 0.4, 0.5)) == ["-0.100", "0.000", "not reached", "not reached"]
+    assert differences(runs(0.5), runs(0.3, 0.4, 0.5)) == ["0.000", "0.000", "3.00", "3.00"]
+
+
+def test_the_manual_has_the_tables_of_the_recorded_runs():
+    for table in published_tables(ROOT / "benchmarks/results/long_races.jsonl"):
+        assert f"\n{table}\n\n" in (ROOT / "docs/results.md").read_text()
 
 
 def test_worked_solutions_end_in_the_right_result():

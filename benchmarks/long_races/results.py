@@ -1,0 +1,80 @@
+"""The results of a queue, and comparisons of two arms with 95 % intervals over seeds."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from benchmarks.long_races.published import ARMS
+from benchmarks.long_races.trial import Trial
+from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
+
+Runs = dict[int, dict[str, Any]]
+"""The results of an arm, by seed."""
+TOKENS, SECONDS, ACCURACY = range(3)
+"""Columns of a learning curve."""
+
+
+def read(results: Path) -> dict[tuple[str, str, str], Runs]:
+    """Return the runs by task, split and arm."""
+    arms: dict[tuple[str, str, str], Runs] = defaultdict(dict)
+    for run in map(json.loads, results.read_text().splitlines()):
+        trial = Trial.parse(run["trial"])
+        arms[trial.task, trial.split, trial.arm][trial.seed] = run
+    return dict(sorted(arms.items()))
+
+
+def published(results: Path) -> dict[str, dict[str, Runs]]:
+    """Return the runs of the published arms, by task and name. Arms without a run are left out."""
+    found = read(results)
+    return {
+        task: {name: runs for name, arm in named.items() if (runs := found.get((task, "proof", arm.keys)))}
+        for task, named in ARMS.items()
+    }
+
+
+def interval(values: list[float]) -> str:
+    found = mean_interval(values)
+    return f"{found['mean']:.3f}" + (f" ± {found['half_width']:.3f}" if len(values) > 1 else "")
+
+
+def needed(curve: list[list[float]], column: int, target: float) -> float | None:
+    """Return the interpolated cost at which a curve first reaches an accuracy, or None if it never does."""
+    if curve[0][ACCURACY] >= target:
+        return curve[0][column]
+    for low, high in pairwise(curve):
+        if high[ACCURACY] >= target:
+            share = (target - low[ACCURACY]) / (high[ACCURACY] - low[ACCURACY])
+            return low[column] + share * (high[column] - low[column])
+    return None
+
+
+def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
+    """Return the savings and differences over the common seeds. Both sides stop counting when they first reach the
+    baseline's mean final accuracy. A run that misses it counts with all that it took."""
+    pairs = [(arm[seed], baseline[seed]) for seed in arm.keys() & baseline.keys()]
+    target = fmean(other["accuracy"] for _, other in pairs)
+
+    def saving(column: int) -> object:
+        own, other = (
+            [needed(run["curve"], column, target) or run["curve"][-1][column] for run in side]
+            for side in zip(*pairs, strict=True)
+        )
+        return ratio_interval(other, own, paired=True)
+
+    return {
+        "seeds": len(pairs),
+        "missed": sum(needed(own["curve"], TOKENS, target) is None for own, _ in pairs),
+        "tokens": saving(TOKENS),
+        "seconds": saving(SECONDS),
+        "reported_gains": [own["gain"] for own, _ in pairs],
+        **{key: interval([own[key] - other[key] for own, other in pairs]) for key in ("accuracy", "pass")},
+        "kinds": {
+            kind: interval([own["kinds"][kind] - other["kinds"][kind] for own, other in pairs])
+            for kind in pairs[0][0]["kinds"]
+        },
+    }
