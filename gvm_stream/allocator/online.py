@@ -513,7 +513,7 @@ class OnlineAllocator:
         return self.monitor.explain(prompt, self._scheduler.groups.values(), self._scheduler.version)
 
     def census(self) -> Census:
-        """Return how many prompts are active, solved and hopeless, and what selecting them has saved."""
+        """Return how many prompts are active, solved and hopeless, and the tokens of those that were skipped."""
         return self.monitor.census(self._versions[-1])
 
     @property

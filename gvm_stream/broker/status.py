@@ -195,7 +195,10 @@ def report(broker: Broker, now: float) -> RunReport:
         },
         conserved=state.conserved,
         final_version=state.newest_version,
-        allocation={**allocation(allocator), "categories": state.categories.table()},
+        allocation={
+            **allocation(allocator),
+            "categories": state.categories.table(superseded=state.record.superseded >= 0),
+        },
         costs=msgspec.to_builtins(state.costs),
         producer_shares={"verifier": broker.verifying_s / broker.connected_s if broker.connected_s else None},
         quarantined=allocator.quarantined,

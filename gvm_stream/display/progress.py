@@ -205,7 +205,8 @@ def _costs(costs: CostsReport) -> str:
     each = ", ".join(f"{unit.replace('_', ' ')} {1e3 * costs[unit]:.3g} ms" for unit in units)  # type: ignore[literal-required]
     if (share := costs.get("computed_share", 1)) < 0.99:
         each += f"; {share:.0%} of generated tokens were computed"
-    return f"{each}; {max(costs['pace'], key=costs['pace'].__getitem__)} sets the pace"
+    side = max(costs["pace"], key=costs["pace"].__getitem__)
+    return f"{each}; {side} sets {costs['pace'][side]:.0%} of the pace"
 
 
 def _mean_of(mean: float | None, samples: list[int] | None) -> str:

@@ -62,7 +62,7 @@ def _figures(status: Status) -> Table:
     table.add_row("gain", terminal.gain(status))
     if census := status.census:
         table.add_row("prompts", ", ".join(f"{number:,} {state}" for state, number in census.prompts.items()))
-        table.add_row("not spent", not_spent(census))
+        table.add_row("not spent", f"{not_spent(census)} on skipped prompts; others took their place")
         table.add_row("estimates", f"{calibration(census)}; variance {against_target(census)}")
     if status.price is not None:
         table.add_row("price", f"{terminal.number(status.price)} of variance per token")

@@ -22,8 +22,8 @@ UNKNOWN = "-"
 RATE_WINDOW_S = 10.0
 BLOCKS = "▁▂▃▄▅▆▇█"
 SELECTED_REWARD = (
-    "The training reward can stay flat while the model improves, because prompt selection skips solved and hopeless "
-    "prompts. Held-out evaluations show the progress."
+    "The training reward can stay flat while the model improves, because prompt selection favours prompts with mixed "
+    "outcomes. Held-out evaluations show the progress."
 )
 
 

@@ -33,7 +33,7 @@ s            order of the processes: trouble first, name, most running
 ? or h       this page; any key leaves it
 
 reward       mean of the last batch; on selected prompts it can stay flat,
-             because solved and hopeless ones are skipped: watch held-out
+             because solved and hopeless ones are rarer: watch held-out
 no signal    groups whose advantages are all 0; unsolved: without a success
 lag          batches between the policy that sampled and the one trained
 ESS          effective sample size of the importance weights; 1 is on-policy
@@ -42,7 +42,7 @@ variance     gradient variance of a batch
 noise/signal gradient variance over the squared norm of the mean gradient
 gain         reward variance or gradient precision per token, over that of
              uniform sampling; it is not the speed of learning
-not spent    expected tokens of the prompts that were skipped
+not spent    expected tokens of skipped prompts; others took their place
 off by       mean difference between predicted and observed pass rates
 spool        the allocator's state on disk
 price        decrease of gradient variance per token, at the margin

@@ -407,6 +407,7 @@ class Learner:
         metrics.count("gvm_learner_shared_tokens", result.shared_tokens)
         metrics.set("gvm_loss", stats.loss)
         metrics.set("gvm_grad_norm", stats.grad_norm)
+        metrics.set("gvm_learning_rate", stats.lr)
         metrics.set("gvm_reward_mean", stats.reward_mean)
         metrics.set("gvm_zero_signal_share", stats.zero_signal_groups / max(stats.groups, 1))
         metrics.set("gvm_unsolved_share", stats.unsolved_groups / max(stats.groups, 1))

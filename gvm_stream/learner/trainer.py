@@ -68,6 +68,7 @@ class _Done(NamedTuple):
     skipped: Skip | None
     rollout_ids: tuple[int, ...]
     pass_seconds: float
+    lr: float
 
 
 class Trainer:
@@ -147,6 +148,7 @@ class Trainer:
         stats = StepStats(
             loss=_mean([d.metrics.total_loss for d in done]),
             grad_norm=_mean([d.norm for d in done]),
+            lr=_mean([d.lr for d in done if not d.skipped]),
             reward_mean=_mean([r.reward for r in rollouts]),
             zero_signal_groups=plan.zero_signal_groups,
             groups=len(groups),
@@ -239,14 +241,14 @@ class Trainer:
                 metrics = self._gradient.accumulate(packed, plan, chosen, self.trained_steps, on_progress)
             return packed, noise, chosen, metrics
 
-        norm, started = 0.0, time.monotonic()
+        norm, lr, started = 0.0, 0.0, time.monotonic()
         try:
             packed, noise, chosen, metrics = self._guard.run(gradient)
             pass_seconds = time.monotonic() - started
             chosen.finish()
             skipped = metrics.problem(learner.max_logprob_mismatch if first else math.inf)
             if not skipped:
-                norm, skipped = self._step(metrics)
+                norm, lr, skipped = self._step(metrics)
         finally:
             self._optimizers.zero_grad()
         found = noise.result() if noise and not skipped else None
@@ -255,19 +257,19 @@ class Trainer:
         rollout_ids = [
             row.rollout_id for part, out in zip(parts, chosen.left_out, strict=True) if not out for row in part.rows
         ]
-        return _Done(metrics, norm, packed, found, skipped, tuple(rollout_ids), pass_seconds)
+        return _Done(metrics, norm, packed, found, skipped, tuple(rollout_ids), pass_seconds, lr)
 
-    def _step(self, metrics: StepMetrics) -> tuple[float, Skip | None]:
-        """Clip the gradient and make a step. Return the norm before clipping, and the reason for a skip."""
+    def _step(self, metrics: StepMetrics) -> tuple[float, float, Skip | None]:
+        """Clip the gradient and make a step. Return the norm before clipping, the rate, and the reason for a skip."""
         norm = clip_gradient(self._model.parameters(), self._config.learner.max_grad_norm)
         if not math.isfinite(norm) or not norm:  # momentum and weight decay would still move the weights
             cause: SkipCause = "not_finite" if norm else "zero_gradient"
-            return norm, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
-        self._optimizers.step(self._rates.scale(self.trained_steps, metrics))
+            return norm, 0.0, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
+        self._optimizers.step(scale := self._rates.scale(self.trained_steps, metrics))
         self.trained_steps += 1
         if self._average is not None:
             self._average.update()
-        return norm, None
+        return norm, scale * self._config.learner.lr, None
 
     def _warn(self, step: int, metrics: StepMetrics, skipped: Skip | None, skips: Sequence[_Done]) -> None:
         clamped, tokens = int(metrics.clamped.sum()), int(metrics.tokens.sum())

@@ -502,6 +502,7 @@ TABLE: tuple[Spec, ...] = (
     ),
     Spec("learner", "counter", "gvm_tokens_clamped", "Tokens whose log-ratio was clamped.", unit="tokens"),
     Spec("learner", "gauge", "gvm_loss", "Loss of the last batch.", start=UNKNOWN),
+    Spec("learner", "gauge", "gvm_learning_rate", "Mean learning rate of the last batch; 0 if skipped.", start=UNKNOWN),
     Spec("learner", "gauge", "gvm_grad_norm", "Gradient norm of the last batch, before clipping.", start=UNKNOWN),
     Spec(
         "learner",

@@ -318,6 +318,8 @@ class StepStats(Message, frozen=True, kw_only=True):
     """Number of tokens in these passes, on all ranks, with a shared prefix counted once."""
     lowered_tokens: int = 0
     """Largest number of tokens in a pass since the learner ran out of memory; 0 if it has not."""
+    lr: float = 0.0
+    """Learning rate: the mean of the scaled `learner.lr` over the batch's optimiser steps; 0 without one."""
     gpu_memory: int = 0
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: str = ""

@@ -116,6 +116,8 @@ class LearnerReport(TypedDict):
     """Number of tokens in these passes, with a shared prefix counted once."""
     lowered_tokens: NotRequired[int]
     """Largest number of tokens in a pass since the learner ran out of memory; 0 if it has not."""
+    lr: NotRequired[float]
+    """Learning rate: the mean of the scaled `learner.lr` over the batch's optimiser steps; 0 without one."""
     gpu_memory: NotRequired[int]
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: NotRequired[str]
@@ -196,6 +198,8 @@ class CategoryReport(TypedDict):
     """Its held-out accuracy in the last complete evaluation; null if that had none of its prompts."""
     standard_error: float | None
     """Standard error of `accuracy`, clustered by prompt."""
+    accuracy_before: NotRequired[float | None]
+    """Its held-out accuracy before training; null if that is unknown, or was measured with other settings."""
 
 
 class AllocationReport(TypedDict):

@@ -25,8 +25,8 @@ def shares_of(train=TRAIN):
     return CategoryShares(prompts, DataSection(train="-"))
 
 
-def evaluation(planned, *successes):
-    result = EvalRound(1, 1, planned, 0, [])
+def evaluation(planned, *successes, step=1):
+    result = EvalRound(step, step, planned, 0, [])
     for row, success in enumerate(successes):
         result.add(f"heldout-a-{row}", float(success), success=success)
     return result
@@ -37,6 +37,7 @@ def shares():
     shares = shares_of()
     for position in (0, 0, 1, 1, 3):
         shares.sampled(position)
+    shares.evaluated(evaluation(4, False, True, True, True, step=0))
     shares.evaluated(evaluation(4, True, False, False, False))
     return shares
 
@@ -48,6 +49,11 @@ def test_sets_and_labels_have_their_shares_and_accuracies(shares):
         "set a": [0.75, 0.8, 0.25],
         "set b": [0.25, 0.2, None],
     }
+
+
+def test_the_accuracy_before_training_is_kept_until_it_is_superseded(shares):
+    assert [row["accuracy_before"] for row in shares.table().values()] == [1.0, 0.0, 0.75, None]
+    assert {row["accuracy_before"] for row in shares.table(superseded=True).values()} == {None}
 
 
 def test_an_incomplete_evaluation_changes_no_accuracy(shares):
@@ -73,4 +79,4 @@ def test_of_many_labels_only_the_largest_are_followed():
 
 def test_the_page_shows_labels_as_text(shares):
     page = render(report(allocation=ALLOCATION | {"categories": shares.table(), "effective_prompts": 1234.0}), "run")
-    assert all(text in page for text in ("level: &lt;hard&gt;", "80.0 %", "<dd>1,234</dd>"))
+    assert all(text in page for text in ("level: &lt;hard&gt;", "80.0 %", "0.750", "<dd>1,234</dd>"))

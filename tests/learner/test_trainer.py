@@ -257,13 +257,14 @@ def test_warm_up_counts_trained_steps_only() -> None:
     model = make_model()
     trainer = Trainer(make_config(LearnerSection(lr=1.0e-4, warmup_steps=4)), model)
     silent = group(1, rollout(model, 1, [4], 1.0), rollout(model, 2, [5], 1.0))
-    sizes = []
+    sizes, reported = [], []
     for batch in (good_and_bad(model), silent, *[good_and_bad(model)] * 3):
         before = model.lm_head.weight.detach().clone()
-        train(trainer, batch)
+        reported.append(train(trainer, batch).stats.lr)
         sizes.append(float((model.lm_head.weight.detach() - before).abs().max()))
     # Steps of AdamW with one gradient over and over are as large as the learning rate.
     assert sizes == pytest.approx([0.25e-4, 0.0, 0.5e-4, 0.75e-4, 1e-4], rel=0.02)
+    assert reported == pytest.approx(sizes, rel=0.02)
 
 
 def test_accumulated_steps_are_those_of_the_whole_batch() -> None:

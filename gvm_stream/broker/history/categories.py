@@ -26,6 +26,7 @@ class CategoryShares:
         self._rollouts: Counter[str] = Counter()
         self._heldout: dict[str, tuple[float, float]] = {}
         """Accuracy and its standard error in the last complete evaluation."""
+        self._before: dict[str, float] = {}
 
     def sampled(self, position: int) -> None:
         """Count a scored rollout of the training prompt at this position."""
@@ -42,8 +43,11 @@ class CategoryShares:
             for name in self._names(prompt, self._prompts.heldout_labels.get(prompt, ())):
                 parts[name].add(prompt, reward, success=success)
         self._heldout = {name: (one.accuracy, one.standard_error) for name, one in parts.items() if name in self._sizes}
+        if result.step == 0:
+            self._before = {name: accuracy for name, (accuracy, _) in self._heldout.items()}
 
-    def table(self) -> dict[str, CategoryReport]:
+    def table(self, *, superseded: bool = False) -> dict[str, CategoryReport]:
+        """Return the rows by category, without the accuracies before training if these are `superseded`."""
         rows: dict[str, CategoryReport] = {}
         for name, size in self._sizes.items():
             accuracy, error = self._heldout.get(name, (None, None))
@@ -52,16 +56,23 @@ class CategoryShares:
                 "rollout_share": self._rollouts[name] / self._total if self._total else None,
                 "accuracy": accuracy,
                 "standard_error": error,
+                "accuracy_before": None if superseded else self._before.get(name),
             }
         return rows
 
     def state_dict(self) -> dict[str, Any]:
         heldout = {name: list(pair) for name, pair in self._heldout.items()}
-        return {"total": self._total, "rollouts": dict(self._rollouts), "heldout": heldout}
+        return {
+            "total": self._total,
+            "rollouts": dict(self._rollouts),
+            "heldout": heldout,
+            "before": dict(self._before),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._total, self._rollouts = state.get("total", 0), Counter(state.get("rollouts", {}))
         self._heldout = {name: tuple(pair) for name, pair in state.get("heldout", {}).items()}
+        self._before = dict(state.get("before", {}))
 
     @cached_property
     def _sizes(self) -> dict[str, int]:

@@ -39,7 +39,11 @@ def census_charts(report: RunReport) -> list[Chart]:
             Series("target", floats(row["variance_target"] for row in rows)),
         ]
         charts += [
-            chart("Tokens not spent", by_state("skipped_tokens"), "Expected tokens of the prompts skipped so far."),
+            chart(
+                "Tokens not spent",
+                by_state("skipped_tokens"),
+                "Expected tokens of the prompts skipped so far. Others took their place, so this is no saving.",
+            ),
             chart(
                 "Variance and its target",
                 variances,
@@ -49,13 +53,14 @@ def census_charts(report: RunReport) -> list[Chart]:
     return charts
 
 
-def category_rows(report: RunReport) -> list[tuple[str, str, str, str]]:
-    """Return each category with its shares of prompts and rollouts, and its held-out accuracy."""
+def category_rows(report: RunReport) -> list[tuple[str, ...]]:
+    """Return each category with its shares of prompts and rollouts, and its first and last held-out accuracy."""
     return [
         (
             name,
             f"{100 * row['prompt_share']:.1f} %",
             "-" if row["rollout_share"] is None else f"{100 * row['rollout_share']:.1f} %",
+            "-" if (before := row.get("accuracy_before")) is None else share(before),
             "-" if row["accuracy"] is None else f"{share(row['accuracy'])} ± {Z95 * (row['standard_error'] or 0):.3f}",
         )
         for name, row in report["allocation"].get("categories", {}).items()

@@ -116,6 +116,7 @@ def _curves(report: RunReport) -> list[Chart]:
     variance = floats(noise["variance"] if noise else None for noise in noises)
     signal = floats(noise["signal"] if noise else None for noise in noises)
     error = floats(noise["standard_error"] if noise else None for noise in noises)
+    rates = floats(row["stats"].get("lr") or None for row in steps)
     selects = selects_prompts(report)
     measured = [i for i, value in enumerate(variance) if math.isfinite(value)]
     variance = [max(value, 0.0) for value in variance]  # noise can take an unbiased estimate below 0
@@ -145,6 +146,7 @@ def _curves(report: RunReport) -> list[Chart]:
             batch, steps, "Prompts without success", "prompts", "unsolved_groups", "No response was accepted."
         ),
         curve("Loss", ("loss", "loss")),
+        charts.line_chart("Learning rate", "batches", batch, [Series("rate", rates)]),
         curve("Gradient norm", ("norm", "grad_norm"), note="Before clipping."),
         curve("Effective sample size", ("share", "effective_sample_size"), note="1 is on-policy.", shares=True),
         curve("Mismatch", ("nats", "mismatch"), note="Mean |log-prob of the learner - log-prob at sampling|."),

@@ -26,7 +26,10 @@ bottleneck."""
 MIN_ESS = 0.5
 """Smallest acceptable effective sample size, as a share of the rollouts. Below it, half of the rollouts are wasted
 because they are off-policy."""
-NO_SAVING = 'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform".'
+NO_SAVING = (
+    'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform", and with the '
+    'recipe "recommended" also allocation.estimates = "learned".'
+)
 
 Tone = Literal["good", "bad", "unclear"]
 

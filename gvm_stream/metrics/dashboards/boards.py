@@ -80,7 +80,7 @@ ALLOCATION = dashboard(
             GAIN,
             graph(
                 "Gain in time",
-                "Signal per second over that of uniform sampling, with its 95 % interval.",
+                "Signal per second over that of uniform sampling, with its 95 % interval. It is no measured saving.",
                 "none",
                 Curve("gvm_allocator_time_gain", "{{bound}}"),
             ),
@@ -129,7 +129,7 @@ ALLOCATION = dashboard(
             ),
             graph(
                 "Tokens not spent",
-                "What the skipped groups would have taken.",
+                "What the skipped groups would have taken. Others took their place, so this is no saving.",
                 TOKENS_PER_S,
                 rate("gvm_tokens_skipped_total", "{{state}}"),
                 stacked=True,

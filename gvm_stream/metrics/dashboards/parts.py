@@ -118,6 +118,7 @@ LEARNER = dashboard(
     {
         "Numbers": [
             graph("Loss", "Of the last batch.", "none", Curve("gvm_loss", "loss")),
+            graph("Learning rate", "0 for a skipped batch.", "sci", Curve("gvm_learning_rate", "rate")),
             graph("Gradient norm", "Before clipping.", "none", Curve("gvm_grad_norm", "norm")),
             VARIANCE,
             MISMATCH,
