@@ -29,8 +29,8 @@ from benchmarks.long_races.trial import Trial
 from benchmarks.report import say
 
 VOCABULARY_ROWS = 1500
-CEILING = 600, 3e-4
-"""Steps and learning rate of the arm `supervised`, which trains on the solutions. The arm `start` does not train."""
+CEILING = {"steps": 600, "lr": 3e-4}
+"""Default keys of the arm `supervised`, which trains on the solutions. The arm `start` does not train."""
 
 
 def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
@@ -51,7 +51,7 @@ def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     model = warmed_up(trial.task, splits, own.parent) if task.warm_up else Path(task.model)
     if trial.arm == "supervised":
         parts = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
-        fine_tune(*parts, splits.train, *CEILING)
+        fine_tune(*parts, splits.train, *(CEILING | trial.own_keys).values())
         for part in parts:
             part.save_pretrained(model := own)
     heldout = HeldOut(task, getattr(splits, trial.split), model)
