@@ -49,13 +49,13 @@ def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     task = TASKS[trial.task]
     splits = task.read(folder)
     model = warmed_up(trial.task, splits, own.parent) if task.warm_up else Path(task.model)
-    if trial.arm == "supervised":
+    if trial.recipe == "supervised":
         parts = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
         fine_tune(*parts, splits.train, *(CEILING | trial.own_keys).values())
         for part in parts:
             part.save_pretrained(model := own)
     heldout = HeldOut(task, getattr(splits, trial.split), model)
-    if trial.arm in ("start", "supervised"):
+    if trial.recipe in ("start", "supervised"):
         return heldout.measure(LAST_SAMPLES)
     return measure(trial, folder, model, heldout, own)
 
