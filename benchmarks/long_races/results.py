@@ -55,7 +55,8 @@ def needed(curve: list[list[float]], column: int, target: float) -> float | None
 
 def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
     """Return the savings and differences over the common seeds. Both sides stop counting when they first reach the
-    baseline's mean final accuracy. A run that misses it counts with all that it took."""
+    baseline's mean final accuracy. A run that misses it counts with all that it took. One that is `early` has it
+    at its first evaluation, which gives only an upper bound of its cost."""
     pairs = [(arm[seed], baseline[seed]) for seed in arm.keys() & baseline.keys()]
     target = fmean(other["accuracy"] for _, other in pairs)
 
@@ -69,6 +70,7 @@ def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
     return {
         "seeds": len(pairs),
         "missed": sum(needed(own["curve"], TOKENS, target) is None for own, _ in pairs),
+        "early": sum(run["curve"][0][ACCURACY] >= target for pair in pairs for run in pair),
         "tokens": saving(TOKENS),
         "seconds": saving(SECONDS),
         "reported_gains": [own["gain"] for own, _ in pairs],

@@ -14,10 +14,10 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.long_races.published import ARMS
-from benchmarks.long_races.results import SECONDS, Runs, compare, interval, published, read
+from benchmarks.long_races.results import SECONDS, TOKENS, Runs, compare, interval, published, read
 from gvm_stream.commands.compare.intervals import RatioInterval
 
-ENDS = "Seeds", "Accuracy", "pass@8", "CPU seconds"
+ENDS = "Seeds", "Accuracy", "pass@8", "Generated tokens", "CPU seconds"
 DIFFERENCES = "Accuracy", "pass@8", "Times fewer tokens", "Times less CPU time"
 
 
@@ -27,15 +27,17 @@ def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def ends(by_seed: Runs) -> list[str]:
     runs = list(by_seed.values())
-    seconds = f"{fmean(run['curve'][-1][SECONDS] for run in runs):.0f}" if "curve" in runs[0] else ""
-    return [str(len(runs)), *(interval([run[key] for run in runs]) for key in ("accuracy", "pass")), seconds]
+    last = [run["curve"][-1] for run in runs if "curve" in run]
+    costs = [f"{fmean(point[column] for point in last):,.0f}" if last else "" for column in (TOKENS, SECONDS)]
+    return [str(len(runs)), *(interval([run[key] for run in runs]) for key in ("accuracy", "pass")), *costs]
 
 
 def differences(arm: Runs, baseline: Runs) -> list[str]:
-    """Return the cells of a comparison. It has no savings if most runs miss the baseline's accuracy."""
+    """Return the cells of a comparison. It has no savings if most runs miss the baseline's accuracy, or if a run
+    has it at its first evaluation."""
     found = compare(arm, baseline)
-    reached = 2 * found["missed"] <= found["seeds"]
-    savings = [_ratio(found[key]) if reached else "not reached" for key in ("tokens", "seconds")]
+    lacking = "not reached" if 2 * found["missed"] > found["seeds"] else "not measured" if found["early"] else ""
+    savings = [lacking or _ratio(found[key]) for key in ("tokens", "seconds")]
     return [found["accuracy"], found["pass"], *savings]
 
 
