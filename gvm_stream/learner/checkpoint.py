@@ -171,7 +171,9 @@ class Saver:
         elif copy:
             weights = gather_weights(weights_of(self._model), self._ranks)
         if copy:
-            self._writing = self._thread.submit(self._write, final, _State(step, version), weights, trainer_state)
+            # An executor holds a call's arguments beyond its result, when the next save may be copying already.
+            copies = [(weights, trainer_state)]
+            self._writing = self._thread.submit(lambda: self._write(final, _State(step, version), *copies.pop()))
         else:
             self._ranks.gather(None)  # rank 0 has cleared the folder
             self._write(final, _State(step, version), weights, trainer_state)

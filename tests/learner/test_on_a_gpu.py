@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import Future
 from contextlib import closing
 
 import pytest
@@ -87,13 +89,36 @@ def test_a_killed_learner_that_is_short_of_main_memory_publishes_the_same_files(
     torch.testing.assert_close(*saved, rtol=0, atol=0)
 
 
+def peak_bytes_of_main_memory(model, folder):
+    """For a parameter, over a learner's life."""
+    with emulated_cuda() as device:
+        live(model, folder)
+    return device.host.peak / sum(tensor.numel() for tensor in load_file(model / "model.safetensors").values())
+
+
 @pytest.mark.parametrize(("available", "least", "most"), [(1 << 40, 14, 14.2), (0, 0.1, 3)])
 def test_bytes_of_main_memory_for_a_parameter(qwen, tmp_path, monkeypatch, available, least, most):
     monkeypatch.setattr(main, "available_memory", lambda: available)
-    with emulated_cuda() as device:
-        live(qwen, tmp_path)
-    parameters = sum(tensor.numel() for tensor in load_file(qwen / "model.safetensors").values())
-    assert least <= device.host.peak / parameters <= most
+    assert least <= peak_bytes_of_main_memory(qwen, tmp_path) <= most
+
+
+def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, tmp_path, monkeypatch):
+    set_result, save, began = Future.set_result, main.Saver.save, threading.Semaphore(0)
+
+    def stalling(future, result):
+        set_result(future, result)
+        if threading.current_thread().name.startswith("checkpoint"):
+            began.acquire(timeout=30)
+
+    def saving(saver, step, *arguments, **keys):
+        save(saver, step, *arguments, **keys)
+        if step == 3:
+            began.release(2)
+
+    monkeypatch.setattr(Future, "set_result", stalling)
+    monkeypatch.setattr(main.Saver, "save", saving)
+    monkeypatch.setattr(main, "available_memory", lambda: 1 << 40)
+    assert peak_bytes_of_main_memory(qwen, tmp_path) <= 14.2
 
 
 @pytest.mark.parametrize(("capability", "dtype"), [(T4, "float32"), (T4, "bfloat16"), ((8, 0), "float32")])
