@@ -22,6 +22,7 @@ UNIFORM = (
     'recommended allocation.policy="uniform" allocation.estimates="learned" allocation.rollouts_per_prompt=2 '
     f"allocation.prompts_per_step=32 {DECAY} learner.lr=1e-4"
 )
+SHORT_BUDGET = TASKS["sums"].keys["run.max_generated_tokens"] * 2 // 5
 TRL = "trl learning_rate=1e-4"
 OLD_DEFAULTS = (
     'rloo allocation.policy="elimination" allocation.options={"focus":1,"choose_size":true} allocation.cost="seconds" '
@@ -34,21 +35,20 @@ def _recipe(name: str, rate: str = "1e-4", size: str = "rollouts_per_prompt=4") 
     return f"{name} allocation.{size} {DECAY} learner.lr={rate} learner.mini_batches=2"
 
 
-def _main_arms(task: str, baseline: str, rate: str) -> dict[str, Arm]:
-    tokens = TASKS[task].keys["run.max_generated_tokens"] * 2 // 5
+def _main_arms(baseline: str, rate: str) -> dict[str, Arm]:
     return {
         "start": Arm("start", 1),
         "recommended": Arm(SELECTION, 5, (baseline, "uniform")),
         "uniform": Arm(UNIFORM, 5, (baseline,)),
         baseline: Arm(_recipe(baseline, rate), 5),
-        "recommended, 40 % of the tokens": Arm(f"{SELECTION} run.max_generated_tokens={tokens}", 3, (baseline,)),
         "supervised": Arm("supervised", 1),
     }
 
 
 ARMS = {
     "sums": {
-        **_main_arms("sums", "dapo", "1.5e-4"),
+        **_main_arms("dapo", "1.5e-4"),
+        "recommended, 40 % of the tokens": Arm(f"{SELECTION} run.max_generated_tokens={SHORT_BUDGET}", 1, ("dapo",)),
         "grpo": Arm(_recipe("grpo"), 3),
         "reinforce_ada": Arm(_recipe("reinforce_ada", size="prompts_per_step=16"), 3, ("grpo",)),
         "raft_pp": Arm(_recipe("raft_pp"), 3, ("recommended",)),
@@ -58,7 +58,7 @@ ARMS = {
             TRL + ' allocation={"focus":1,"cost_power":0.5,"max_ratio":4,"margin":0.0125}', 3, ("TRL",)
         ),
     },
-    "calls": _main_arms("calls", "grpo", "5e-5"),
+    "calls": _main_arms("grpo", "5e-5"),
     "slots": {
         "recommended": Arm("recommended", 3, ("keys of 14a68be", "grpo")),
         "keys of 14a68be": Arm(OLD_DEFAULTS, 3),
