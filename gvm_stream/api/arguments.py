@@ -40,6 +40,7 @@ from gvm_stream.config.checks.images import takes_images
 from gvm_stream.config.dotted_keys import nested
 from gvm_stream.config.error_messages import bad_values, unknown_keys
 from gvm_stream.config.overrides import json_value
+from gvm_stream.config.recipes import option_keys
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES, GrpoArguments
 from gvm_stream.errors import ConfigError
@@ -280,6 +281,7 @@ def _whole_name(key: str, findings: Findings) -> str:
     names = {one: one for one in (*TRL_NAMES, *OF_TRAINER, "environment_factory")} | {
         one: f"{part}.{one}" for part, one in reversed(known)
     }
+    names = option_keys() | names
     nearest = difflib.get_close_matches(key, names, 1, 0.8)
     hint = f'did you mean "{names[nearest[0]]}"?' if nearest else "it is no key (docs/configuration.md) and not TRL's"
     findings.refuse(f"unknown argument {shown(key)}; {hint}")

@@ -14,7 +14,7 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import entry_type, nested
 from gvm_stream.config.printing import shortened, toml_value
-from gvm_stream.config.recipes import check_recipe
+from gvm_stream.config.recipes import check_recipe, option_keys
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import IGNORED, TRL_NAMES, UNSUPPORTED
 from gvm_stream.errors import ConfigError
@@ -58,9 +58,9 @@ def bad_values(values: Mapping[str, object], source: str) -> Iterator[tuple[str,
 
 def _nearest(name: str, known: Sequence[str]) -> str:
     """Return the key that is meant by `name`, or an empty string. `known` are the keys of the section in which it
-    stands; a key of another section is meant only if it has this very name."""
+    stands; an option or a key of another section is meant only if it has this very name."""
     sections = sorted(msgspec.structs.fields(Config), key=lambda section: section.name != "eval")  # later ones win
-    keys = {
+    keys = option_keys() | {
         key.name: f"{section.name}.{key.name}" for section in sections for key in msgspec.structs.fields(section.type)
     }
     here = {key.rpartition(".")[2]: key for key in known}

@@ -194,6 +194,12 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
 
 
+def option_keys() -> dict[str, str]:
+    """Return the dotted key of each option that a recipe sets, by the option's name."""
+    keys = (item for recipe in RECIPES for item in recipe_keys({"run.recipe": recipe}).items())
+    return {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
+
+
 def _fitting(options: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of `elimination` without those that the given keys rule out, and with rounds that leave
     room for a second one."""

@@ -113,6 +113,7 @@ def test_importing_the_allocator_loads_no_torch():
         ({"reward": "maths"}, "reward = 'maths': expected a function, or one of exact"),
         ({"device": "cpu"}, 'config={"producer.device": ...} or config={"learner.device": ...}'),
         ({"stepz": 5}, 'did you mean "run.steps"'),
+        ({"max_ratio": 2}, 'did you mean "allocation.options.max_ratio"'),
         ({"learning_rate": -1}, "learner.lr = -1 in the call"),
         ({"lr": float("inf")}, "^learner.lr = inf in the call"),
         ({"seed": 2**70}, "^run.seed in the call has a whole number"),

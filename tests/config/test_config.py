@@ -93,6 +93,9 @@ def test_an_unknown_key_names_the_nearest_known_one_at_any_depth(raw: Raw, sente
         ("learner.threds", "learner.threads"),  # not the longest common beginning
         ("run.learning_rate", "learner.lr"),
         ("learner.temperature", "sampling.temperature"),
+        ("allocation.min_signal_groups", "allocation.options.min_signal_groups"),
+        ("learner.failed", "learner.advantage_options.failed"),
+        ("learner.high", "learner.loss_options.high"),
     ],
 )
 def test_a_key_by_the_name_of_another_library_or_in_another_section_is_understood(
