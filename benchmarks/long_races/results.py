@@ -9,6 +9,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import numpy as np
+
 from benchmarks.long_races.published import ARMS
 from benchmarks.long_races.trial import Trial
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
@@ -53,6 +55,20 @@ def needed(curve: list[list[float]], column: int, target: float) -> float | None
     return None
 
 
+def lead_at_equal_cost(pairs: list[tuple[dict[str, Any], dict[str, Any]]], column: int) -> str | None:
+    """Return the first runs' lead in accuracy where the cheaper run of each pair ends, by interpolation. It is None if
+    that is before a run's first evaluation."""
+    leads = []
+    for pair in pairs:
+        curves = [np.array(run["curve"]) for run in pair]
+        cost = min(curve[-1, column] for curve in curves)
+        if any(cost < curve[0, column] for curve in curves):
+            return None
+        own, other = (float(np.interp(cost, curve[:, column], curve[:, ACCURACY])) for curve in curves)
+        leads.append(own - other)
+    return interval(leads)
+
+
 def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
     """Return the savings and differences over the common seeds. Both sides stop counting when they first reach the
     baseline's mean final accuracy. A run that misses it counts with all that it took. One that is `early` has it
@@ -73,6 +89,8 @@ def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
         "early": sum(run["curve"][0][ACCURACY] >= target for pair in pairs for run in pair),
         "tokens": saving(TOKENS),
         "seconds": saving(SECONDS),
+        "accuracy_at_equal_tokens": lead_at_equal_cost(pairs, TOKENS),
+        "accuracy_at_equal_seconds": lead_at_equal_cost(pairs, SECONDS),
         "reported_gains": [own["gain"] for own, _ in pairs],
         **{key: interval([own[key] - other[key] for own, other in pairs]) for key in ("accuracy", "pass")},
         "kinds": {

@@ -37,6 +37,17 @@ def test_a_target_that_is_passed_before_the_first_evaluation_gives_no_saving(arm
     assert differences(runs(*arm), runs(*baseline)) == ["0.200", "0.000", "not measured", "not measured"]
 
 
+def test_a_longer_run_is_compared_where_the_shorter_one_ends():
+    longer, shorter = runs(0.5, 0.6, 0.8, 0.9, seconds=8), runs(0.4, 0.5)
+    for pair, leads in ((longer, shorter), ("0.100", "0.200")), ((shorter, longer), ("-0.100", "-0.200")):
+        found = compare(*pair)
+        assert (found["accuracy_at_equal_tokens"], found["accuracy_at_equal_seconds"]) == leads
+
+
+def test_a_curve_is_not_extended_to_before_its_first_evaluation():
+    assert compare(runs(0.7, 0.8, seconds=30), runs(0.4, 0.5))["accuracy_at_equal_seconds"] is None
+
+
 def test_the_manual_has_the_tables_of_the_recorded_runs():
     for table in published_tables(ROOT / "benchmarks/results/long_races.jsonl"):
         assert f"\n{table}\n\n" in (ROOT / "docs/results.md").read_text()
