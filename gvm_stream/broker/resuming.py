@@ -107,8 +107,8 @@ def require_same_run(config: Config, folder: Path) -> None:
 
 
 def check_resume(config: Config, folder: Path) -> list[str]:
-    """Return what changes when the run in `folder` goes on with `config`, as a text for each key. A run that has not
-    begun may begin.
+    """Return what changes when the run in `folder` goes on with `config`, as a text for each key and for the learning
+    rate's schedule. A run that has not begun may begin.
 
     Raise ConfigError if the run cannot go on with this configuration, StreamError if its state is lost, and DataError
     if one of its images is.
@@ -152,7 +152,17 @@ def check_resume(config: Config, folder: Path) -> list[str]:
         raise ConfigError(
             f"run.steps = {config.run.steps}: the run in {folder} has trained on {committed} batches already"
         )
-    return list(changes(before, config).values())
+    return [*changes(before, config).values(), *_rescheduled(before, config)]
+
+
+def _rescheduled(before: Config, now: Config) -> Iterator[str]:
+    """Yield a text if another length of the run moves a decaying learning rate."""
+    lengths = (key for key in ("steps", *BUDGETS) if key != "target_accuracy")
+    if now.learner.schedule != "constant" and any(getattr(before.run, key) != getattr(now.run, key) for key in lengths):
+        yield (
+            f'the learning rate, since learner.schedule = "{now.learner.schedule}" spans the whole run; '
+            f"in a longer run it rises again, to at most learner.lr = {now.learner.lr:g}"
+        )
 
 
 def _require_images(prepared: Path) -> None:

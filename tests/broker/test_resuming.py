@@ -87,6 +87,19 @@ def test_a_model_or_a_file_that_has_been_moved_is_the_same(run, tmp_path):
     assert check_resume(changed("--model.path=/new/model"), run) == []
 
 
+@pytest.mark.parametrize("schedule", ["linear", "cosine"])
+@pytest.mark.parametrize("key", ["steps=20", "max_seconds=60", "epochs=3", "max_generated_tokens=9000"])
+def test_another_length_says_that_a_decaying_rate_moves(run, schedule, key):
+    decay = f"--learner.schedule={schedule}", "--learner.lr=1e-4"
+    (run / "config.json").write_bytes(written(changed(*decay)))
+    assert check_resume(changed(*decay, f"--run.{key}"), run)[1:] == [
+        f'the learning rate, since learner.schedule = "{schedule}" spans the whole run; '
+        "in a longer run it rises again, to at most learner.lr = 0.0001"
+    ]
+    for others in ([], ["--run.target_accuracy=0.9"], [f"--run.{key}", "--learner.schedule=constant"]):
+        assert "the learning rate" not in str(check_resume(changed(*decay, *others), run))
+
+
 def test_as_many_batches_as_are_done_are_refused_and_more_are_not(run):
     assert nothing_left(changed("--run.steps=5"), run) == ""
     assert check_resume(changed("--run.steps=5"), run) == ["run.steps = 5 instead of 10"]
