@@ -204,7 +204,7 @@ class Capabilities:
         needs_entropies: Prompts are ranked by the entropies of their responses.
         uses_costs: `PromptStats.time` takes the place of tokens where it is given.
         learned_estimates: `estimates = "auto"` means the learned estimates.
-        min_signal_groups: A batch that ends with fewer groups whose advantages are not all zero draws further prompts.
+        min_signal_groups: A batch that ends with fewer groups with a nonzero coefficient draws further prompts.
         max_draws: Greatest number of times that a batch draws its prompts for that, each with the whole budget.
     """
 

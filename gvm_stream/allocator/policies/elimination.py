@@ -70,8 +70,9 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     """Choose the mean group size at which a batch has the least gradient variance for its cost, as `cochran` does. The
     batch keeps its number of rollouts, and so gets more or fewer prompts."""
     min_signal_groups: int = 0
-    """A batch that ends with fewer groups with signal, whose advantages are not all zero, draws as many prompts again,
-    up to four times its budget in all. The relative variance of its gradient falls like one over their number.
+    """A batch that ends with fewer groups with signal draws as many prompts again, up to four times its budget in all.
+    A group has signal if the allocator's coefficients are not all zero: with `rloo`, if its rewards differ, whatever
+    advantage the learner uses. The relative variance of the gradient falls like one over their number.
     `choose_size` then takes no size that leaves too few prompts for this number."""
 
     def __post_init__(self) -> None:
