@@ -3,6 +3,8 @@
     python -m benchmarks.long_races.table RESULTS [--published | --compare TASK ARM BASELINE [--split tuning]]
 
 A comparison says how many times the tokens and CPU seconds of ARM the BASELINE takes to its own final accuracy.
+`missed` counts the runs of ARM that never reach that, and `early` the runs that have it at their first evaluation. The
+accuracies, `pass` and `kinds` are ARM's leads.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from benchmarks.long_races.published import ARMS
 from benchmarks.long_races.results import SECONDS, TOKENS, Runs, compare, interval, published, read
 from gvm_stream.commands.compare.intervals import RatioInterval
 
-ENDS = "Seeds", "Accuracy", "pass@8", "Generated tokens", "CPU seconds"
-DIFFERENCES = "Accuracy", "pass@8", "Times fewer tokens", "Times less CPU time"
+ENDS = "Seeds", "Accuracy", "pass@8", "Batches", "Generated tokens", "CPU seconds"
+DIFFERENCES = "Accuracy", "pass@8", "Accuracy at equal CPU time", "Times fewer tokens", "Times less CPU time"
 
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -27,8 +29,8 @@ def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def ends(by_seed: Runs) -> list[str]:
     runs = list(by_seed.values())
-    last = [run["curve"][-1] for run in runs if "curve" in run]
-    costs = [f"{fmean(point[column] for point in last):,.0f}" if last else "" for column in (TOKENS, SECONDS)]
+    spent = [(run["batches"], run["curve"][-1][TOKENS], run["curve"][-1][SECONDS]) for run in runs if "curve" in run]
+    costs = [f"{fmean(column):,.0f}" for column in zip(*spent, strict=True)] or [""] * 3
     return [str(len(runs)), *(interval([run[key] for run in runs]) for key in ("accuracy", "pass")), *costs]
 
 
@@ -38,7 +40,7 @@ def differences(arm: Runs, baseline: Runs) -> list[str]:
     found = compare(arm, baseline)
     lacking = "not reached" if 2 * found["missed"] > found["seeds"] else "not measured" if found["early"] else ""
     savings = [lacking or _ratio(found[key]) for key in ("tokens", "seconds")]
-    return [found["accuracy"], found["pass"], *savings]
+    return [found["accuracy"], found["pass"], found["accuracy_at_equal_seconds"] or "not measured", *savings]
 
 
 def _ratio(ratio: RatioInterval) -> str:
@@ -78,7 +80,7 @@ def main() -> None:
         arm, baseline = (named.get(name) or arms.get((task, options.split, name), {}) for name in names)
         if not arm.keys() & baseline.keys():
             arguments.error(f"{options.results} has no {options.split} seed of {task} for both of {names}")
-        print(json.dumps(compare(arm, baseline), ensure_ascii=False))
+        print(json.dumps(compare(arm, baseline), ensure_ascii=False, indent=1))
     else:
         print(markdown(["Task", "Split", "Arm", *ENDS], ([*names, *ends(runs)] for names, runs in arms.items())))
 

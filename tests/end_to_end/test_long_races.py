@@ -28,13 +28,13 @@ def test_a_run_that_misses_the_target_is_counted_as_such():
 
 
 def test_a_short_run_that_misses_the_target_has_no_saving():
-    assert differences(runs(0.4), runs(0.3, 0.4, 0.5)) == ["-0.100", "0.000", "not reached", "not reached"]
-    assert differences(runs(0.4, 0.5), runs(0.3, 0.4, 0.5)) == ["0.000", "0.000", "1.50", "1.50"]
+    assert differences(runs(0.4), runs(0.3, 0.4, 0.5)) == ["-0.100", "0.000", "0.100", "not reached", "not reached"]
+    assert differences(runs(0.4, 0.5), runs(0.3, 0.4, 0.5)) == ["0.000", "0.000", "0.100", "1.50", "1.50"]
 
 
 @pytest.mark.parametrize(("arm", "baseline"), [((0.7, 0.8), (0.4, 0.6)), ((0.4, 0.8), (0.7, 0.6))])
 def test_a_target_that_is_passed_before_the_first_evaluation_gives_no_saving(arm, baseline):
-    assert differences(runs(*arm), runs(*baseline)) == ["0.200", "0.000", "not measured", "not measured"]
+    assert differences(runs(*arm), runs(*baseline)) == ["0.200", "0.000", "0.200", "not measured", "not measured"]
 
 
 def test_a_longer_run_is_compared_where_the_shorter_one_ends():
