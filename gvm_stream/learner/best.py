@@ -84,9 +84,22 @@ class BestModel:
         for path in sorted(self._held.glob("evaluated-*.safetensors")):
             if found and (name := _HELD.match(path.name)) and (step := int(name[1])) <= found.newest:
                 version = int(name[2]) if name[2] else None
-                if step == found.best and (version is None or found.best_version in (None, version)):
-                    self._keep(path, BestState(step, version, step == self.steps), found.superseded)
+                if step == found.best and self._were_evaluated(version, found):
+                    evaluated = None if version is None else found.best_version or version
+                    self._keep(path, BestState(step, evaluated, step == self.steps), found.superseded)
                 path.unlink(missing_ok=True)
+
+    def _were_evaluated(self, version: int | None, found: Evaluated) -> bool:
+        """Return whether the held `version` of the best step has the weights that were evaluated.
+
+        An evaluation that a resume begins names the version before the resume, which may not be held. The learner
+        publishes these weights again under a higher one; had they differed, the evaluation would have begun again.
+        """
+        if version is None or found.best_version is None or version == found.best_version:
+            return True
+        kept = best_state(self._folder)
+        is_kept = kept is not None and kept.step == found.best and kept.version in (None, found.best_version)
+        return version > found.best_version and not is_kept
 
     def _keep(self, weights: Path, state: BestState, superseded: int) -> None:
         partial, step = self._folder.with_name(".partial-best"), state.step

@@ -10,7 +10,7 @@ import pytest
 
 from gvm_stream.broker.history.record import Record
 from gvm_stream.config import EvalSection
-from gvm_stream.learner.best import BestModel
+from gvm_stream.learner.best import BestModel, BestState, best_state
 from gvm_stream.runner.export import checkpoint_of
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.wire.messages import Evaluated
@@ -22,9 +22,9 @@ def best_model(run: Path) -> BestModel:
     return BestModel(run, EvalSection(every_steps=10), 25, lambda folder: (folder / "config.json").touch())
 
 
-def publish(best: BestModel, run: Path, step: int) -> None:
-    path = run / "weights" / f"v{step:08d}.safetensors"
-    path.write_text(f"weights {step}")
+def publish(best: BestModel, run: Path, step: int, version: int = 0) -> None:
+    path = run / "weights" / f"v{version or step:08d}.safetensors"
+    path.write_text(f"weights {version or step}")
     best.published(step, path)
     path.unlink()  # as when newer versions have replaced it
 
@@ -53,6 +53,29 @@ def test_the_best_evaluated_model_is_kept_although_its_version_is_gone(tmp_path:
     assert (kept(tmp_path), held(tmp_path)) == ("weights 25", [])
     assert (tmp_path / "checkpoints" / "best" / "state.json").read_text() == '{"step":25,"version":25,"last":true}'
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["best"]
+
+
+def test_last_weights_that_have_lost_are_kept_when_a_resume_finds_them_the_best_by_another_measure(tmp_path) -> None:
+    best = best_model(tmp_path)
+    for step in (10, 25):
+        publish(best, tmp_path, step)
+        best.evaluated(Evaluated(newest=step, best=10, best_version=10))
+    publish(best, tmp_path, 25, version=26)
+    best.evaluated(Evaluated(newest=25, best=25, best_version=25, superseded=25))
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 26", [])
+    assert best_state(tmp_path / "checkpoints" / "best") == BestState(25, 25)
+    assert (tmp_path / "checkpoints" / "best-000010" / "model.safetensors").read_text() == "weights 10"
+
+
+@pytest.mark.parametrize("kept_before_the_restart", [False, True])
+def test_weights_that_were_trained_again_do_not_replace_the_evaluated_ones(tmp_path, kept_before_the_restart) -> None:
+    best, found = best_model(tmp_path), Evaluated(newest=10, best=10, best_version=11)
+    publish(best, tmp_path, 10, version=10)
+    publish(best, tmp_path, 10, version=11)
+    best.evaluated(found if kept_before_the_restart else None)
+    publish(best, tmp_path, 10, version=12)
+    best.evaluated(found)
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 11", [])
 
 
 def test_without_hard_links_the_weights_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
