@@ -19,22 +19,26 @@ from gvm_stream.api.calls import (
 from gvm_stream.api.staging import InputFiles
 from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.config import Config
-from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
-from gvm_stream.config.file import load_config
+from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested, values_of
+from gvm_stream.config.file import load_config, parse_config, written
 from gvm_stream.config.overrides import Overrides
-from gvm_stream.errors import ConfigError, StreamError, plain
+from gvm_stream.errors import ConfigError, GvmStreamError, StreamError, plain
 from gvm_stream.program import importing
 from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
+from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.wording import PYTHON_CALL
+
+METHOD = (
+    *("allocation.", "sampling.", "learner.advantage", "learner.loss", "learner.aggregate", "learner.kl_"),
+    *("learner.lr", "learner.schedule", "learner.warmup_steps", "learner.mini_batches"),
+)
+"""Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
 
 
 def new_config(keys: Mapping[str, object], inputs: InputFiles) -> Config:
     """Decide what the call leaves open, and write the result with its reasons to run.toml."""
-    file, others = inputs.folder / "run.toml", dict(keys)
-    model, data = str(others.pop("model.path")), str(others.pop("data.train"))
-    with importing():
-        draft = decide(model, data, Overrides(others, PYTHON_CALL), out=file)
+    file, draft = inputs.folder / "run.toml", _draft(keys, inputs)
     sys.stdout.writelines(f"{plain(note)}\n" for note in draft.notes)
     inputs.write(file.name, draft.text().encode())
     return load_config(file)
@@ -53,10 +57,43 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles)
         decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
         new_config({**kept, **kept_evaluation(stored, before), **keys}, inputs)
-        return load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
+        config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
+        method = {key: value for key, value in stored.items() if key.startswith(METHOD) and key not in named}
+        return _keeping(method, config, kept | _last_keys(keys, before, match.changed), inputs)
     usual = {**defaults(), **implied_keys(keys)}
     reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
     return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
+
+
+def _draft(keys: Mapping[str, object], inputs: InputFiles) -> Draft:
+    others = dict(keys)
+    model, data = str(others.pop("model.path")), str(others.pop("data.train"))
+    with importing():
+        return decide(model, data, Overrides(others, PYTHON_CALL), out=inputs.folder / "run.toml")
+
+
+def _last_keys(keys: Mapping[str, object], before: Mapping[str, object], changed: list[str]) -> dict[str, object]:
+    """Return the `keys` of a call with its changes undone. It keeps its own files and `INCIDENTAL` keys."""
+    same = {key: value for key, value in keys.items() if not any(f"{one}.".startswith(f"{key}.") for one in changed)}
+    covered = (*INCIDENTAL, *(f"{key}." for key in same))
+    return same | {key: value for key, value in before.items() if not f"{key}.".startswith(covered)}
+
+
+def _keeping(stored: Mapping[str, object], config: Config, last: Mapping[str, object], inputs: InputFiles) -> Config:
+    """Return `config` with the `stored` values of the keys that do not follow from the changes of the call.
+
+    A key follows from them if today's decision differs from that for the keys of the `last` call. Other differences
+    from `stored` come from a new release or another length of the run.
+    """
+    values = dotted(msgspec.json.decode(written(config, for_all_hosts=True)))
+    if not (differing := [key for key, value in stored.items() if values[key] != value]):
+        return config
+    try:
+        unchanged = values_of(_draft(last, inputs).config())
+    except GvmStreamError:  # the changes are needed to go on at all
+        return config
+    values |= {key: stored[key] for key in differing if unchanged[key] == values[key]}
+    return parse_config(nested(values), "the keys of the run and the call", with_recipe=False)
 
 
 def on_free_port(config: Config) -> Config:

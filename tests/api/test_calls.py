@@ -8,7 +8,11 @@ import shutil
 import pytest
 
 import gvm_stream
-from gvm_stream.api.calls import CALL
+from gvm_stream.api.calls import CALL, Match, call_of
+from gvm_stream.api.settings import new_config, resumed_config
+from gvm_stream.api.staging import InputFiles
+from gvm_stream.broker.resuming import SPOOL
+from gvm_stream.config.dotted_keys import nested, values_of
 from gvm_stream.errors import GvmStreamError
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
@@ -106,6 +110,32 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
     first, second = train(steps=1, prompts_per_step=8), train(steps=2, prompts_per_step=16)
     assert second["config"]["eval"] == first["config"]["eval"]
     assert second["heldout_before"] == first["heldout_before"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "following"),
+    [
+        ({"eval.temperature": 0.7}, {}),
+        ({"learner.lr": 1e-6}, {}),
+        ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}, "learner.lr": 1.4e-4}),
+        ({"learner.mini_batches": 16}, {"learner.lr": 7e-5}),
+    ],
+)
+def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_concern(tmp_path, changes, following):
+    first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
+    first |= {"run.recipe": "recommended", "sampling.max_tokens": 60, "learner.mini_batches": 2}
+    inputs = InputFiles(tmp_path)
+    stored = values_of(new_config(first, inputs)) | {
+        "allocation.options": {"focus": 1.0, "choose_size": True},
+        "learner.advantage": "allocated",
+        "learner.advantage_options": {"failed": 0.0},
+        "learner.lr": 3e-5,
+    }
+    (tmp_path / "config.json").write_text(json.dumps(nested(stored)))
+    (tmp_path / SPOOL).parent.mkdir()
+    (tmp_path / SPOOL).touch()
+    match = Match(tmp_path, call_of(first, "", tmp_path), [*changes], [])
+    assert values_of(resumed_config(first | changes, match, inputs)) == stored | changes | following
 
 
 def test_data_that_the_run_refuses_leave_no_folder(tmp_path):
