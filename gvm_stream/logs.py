@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import sys
 import time
 import traceback
@@ -21,6 +22,8 @@ from gvm_stream.errors import plain
 
 Format = Literal["human", "json"]
 
+NOT_FORKED = "GVM_STREAM_NOT_FORKED"
+"""Variable that tells a new Python why it is no copy of the fork server."""
 BURST = 10
 """Number of lines from one place in the code that are written within `WINDOW_S` seconds. More are only counted."""
 WINDOW_S = 10.0
@@ -125,6 +128,8 @@ def set_up_logging(process: str, role: str, *, form: Format = "human", verbose: 
     logging.basicConfig(level=logging.DEBUG if verbose else logging.INFO, handlers=[handler], force=True)
     for name in NOISY:
         logging.getLogger(name).setLevel(logging.NOTSET if verbose else logging.WARNING)
+    if reason := os.environ.pop(NOT_FORKED, ""):
+        logging.getLogger(__name__).info("this process is not forked: %s", reason)
 
 
 def set_version(version: int) -> None:

@@ -6,7 +6,7 @@ import json
 import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from os import PathLike
 from pathlib import Path
@@ -37,8 +37,8 @@ from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.display.progress import ExtraOutput
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, plain
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 from gvm_stream.memory_needs import shape_of
+from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
 from gvm_stream.unmatched import hidden_meanwhile
@@ -218,7 +218,7 @@ def train(
             inputs.take(staging)
         given.keys = in_folder(given.keys, folder)
         extra = extra if show_completions else ExtraOutput(show_prints, given.show_completions)
-        with fork_server(openmp_for(_given_threads(given.keys)), WITH_PROCESSORS):  # it imports during the checks
+        with _fork_server(given.keys):  # it imports during the checks
             interrupted = _run(given, call, match, inputs, extra)
         if interrupted:
             raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True goes on with it")
@@ -289,6 +289,11 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
     finally:
         if not kept:
             inputs.undo()
+
+
+def _fork_server(keys: Mapping[str, object]) -> AbstractContextManager[str]:
+    environment = {key.partition(".")[2]: value for key, value in keys.items() if key.startswith("environment.")}
+    return server_for(openmp_for(_given_threads(keys)), environment, images=True)
 
 
 def _given_threads(keys: Mapping[str, object]) -> int:

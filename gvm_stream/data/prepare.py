@@ -192,7 +192,7 @@ def _none_usable(what: str, source: PromptSource, bad_rows: Sequence[BadRow]) ->
     return f"{position!r} has no usable {what} row: {reasons}"
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(arguments: Sequence[str], *, own_process: bool = False) -> int:
     """Prepare the prompts of a run and return the exit status.
 
     If an error occurs, its message is written to stderr and its exit status is returned.
@@ -202,6 +202,8 @@ def main(arguments: Sequence[str]) -> int:
             raise ConfigError(f"gvm_stream.data.prepare takes CONFIG_JSON and OUT, got {len(arguments)} arguments")
         config_path, out = arguments
         config = _read_config(Path(config_path))
+        if own_process and not config.environment.id:  # its worker would inherit them, and could not be forked
+            _set_library_variables()
         for kind in used_kinds(config.verifier):  # first, since the user's code may need transformers with torch
             with suppress(ConfigError):  # the first row says so
                 require_settings(config.verifier, kind)
@@ -260,10 +262,13 @@ def _read_config(path: Path) -> Config:
         raise ConfigError(f"configuration {str(path)!r} cannot be read: {error}") from error
 
 
-if __name__ == "__main__":
+def _set_library_variables() -> None:
     for variable in ("DATASETS_VERBOSITY", "TRANSFORMERS_VERBOSITY"):
         os.environ.setdefault(variable, "critical")
     os.environ["USE_TORCH"] = "0"  # tells `datasets` not to use torch
+
+
+if __name__ == "__main__":
     if parent := os.environ.pop(PARENT, ""):
         end_with_parent(signal.SIGKILL, int(parent))
-    sys.exit(run_program(lambda: main(sys.argv[1:])))
+    sys.exit(run_program(lambda: main(sys.argv[1:], own_process=True)))

@@ -11,7 +11,7 @@ import mmap
 import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context, ContextVar
 from typing import Any
 
@@ -28,8 +28,10 @@ class LoopState:
 
     BYTES = 16
 
-    def __init__(self, descriptor: int = -1) -> None:
-        self._values = memoryview(mmap.mmap(descriptor, self.BYTES)).cast("q")
+    def __init__(self, path: str = "") -> None:
+        """Processes that name the same file share the state."""
+        with open(path, "r+b") if path else nullcontext() as file:
+            self._values = memoryview(mmap.mmap(file.fileno() if file else -1, self.BYTES)).cast("q")
         self.enter(NOBODY)
 
     @property

@@ -60,8 +60,8 @@ class Setup(EnvironmentMessage, tag="setup", frozen=True, kw_only=True):
     """Longest time in seconds of a tool call."""
     agent: str = ""
     """Import path of the function, for a process that runs an agent."""
-    loop_state: int = -1
-    """Descriptor of the file that holds the `LoopState`."""
+    loop_state: str = ""
+    """Path of the file that holds the `LoopState`. It is removed when the worker is ready."""
 
 
 class Ping(EnvironmentMessage, tag="ping", frozen=True, kw_only=True):

@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 import tempfile
+from io import FileIO
+from typing import NamedTuple
 from urllib.request import getproxies
 
 import msgspec
@@ -16,9 +18,19 @@ from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.messages import STOP_S as STOP_S
 from gvm_stream.errors import DataError
+from gvm_stream.forks.client import Started, fork_module, wait_for_imports
+from gvm_stream.forks.request import VARIABLE, off
 from gvm_stream.models.files import base_of, holder_of, small_files, split_revision
 from gvm_stream.models.tokens import TOKENIZER, named_end_tokens, read_template
 from gvm_stream.verify.frames import frame, read_frame
+
+WORKER = "gvm_stream.environments.worker"
+
+
+def worker_variables() -> dict[str, str]:
+    """Return the variables that a worker needs from its start, and so does a fork server for it. With them, tasks that
+    come out of a set have the same order in every process."""
+    return {} if "PYTHONHASHSEED" in os.environ else {"PYTHONHASHSEED": "0"}
 
 
 def setup_of(config: Config) -> m.Setup:
@@ -49,34 +61,59 @@ def command_of(config: Config) -> tuple[list[str], dict[str, str]]:
     if not config.environment.python:
         searched += sys.path
     searched.append(os.getcwd())
-    # Tasks that come out of a set have the same order in every process.
-    variables = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": os.pathsep.join(filter(None, searched))}
+    variables = {**worker_variables(), **os.environ, "PYTHONPATH": os.pathsep.join(filter(None, searched))}
     proxies = getproxies()
     if proxies.keys() & {"http", "all"} and proxies.get("no") != "*":  # the clients of frameworks would use them
         variables["no_proxy"] = variables["NO_PROXY"] = f"{proxies.get('no', '')},127.0.0.1".lstrip(",")
-    return [config.environment.python or sys.executable, "-m", "gvm_stream.environments.worker"], variables
+    return [config.environment.python or sys.executable, "-m", WORKER], variables
+
+
+class StartedWorker(NamedTuple):
+    """A worker with the pipes to its standard input and from its standard output."""
+
+    process: Started
+    stdin: FileIO
+    stdout: FileIO
+
+    def kill(self) -> None:
+        """Kill the process and all that it has started."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.kill()  # a new fork may not have its group yet
+
+    def close(self) -> None:
+        """Let the process end its rollouts, and then kill whatever is left."""
+        self.stdin.close()
+        with self.stdout, contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(STOP_S)
+        self.kill()
+        self.process.wait()
+
+
+def start_worker(config: Config, stderr: int = 2) -> StartedWorker:
+    """Start a worker in a session of its own, as a fork if possible. Raise DataError if there is no such Python."""
+    command, variables = command_of(config)
+    (stdin, writing), (reading, stdout) = os.pipe(), os.pipe()
+    with FileIO(stdin), FileIO(stdout, "w"), contextlib.ExitStack() as ours:
+        pipes = ours.enter_context(FileIO(writing, "w")), ours.enter_context(FileIO(reading))
+        if config.environment.python:
+            variables[VARIABLE] = off("environment.python is set")
+        wait_for_imports(variables.get(VARIABLE, ""))
+        try:
+            process = fork_module(WORKER, [], (stdin, stdout, stderr), variables) or subprocess.Popen(
+                command, stdin=stdin, stdout=stdout, stderr=stderr, env=variables, start_new_session=True
+            )
+        except OSError as error:
+            raise DataError(f"environment.python = {command[0]!r} cannot be started: {error}") from error
+        ours.pop_all()
+    return StartedWorker(process, *pipes)
 
 
 def read_tasks(config: Config) -> m.Tasks:
     """Return the tasks of the environment. Raise DataError if it cannot be loaded."""
-    command, variables = command_of(config)
     with tempfile.TemporaryFile() as text:
-        try:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=text,
-                bufsize=0,
-                env=variables,
-                start_new_session=True,
-            )
-        except OSError as error:
-            raise DataError(f"environment.python = {command[0]!r} cannot be started: {error}") from error
-        try:
-            found = _ask_for_tasks(process, config)
-        finally:
-            _end(process)
+        with contextlib.closing(start_worker(config, text.fileno())) as worker:
+            found = _ask_for_tasks(worker, config)
         if isinstance(found, m.Tasks):
             return found
         text.seek(0)
@@ -84,27 +121,14 @@ def read_tasks(config: Config) -> m.Tasks:
     raise DataError(f"environment.id = {config.environment.id!r} cannot be loaded: {found or lines[-1]}")
 
 
-def _ask_for_tasks(process: subprocess.Popen[bytes], config: Config) -> m.Tasks | str:
+def _ask_for_tasks(worker: StartedWorker, config: Config) -> m.Tasks | str:
     """Return the tasks, or what the process says is wrong; empty if it ends without a word."""
-    assert process.stdin is not None
-    assert process.stdout is not None
     problem = ""
     with contextlib.suppress(BrokenPipeError):
-        process.stdin.write(frame(setup_of(config)) + frame(m.ListTasks()))
-    while (content := read_frame(process.stdout)) is not None:
+        worker.stdin.write(frame(setup_of(config)) + frame(m.ListTasks()))
+    while (content := read_frame(worker.stdout)) is not None:
         message = msgspec.msgpack.decode(content, type=m.FromEnvironment)
         if isinstance(message, m.Tasks):
             return message
         problem = getattr(message, "problem", "")
     return problem
-
-
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """Let the process end, and then whatever it has left behind."""
-    with process:
-        assert process.stdin is not None
-        process.stdin.close()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(STOP_S)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Makes of a fork the process that was asked for."""
+"""Initialises a forked child and runs its module."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ import os
 import runpy
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from gvm_stream.forks.request import ForkRequest
-
-_FIRST_PATH = sys.path[0]
-"""The folder in which the server was started."""
 
 
 def become(request: ForkRequest) -> None:
@@ -26,8 +24,6 @@ def become(request: ForkRequest) -> None:
     if os.environ.get("PYTHONFAULTHANDLER"):
         faulthandler.enable()
     os.chdir(request.folder)
-    if not sys.flags.safe_path:
-        sys.path[sys.path.index(_FIRST_PATH)] = request.folder
     importlib.invalidate_caches()
     if random := sys.modules.get("numpy.random"):  # Python's own generator is seeded by the fork
         random.seed()
@@ -40,8 +36,8 @@ def become(request: ForkRequest) -> None:
 
 def show_command(words: Sequence[str]) -> None:
     """Replace the command line that `ps` shows, as far as the first one has room. Unlike setproctitle, keep the words
-    apart. Raise OSError if the system does not allow it."""
-    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
-    with open("/proc/self/mem", "r+b", buffering=0) as memory:
+    apart. Where the system does not allow it, the command line stays."""
+    with suppress(OSError, ValueError), open("/proc/self/mem", "r+b", buffering=0) as memory:
+        start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
         memory.seek(start)
         memory.write(os.fsencode("\0".join(words))[: end - start - 1].ljust(end - start, b"\0"))

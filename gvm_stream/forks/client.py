@@ -1,4 +1,4 @@
-"""Starts a Python program as a fork if a server is ready and can give one, and else in the usual way.
+"""Starts a Python program as a fork if a server is ready and can give one, and else logs why not.
 
 There is no fork outside Linux, with ROCm, with a `sitecustomize.py` on PYTHONPATH (some debuggers and profilers), or if
 the limits, cores or variables differ from the server's. `/proc/PID/environ` of a fork shows the server's variables.
@@ -7,6 +7,7 @@ the limits, cores or variables differ from the server's. `/proc/PID/environ` of 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import selectors
 import signal
@@ -17,10 +18,24 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import psutil
 
-from gvm_stream.forks.request import NUMBER, OFF, READY, SOCKET, VARIABLE, ForkRequest, circumstances
+from gvm_stream.forks.request import (
+    FAILED,
+    NUMBER,
+    READY,
+    SOCKET,
+    VARIABLE,
+    CannotFork,
+    ForkRequest,
+    circumstances,
+    why_off,
+)
+from gvm_stream.logs import NOT_FORKED
+
+log = logging.getLogger(__name__)
 
 
 class ForkedProcess:
@@ -79,8 +94,12 @@ def start_module(
     folder: str | None = None,
 ) -> Started:
     """Start `python -m MODULE ARGUMENTS` in a session of its own, in `folder`, with these descriptors as its standard
-    streams. The server is the one that `environment` names."""
-    return fork_module(module, arguments, streams, environment, folder) or subprocess.Popen(
+    streams. The server is the one that `environment` names. A new Python says in its own log why it is no fork."""
+    try:
+        return _fork(module, arguments, streams, environment, folder)
+    except CannotFork as reason:
+        environment = {**environment, NOT_FORKED: str(reason)}
+    return subprocess.Popen(
         [sys.executable, "-m", module, *arguments],
         stdin=streams[0],
         stdout=streams[1],
@@ -98,26 +117,51 @@ def fork_module(
     environment: Mapping[str, str],
     folder: str | None = None,
 ) -> ForkedProcess | None:
-    """Do as `start_module`, but return None if there is no fork to be had now."""
-    server = environment.get(VARIABLE) or OFF
-    if server == OFF or not os.path.exists(os.path.join(server, READY)):
+    """Do as `start_module`, but if there is no fork to be had now, log why and return None."""
+    try:
+        return _fork(module, arguments, streams, environment, folder)
+    except CannotFork as reason:
+        log.info("%s is not forked: %s", module, reason)
         return None
-    with suppress(OSError), ExitStack() as stack:
+
+
+def _fork(
+    module: str,
+    arguments: Sequence[str],
+    streams: tuple[int, int, int],
+    environment: Mapping[str, str],
+    folder: str | None,
+) -> ForkedProcess:
+    try:
+        _require_ready(server := environment.get(VARIABLE, ""))
         request = ForkRequest(module, [*arguments], {**environment}, os.path.abspath(folder or ""), circumstances())
-        connection = stack.enter_context(socket.socket(socket.AF_UNIX))
-        _connect(connection, server)
-        socket.send_fds(connection, [b"\0"], streams)
-        connection.sendall(json.dumps(request).encode())
-        connection.shutdown(socket.SHUT_WR)
-        if pid := _receive(connection):
+        with ExitStack() as stack:
+            connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+            _connect(connection, server)
+            socket.send_fds(connection, [b"\0"], streams)
+            connection.sendall(json.dumps(request).encode())
+            connection.shutdown(socket.SHUT_WR)
+            if not (pid := _receive(connection)):
+                raise CannotFork(os.fsdecode(connection.recv(4096, socket.MSG_WAITALL)) or "the fork server has ended")
             stack.pop_all()
-            return ForkedProcess(connection, pid)
-    return None
+    except OSError as error:
+        raise CannotFork(f"the fork server cannot be reached: {error}") from error
+    return ForkedProcess(connection, pid)
+
+
+def _require_ready(server: str) -> None:
+    if not server or why_off(server):
+        raise CannotFork(why_off(server) or "only `run` and `train` start a fork server")
+    files = os.listdir(server)
+    if FAILED in files:
+        raise CannotFork(os.fsdecode(Path(server, FAILED).read_bytes()))
+    if READY not in files:
+        raise CannotFork("the fork server has not finished its imports")
 
 
 def wait_for_imports(server: str) -> None:
     """Wait until the server in this folder is ready, or has ended."""
-    if server != OFF:
+    if server and not why_off(server):
         with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
             _connect(connection, server)
             connection.shutdown(socket.SHUT_WR)

@@ -7,14 +7,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from tempfile import TemporaryDirectory
 
-from gvm_stream.forks.request import OFF, SOCKET, VARIABLE
-from gvm_stream.unmatched import CHILDREN
+from gvm_stream.forks.import_path import python_path, start_up_hook
+from gvm_stream.forks.request import SOCKET, VARIABLE, off, why_off
 
 MODULES = (
     *("gvm_stream.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight", "gvm_stream.data.prepare"),
@@ -34,28 +33,28 @@ _started: ContextVar[tuple[str, Mapping[str, str]] | None] = ContextVar("fork_se
 
 @contextmanager
 def fork_server(variables: Mapping[str, str] | None = None, modules: Sequence[str] = MODULES) -> Iterator[str]:
-    """Have a server while the block runs, and give its folder, or `OFF` if there can be none. Its imports are not
+    """Have a server while the block runs, and give its folder, or `off` with a reason. Its imports are not
     waited for. `variables` are added to its environment. The server of an enclosing block, or the one that `VARIABLE`
     names, is used if it has them. At the end of its own block, a server is killed with the forks that are left."""
     variables = variables or {}
     folder, present = _started.get() or (os.environ.get(VARIABLE, ""), {})
     with ExitStack() as stack:
-        if not _allowed():
-            folder = OFF
+        if reason := _why_not_allowed():
+            folder = off(reason)
         elif not folder or present != variables:
-            folder = OFF
-            with suppress(OSError):  # such as a temporary folder whose path is too long for a socket
+            try:
                 folder = stack.enter_context(_running(variables, modules))
+            except OSError as error:  # such as a temporary folder whose path is too long for a socket
+                folder = off(f"the fork server could not be started: {error}")
         stack.callback(_started.reset, _started.set((folder, variables)))
         yield folder
 
 
-def _allowed() -> bool:
-    """The libraries of macOS do not survive a fork. A sitecustomize.py on PYTHONPATH, as debuggers and profilers put
-    there, expects to run at the start of every process."""
-    paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path not in ("", str(CHILDREN))]
-    hooked = PathFinder.find_spec("sitecustomize", paths)
-    return sys.platform == "linux" and os.environ.get(VARIABLE) != OFF and not hooked
+def _why_not_allowed() -> str:
+    if hook := start_up_hook(python_path(os.environ)):
+        return f"{hook} must run at its start"
+    linux = sys.platform == "linux"  # the libraries of macOS do not survive a fork
+    return why_off(os.environ.get(VARIABLE, "")) if linux else "forks are used on Linux only"
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterable
 from importlib import import_module
 
+from gvm_stream.forks.request import CannotFork
 from gvm_stream.unmatched import hide_unmatched
 
 ASK_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"
@@ -23,20 +24,30 @@ def preload(modules: Iterable[str]) -> None:
     gc.disable()
     hide_unmatched()
     for module in modules:
-        import_module(module)
+        try:
+            import_module(module)
+        except Exception as error:  # a library may raise anything
+            raise CannotFork(f"the fork server could not import {module}: {error!r}") from error
     gc.freeze()  # a search for garbage would write to every shared page
     gc.enable()
     if not given:
         del os.environ[ASK_NVML]
 
 
-def can_fork() -> bool:
-    """Return False if an import has started a thread or initialised CUDA, and with ROCm, of which that is not known."""
+def require_forkable() -> None:
+    """Raise CannotFork if an import has left something that a fork would break."""
     torch = sys.modules.get("torch")
-    if threading.active_count() > 1 or (torch and (torch.version.hip or torch.cuda.is_initialized())):
-        return False
+    if threading.active_count() > 1:
+        raise CannotFork(f"an import of the fork server has started the thread {threading.enumerate()[-1].name}")
+    if torch and torch.version.hip:
+        raise CannotFork("forks are not known to be safe with ROCm")
+    if (torch and torch.cuda.is_initialized()) or _driver_initialized():
+        raise CannotFork("an import of the fork server has initialised CUDA")
+
+
+def _driver_initialized() -> bool:
     try:
         driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
     except OSError:
-        return True
-    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == CUDA_ERROR_NOT_INITIALIZED)
+        return False
+    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) != CUDA_ERROR_NOT_INITIALIZED)

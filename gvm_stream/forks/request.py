@@ -1,7 +1,7 @@
 """What the fork server is asked for, and when a fork can stand for a newly started Python.
 
 A client connects, sends its three standard streams and a `ForkRequest`, and closes its direction. The server answers
-with the process id, and later with the exit status. If it refuses, it closes the connection.
+with the process id, and later with the exit status. If it refuses, it answers with 0 and the reason.
 """
 
 from __future__ import annotations
@@ -15,16 +15,32 @@ from pathlib import Path
 from typing import NamedTuple
 
 VARIABLE = "GVM_STREAM_FORK_SERVER"
-"""Names the folder of a running server. With `OFF`, no process is forked."""
+"""Names the folder of a running server. With `OFF`, which a reason may follow, no process is forked."""
 OFF = "0"
-SOCKET, READY = "socket", "ready"
-"""Files in that folder. The second exists once the imports are done."""
+SOCKET, READY, FAILED = "socket", "ready", "failed"
+"""Files in that folder. The second exists once the imports are done; the third says why the server has given up."""
 NUMBER = struct.Struct("i")
 READ_LATE = {
     *(VARIABLE, "GVM_STREAM_ATTEMPT", "CUDA_VISIBLE_DEVICES", "PYTHONFAULTHANDLER", "ARROW_DEFAULT_MEMORY_POOL"),
     *("CUDA_DEVICE_ORDER", "CUDA_MODULE_LOADING", "COLUMNS", "LINES", "PWD", "OLDPWD", "PYTEST_CURRENT_TEST"),
+    *("GVM_STREAM_NOTICES", "PYTHONPATH", "NO_PROXY", "no_proxy"),
 }
 """Variables that are known to take effect after a fork. Any other may be read when Python starts or a library loads."""
+
+
+class CannotFork(Exception):
+    """Only a new Python will do. The message says why."""
+
+
+def off(reason: str) -> str:
+    """Return the value of `VARIABLE` for processes that are not forked."""
+    return f"{OFF} {reason}"
+
+
+def why_off(server: str) -> str:
+    """Return the reason if this value of `VARIABLE` turns forks off, else an empty string."""
+    first, _, reason = server.partition(" ")
+    return (reason or f"{VARIABLE} is {OFF}") if first == OFF else ""
 
 
 class ForkRequest(NamedTuple):
@@ -45,6 +61,7 @@ def circumstances() -> str:
     return repr([sys.executable, os.path.realpath(__file__), os.nice(0), status, spaces, (own / "limits").read_text()])
 
 
-def fits(wanted: Mapping[str, str], before: Mapping[str, str], after: Mapping[str, str]) -> bool:
-    """Return whether a fork can have the `wanted` variables, given the server's `before` and `after` its imports."""
-    return all(wanted.get(name) in (before.get(name), after.get(name)) for name in {*wanted, *before} - READ_LATE)
+def differing(wanted: Mapping[str, str], before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    """Return the variables that a fork cannot have as `wanted`, given the server's `before` and `after` its imports."""
+    names = {*wanted, *before} - READ_LATE - ({"PYTHONHASHSEED"} - {*wanted})  # who names no seed takes any
+    return sorted(name for name in names if wanted.get(name) not in (before.get(name), after.get(name)))

@@ -20,8 +20,9 @@ from functools import partial
 from pathlib import Path
 
 from gvm_stream.forks.become import become, show_command
-from gvm_stream.forks.preload import can_fork, preload
-from gvm_stream.forks.request import NUMBER, READY, ForkRequest, circumstances, fits
+from gvm_stream.forks.import_path import import_path
+from gvm_stream.forks.preload import preload, require_forkable
+from gvm_stream.forks.request import FAILED, NUMBER, READY, CannotFork, ForkRequest, circumstances, differing
 from gvm_stream.program import run_program
 from gvm_stream.system import end_with_parent
 
@@ -71,15 +72,18 @@ class ForkLoop:
             streams = socket.recv_fds(client, 1, 3)[1]
             with client.makefile("rb") as file:
                 request = self._accepted(ForkRequest(*json.load(file)))
+            path = import_path(request)
             self._clients[pid := os.fork()] = client
-        except (OSError, ValueError):
-            client.close()
+        except (CannotFork, OSError, ValueError) as error:
+            with client, suppress(OSError):
+                client.sendall(NUMBER.pack(0) + os.fsencode(str(error)))
         else:
             if not pid:
                 os.setsid()
                 end_with_parent(signal.SIGKILL, server)
                 for number, stream in enumerate(streams):
                     os.dup2(stream, number)
+                sys.path[:] = path
                 return request
             with suppress(OSError):
                 client.sendall(NUMBER.pack(pid))
@@ -89,10 +93,14 @@ class ForkLoop:
         return None
 
     def _accepted(self, request: ForkRequest) -> ForkRequest:
-        """Add the variables that the imports have set. Raise ValueError if only a new Python will do."""
-        if request.circumstances != self._circumstances or not fits(request.environment, self._environment, os.environ):
-            raise ValueError("a fork would differ")
-        return request._replace(environment=request.environment | dict(os.environ.items() - self._environment.items()))
+        """Add the variables that the imports have set. Raise CannotFork if only a new Python will do."""
+        wanted, before = request.environment, self._environment
+        if request.circumstances != self._circumstances:
+            raise CannotFork("its program, rights, limits or cores differ from the fork server's")
+        if names := differing(wanted, before, os.environ):
+            raise CannotFork(f"it differs from the fork server in {', '.join(names)}")
+        added = {name: value for name, value in os.environ.items() if wanted.get(name) == before.get(name)}
+        return request._replace(environment=wanted | added)
 
     def _report_ends(self) -> None:
         self._ended.recv(4096)
@@ -109,8 +117,11 @@ def main(environment: Mapping[str, str]) -> int:
     with socket.socket(fileno=int(descriptor)) as listener:
         listener.set_inheritable(False)
         show_command(sys.orig_argv[:3])
-        preload(modules)
-        if not can_fork():
+        try:
+            preload(modules)
+            require_forkable()
+        except CannotFork as error:
+            Path(folder, FAILED).write_bytes(os.fsencode(str(error)))
             return 1
         sys.stdout.flush()
         with closing(ForkLoop(listener, environment, inherited)) as loop:

@@ -6,11 +6,9 @@ import contextlib
 import logging
 import math
 import os
-import signal
-import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 import msgspec
 import trio
@@ -18,7 +16,7 @@ import trio
 from gvm_stream.config import Config
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.event_loop import INTERRUPT, NOBODY, LoopState
-from gvm_stream.environments.start import STOP_S, command_of, setup_of
+from gvm_stream.environments.start import StartedWorker, setup_of, start_worker
 from gvm_stream.errors import DataError
 from gvm_stream.verify.frames import frame, split_frames
 
@@ -51,8 +49,8 @@ class EnvironmentProcess:
         self._config = config
         self._out, self._queue = trio.open_memory_channel[m.ToEnvironment](math.inf)
         self._inboxes: dict[int, trio.MemorySendChannel[EnvironmentEvent]] = {}
-        self._process: trio.Process | None = None
-        self._loop, self._descriptor = LoopState(), -1
+        self._worker: StartedWorker | None = None
+        self._loop = LoopState()
         self.interval_s = min(2.0, config.environment.timeout_s / SAMPLES)
         """Time between two looks at the event loop."""
         named = config.environment.id
@@ -86,9 +84,9 @@ class EnvironmentProcess:
 
     def kill(self) -> None:
         """End the process with all processes it has started. `run` starts it again."""
-        if self._process is not None and self._process.returncode is None:
+        if self._worker is not None:
             self._clear_ready()
-            os.killpg(self._process.pid, signal.SIGKILL)
+            self._worker.kill()
 
     def _clear_ready(self) -> None:
         if self.ready.is_set():
@@ -96,42 +94,38 @@ class EnvironmentProcess:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the process, and start it again when it ends. Raise DataError if it cannot load the environment."""
-        with tempfile.TemporaryFile() as shared:
-            shared.truncate(LoopState.BYTES)
-            self._loop, self._descriptor = LoopState(shared.fileno()), shared.fileno()
-            await self._keep_running(task_status)
-
-    async def _keep_running(self, task_status: trio.TaskStatus[None]) -> None:
-        command, variables = command_of(self._config)
         while True:
-            try:
-                self._process = process = await trio.lowlevel.open_process(
-                    command,
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    env=variables,
-                    start_new_session=True,
-                    pass_fds=[self._descriptor],
-                )
-            except OSError as error:
-                raise DataError(f"environment.python = {command[0]!r} cannot be started: {error}") from error
-            try:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._write, process)
-                    nursery.start_soon(self._watch, process)
-                    await self._read(process, task_status)
-                    nursery.cancel_scope.cancel()
-            finally:
-                self._clear_ready()
-                await self._stop(process)
+            await self._run_once(task_status)
             task_status = trio.TASK_STATUS_IGNORED
             log.warning("the process of %s has ended; it is started again", self._setting)
             for rollout, inbox in self._inboxes.items():
                 inbox.send_nowait(ProcessEnded(by_another=self._loop.rollout not in (NOBODY, rollout)))
 
-    async def _watch(self, process: trio.Process) -> None:
+    async def _run_once(self, task_status: trio.TaskStatus[None]) -> None:
+        with tempfile.NamedTemporaryFile(prefix="gvm-stream-loop-") as shared:
+            shared.truncate(LoopState.BYTES)
+            self._loop = LoopState(shared.name)
+            self._worker = worker = await trio.to_thread.run_sync(start_worker, self._config)
+            try:
+                async with (
+                    trio.lowlevel.FdStream(os.dup(worker.stdin.fileno())) as stdin,
+                    trio.lowlevel.FdStream(os.dup(worker.stdout.fileno())) as stdout,
+                    trio.open_nursery() as nursery,
+                ):
+                    nursery.start_soon(self._write, stdin, shared.name)
+                    nursery.start_soon(self._watch, worker, shared)
+                    await self._read(stdout, task_status)
+                    nursery.cancel_scope.cancel()
+            finally:
+                self._clear_ready()
+                self._worker = None
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(worker.close)
+
+    async def _watch(self, worker: StartedWorker, shared: IO[bytes]) -> None:
         """Interrupt code that blocks the event loop for too long, and kill the process if that does not help."""
         await self.ready.wait()
+        shared.close()  # both sides have mapped it, and a producer that is killed leaves no file
         timeout_s, blocked_s = self._config.environment.timeout_s, 0.0
         while blocked_s < timeout_s + ANSWER_S:
             steps = self._loop.steps
@@ -139,26 +133,24 @@ class EnvironmentProcess:
             await trio.sleep(self.interval_s)
             blocked_s = blocked_s + self.interval_s if steps == self._loop.steps else 0.0
             if blocked_s > timeout_s + self.interval_s:  # its rollout has timed out by now
-                process.send_signal(INTERRUPT)
+                worker.process.send_signal(INTERRUPT)
         self.kill()
 
-    async def _write(self, process: trio.Process) -> None:
-        assert process.stdin is not None
+    async def _write(self, stdin: trio.abc.SendStream, loop_state: str) -> None:
         with contextlib.suppress(trio.BrokenResourceError):  # it has ended, which `_read` sees, too
             setup = msgspec.structs.replace(
-                setup_of(self._config), describe_tools=not self.loaded.schemas, loop_state=self._descriptor
+                setup_of(self._config), describe_tools=not self.loaded.schemas, loop_state=loop_state
             )
-            await process.stdin.send_all(frame(setup))
+            await stdin.send_all(frame(setup))
             async for message in self._queue:
                 more = [self._queue.receive_nowait() for _ in range(self._queue.statistics().current_buffer_used)]
-                await process.stdin.send_all(b"".join(map(frame, [message, *more])))
+                await stdin.send_all(b"".join(map(frame, [message, *more])))
 
-    async def _read(self, process: trio.Process, task_status: trio.TaskStatus[None]) -> None:
+    async def _read(self, stdout: trio.abc.ReceiveStream, task_status: trio.TaskStatus[None]) -> None:
         """Pass on what the process says until it ends. Raise DataError if it ends before it is ready."""
-        assert process.stdout is not None
         problem, received = "its process has ended", b""
         with trio.move_on_after(START_S) as timeout:
-            async for chunk in process.stdout:
+            async for chunk in stdout:
                 contents, received = split_frames(received + chunk)
                 for message in map(_MESSAGES.decode, contents):
                     if isinstance(message, m.Turn | m.ChatRequest | m.EpisodeEnded | m.ToolResult):
@@ -175,17 +167,6 @@ class EnvironmentProcess:
         if problem:
             named = problem.startswith("environment.")
             raise DataError(problem if named else f"{self._setting} cannot be loaded: {problem}")
-
-    async def _stop(self, process: trio.Process) -> None:
-        """Let the process end its rollouts. Kill it if this takes long."""
-        assert process.stdin is not None
-        with trio.CancelScope(shield=True):
-            await process.stdin.aclose()
-            with trio.move_on_after(STOP_S):
-                await process.wait()
-            with contextlib.suppress(ProcessLookupError):  # also for processes that it has left behind
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
 
 
 class EpisodeWorkers(NamedTuple):

@@ -24,7 +24,7 @@ from gvm_stream.config.judges import api_key
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError
 from gvm_stream.files import INPUTS, require_access, write_atomically
-from gvm_stream.forks.owner import MODULES, WITH_PROCESSORS, fork_server
+from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
 from gvm_stream.runner.gpus.placement import (
     Placement,
@@ -65,7 +65,7 @@ def run(
 
 
 def _fork_server(config: Config) -> AbstractContextManager[str]:
-    return fork_server(openmp_environment(config), WITH_PROCESSORS if config.data.images else MODULES)
+    return server_for(openmp_environment(config), msgspec.structs.asdict(config.environment), images=config.data.images)
 
 
 def already_done(config: Config, folder: Path) -> str:

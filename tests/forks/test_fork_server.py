@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,10 +14,11 @@ import psutil
 import pytest
 
 from gvm_stream.forks import preload
-from gvm_stream.forks.client import ForkedProcess, start_module, wait_for_imports
+from gvm_stream.forks.client import ForkedProcess, fork_module, start_module, wait_for_imports
 from gvm_stream.forks.owner import fork_server
-from gvm_stream.forks.request import OFF, VARIABLE
-from tests.support.stream_processes import gone_within
+from gvm_stream.forks.request import OFF, VARIABLE, CannotFork, why_off
+from gvm_stream.logs import NOT_FORKED
+from tests.support.stream_processes import TIMEOUT_S, gone_within
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems have no fork server")
 
@@ -57,23 +58,26 @@ def start(server, folder, code, **variables):
         return start_module("program", ["a b", "c"], streams, os.environ | {VARIABLE: server} | variables, str(folder))
 
 
-def output(server, folder, code, *, forked, **variables):
-    process = start(server, folder, code, **variables)
+def output(server, folder, code, *, not_forked="", **variables):
+    """`not_forked` is a part of the reason that a new Python must be given."""
+    told = f"import os; assert {not_forked!r} in (why := os.environ.get({NOT_FORKED!r}, '')), why\n"
+    process = start(server, folder, told + code, **variables)
     assert process.wait() == 0, (folder / "out").read_text()
-    assert isinstance(process, ForkedProcess) == forked
+    assert isinstance(process, ForkedProcess) != bool(not_forked)
     return (folder / "out").read_text()
 
 
 def test_a_fork_finds_itself_as_a_new_python_does(server, tmp_path):
     variables = {"CUDA_VISIBLE_DEVICES": "3", "PYTHONFAULTHANDLER": "1"}
-    fork = output(server, tmp_path, DESCRIBE, forked=True, **variables)
-    assert json.loads(fork) == json.loads(output(OFF, tmp_path, DESCRIBE, forked=False, **variables))
+    variables["PYTHONPATH"] = os.pathsep.join(["near", os.environ["PYTHONPATH"], "/far"])
+    fork = output(server, tmp_path, DESCRIBE, **variables)
+    assert json.loads(fork) == json.loads(output(OFF, tmp_path, DESCRIBE, not_forked=f"{VARIABLE} is 0", **variables))
 
 
 def test_forks_draw_different_random_numbers(tmp_path):
     code = "import random, numpy; print(random.random(), numpy.random.rand())"
     with own_server("random", "numpy.random") as server:
-        assert len({word for _ in range(2) for word in output(server, tmp_path, code, forked=True).split()}) == 4
+        assert len({word for _ in range(2) for word in output(server, tmp_path, code).split()}) == 4
 
 
 def test_exit_statuses_and_signals_are_reported(server, tmp_path):
@@ -88,22 +92,28 @@ def test_exit_statuses_and_signals_are_reported(server, tmp_path):
 
 
 def test_other_variables_or_circumstances_get_a_new_python(server, tmp_path):
-    for name in ("OMP_NUM_THREADS", "MALLOC_ARENA_MAX", "UNHEARD_OF"):
-        output(server, tmp_path, "", forked=False, **{name: "13"})
+    for name in ("OMP_NUM_THREADS", "MALLOC_ARENA_MAX", "PYTHONHASHSEED", "UNHEARD_OF"):
+        output(server, tmp_path, "", not_forked=name, **{name: "13"})
     before = os.umask(0o057)
     try:
-        output(server, tmp_path, "", forked=False)
+        output(server, tmp_path, "", not_forked="rights, limits or cores")
     finally:
         os.umask(before)
-    output(server, tmp_path, "", forked=True)
+    output(server, tmp_path, "")
 
 
-@pytest.mark.parametrize("code", ["1 / 0", "import threading as t; t.Thread(target=t.Event().wait).start()"])
-def test_nothing_is_forked_after_an_import_that_fails_or_starts_a_thread(code, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        ("1 / 0", "could not import library: ZeroDivisionError"),
+        ("import threading as t; t.Thread(target=t.Event().wait, name='idler').start()", "started the thread idler"),
+    ],
+)
+def test_nothing_is_forked_after_an_import_that_fails_or_starts_a_thread(code, reason, tmp_path, monkeypatch):
     (tmp_path / "library.py").write_text(code)
     monkeypatch.chdir(tmp_path)
     with own_server("library") as server:
-        output(server, tmp_path, "", forked=False)
+        output(server, tmp_path, "", not_forked=reason)
 
 
 @pytest.mark.parametrize("answer", [0, preload.CUDA_ERROR_NOT_INITIALIZED])
@@ -111,7 +121,8 @@ def test_nothing_is_forked_once_the_cuda_driver_is_initialised(answer, monkeypat
     monkeypatch.setitem(sys.modules, "torch", None)
     monkeypatch.setattr("threading.active_count", lambda: 1)
     monkeypatch.setattr(ctypes, "CDLL", lambda *_: SimpleNamespace(cuDeviceGetCount=lambda _: answer))
-    assert preload.can_fork() == bool(answer)
+    with nullcontext() if answer else pytest.raises(CannotFork, match="initialised CUDA"):
+        preload.require_forkable()
 
 
 def test_the_server_outlasts_sigterm_and_takes_its_forks_along_if_it_is_killed(server, tmp_path):
@@ -119,11 +130,11 @@ def test_the_server_outlasts_sigterm_and_takes_its_forks_along_if_it_is_killed(s
     parent = psutil.Process(process.pid).parent()
     parent.terminate()
     (other := tmp_path / "other").mkdir()
-    output(server, other, "", forked=True)
+    output(server, other, "")
     parent.kill()
-    assert gone_within([process.pid], 30) == []
+    assert gone_within([process.pid], TIMEOUT_S) == []
     assert process.wait() == -signal.SIGKILL
-    output(server, other, "", forked=False)
+    output(server, other, "", not_forked="the fork server")
 
 
 def test_forks_end_in_order_after_the_owner_is_killed_and_then_nothing_is_left(server):
@@ -141,7 +152,7 @@ with owner.fork_server(modules=()) as server:
         pid, folder = owner.stdout.readline().split()
         owner.wait()
         assert owner.communicate("42")[0] == "42\n"
-    assert gone_within([int(pid)], 30) == []
+    assert gone_within([int(pid)], TIMEOUT_S) == []
     assert not Path(folder).exists()
 
 
@@ -149,8 +160,8 @@ def test_a_running_server_is_used_again_unless_it_lacks_variables(server, tmp_pa
     with fork_server() as same, fork_server({"OMP_NUM_THREADS": "13"}, ()) as other:
         assert same == server != other
         wait_for_imports(other)
-        output(other, tmp_path, "", forked=True, OMP_NUM_THREADS="13")
-    output(server, tmp_path, "", forked=True)
+        output(other, tmp_path, "", OMP_NUM_THREADS="13")
+    output(server, tmp_path, "")
 
 
 @pytest.mark.parametrize("reason", ["variable", "macos", "sitecustomize"])
@@ -163,4 +174,33 @@ def test_there_is_no_server_where_every_python_must_start_anew(reason, tmp_path,
         (tmp_path / "sitecustomize.py").touch()
         monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with fork_server() as server:
-        assert server == OFF
+        assert {"variable": VARIABLE, "macos": "Linux only"}.get(reason, reason) in why_off(server)
+
+
+@pytest.mark.parametrize("name", ["psutil.py", "sitecustomize.py"])
+def test_a_file_on_the_import_path_that_a_fork_would_not_read_gets_a_new_python(name, server, tmp_path):
+    (own := tmp_path / "own").mkdir()
+    path = os.pathsep.join([str(own), os.environ["PYTHONPATH"]])
+    (own / "mine.py").write_text("print('mine')")
+    assert output(server, tmp_path, "import mine", PYTHONPATH=path) == "mine\n"
+    (own / name).write_text("print('read')")
+    assert output(server, tmp_path, "import psutil", not_forked=str(own / name), PYTHONPATH=path) == "read\n"
+
+
+def test_the_reason_for_a_new_python_is_in_its_log_or_in_that_of_the_caller(server, tmp_path, caplog):
+    code, reason = (
+        "from gvm_stream import logs; logs.set_up_logging('p', 'producer')",
+        "differs from the fork server in X",
+    )
+    assert f"p I this process is not forked: it {reason}" in output(server, tmp_path, code, not_forked=reason, X="1")
+    with caplog.at_level("INFO"):
+        assert fork_module("program", [], (0, 1, 2), os.environ | {VARIABLE: server, "X": "1"}) is None
+    assert f"program is not forked: it {reason}" in caplog.text
+
+
+def test_forks_do_not_need_the_right_to_change_their_command_line(tmp_path, monkeypatch):
+    forbid = "import os, sys; sys.addaudithook(lambda _, given: given[:1] == ('/proc/self/mem',) and os.close(-1))"
+    (tmp_path / "library.py").write_text(forbid)
+    monkeypatch.chdir(tmp_path)
+    with own_server("library") as server:
+        assert "forks.server" in output(server, tmp_path, "print(open('/proc/self/cmdline').read())")

@@ -27,11 +27,12 @@ from gvm_stream.forks.owner import MODULES, fork_server
 from gvm_stream.forks.request import VARIABLE, circumstances
 from gvm_stream.unmatched import hide_unmatched
 from tests.support import ROOT
+from tests.support.process_tree import below
 
 TIMEOUT_S = 380
 hide_unmatched()
-_ENVIRONMENT = {"OMP_WAIT_POLICY": "PASSIVE", **os.environ}
-"""Before tests and libraries add to it. Without that policy, a run with more threads than cores has its own server."""
+_ENVIRONMENT = {"OMP_WAIT_POLICY": "PASSIVE", "PYTHONHASHSEED": "0", **os.environ}
+"""Before tests and libraries add to it. Without these two, runs with many threads or turns have their own server."""
 _starting = threading.Lock()
 _servers: list[psutil.Process] = []
 
@@ -125,21 +126,12 @@ def kill(pid: int) -> None:
 def descendants(pid: int) -> list[int]:
     """Processes started by a process, and by those. A supervisor holds the input of those that a shared server has
     started for it."""
-    found, held = _below(pid), _pipes(pid, "*")
+    found, held = below(pid), _pipes(pid, "*")
     for server in _servers:
-        for fork in _below(server.pid):
+        for fork in below(server.pid):
             if fork != pid and held & _pipes(fork, "0") - _pipes(pid, "0"):
-                found += [fork, *_below(fork)]
+                found += [fork, *below(fork)]
     return list(dict.fromkeys(found))
-
-
-def _below(pid: int) -> list[int]:
-    found: list[int] = []
-    for task in glob(f"/proc/{pid}/task/*/children"):
-        with suppress(OSError):  # it has just ended
-            for child in map(int, Path(task).read_text().split()):
-                found += [child, *_below(child)]
-    return found
 
 
 def _pipes(pid: int, descriptors: str) -> set[str]:

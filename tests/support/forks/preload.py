@@ -14,12 +14,12 @@ for module in ("gvm_stream.api.train", "gvm_stream.commands.eval", "peft"):
 READ_LATE.update(
     ("RANK", "GROUP_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"),
     ("VLLM_SERVER_DEV_MODE", "VLLM_API_KEY", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "OPENAI_API_KEY"),
-    ("PYTHONPATH", "GVM_STREAM_DEPRECATIONS", "BROKEN_PROCESS", "BROKEN_HOW"),
+    ("GVM_STREAM_DEPRECATIONS", "BROKEN_PROCESS", "BROKEN_HOW"),
 )
 
 
 def customized(*arguments, **options):
-    """Run the program of a fork after the sitecustomize.py on its PYTHONPATH, which has no other effect in a fork."""
+    """Run the program of a fork after the sitecustomize.py on its PYTHONPATH."""
     first_program.stop()
     for folder in map(Path, os.environ.get("PYTHONPATH", "").split(os.pathsep)):
         if folder != CHILDREN and (file := folder / "sitecustomize.py").exists():
@@ -28,4 +28,5 @@ def customized(*arguments, **options):
 
 
 (first_program := patch("runpy.run_module", customized)).start()
-patch("gvm_stream.forks.owner._allowed", lambda: True).start()  # so such a file is no reason against forks
+for module in ("owner", "import_path"):  # so such a file is no reason against forks
+    patch(f"gvm_stream.forks.{module}.start_up_hook", lambda _: "").start()
