@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from resource import RLIMIT_NOFILE, setrlimit
 
 from gvm_stream.forks.request import ForkRequest
 
@@ -23,6 +24,7 @@ def become(request: ForkRequest) -> None:
     os.environ.update(request.environment)
     if os.environ.get("PYTHONFAULTHANDLER"):
         faulthandler.enable()
+    setrlimit(RLIMIT_NOFILE, request.open_files)
     os.chdir(request.folder)
     importlib.invalidate_caches()
     if random := sys.modules.get("numpy.random"):  # Python's own generator is seeded by the fork

@@ -19,6 +19,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from resource import RLIMIT_NOFILE, getrlimit
 
 import psutil
 
@@ -134,7 +135,14 @@ def _fork(
 ) -> ForkedProcess:
     try:
         _require_ready(server := environment.get(VARIABLE, ""))
-        request = ForkRequest(module, [*arguments], {**environment}, os.path.abspath(folder or ""), circumstances())
+        request = ForkRequest(
+            module,
+            [*arguments],
+            {**environment},
+            os.path.abspath(folder or ""),
+            circumstances(),
+            getrlimit(RLIMIT_NOFILE),
+        )
         with ExitStack() as stack:
             connection = stack.enter_context(socket.socket(socket.AF_UNIX))
             _connect(connection, server)

@@ -35,9 +35,10 @@ def import_path(request: ForkRequest) -> list[str]:
         sys.path_importer_cache.pop(path, None)  # its files may have changed since the last request
     if hook := start_up_hook([path for path in wanted if path in added]):
         raise CannotFork(f"{hook} must run at its start")
+    whole = [*first, *dict.fromkeys(wanted + sys.path[len(first) :])]
     for name, module in list(sys.modules.items()) if added else ():
-        if "." not in name and name not in ("__main__", "sitecustomize"):
-            spec = PathFinder.find_spec(name, added)
+        if "." not in name and name not in ("__main__", "sitecustomize") and PathFinder.find_spec(name, added):
+            spec = PathFinder.find_spec(name, whole)
             if spec and spec.origin and spec.origin != getattr(module, "__file__", spec.origin):
                 raise CannotFork(f"{spec.origin} has the name of a module that the fork server has imported")
-    return [*first, *dict.fromkeys(wanted + sys.path[len(first) :])]
+    return whole

@@ -45,7 +45,7 @@ def fork_server(variables: Mapping[str, str] | None = None, modules: Sequence[st
             try:
                 folder = stack.enter_context(_running(variables, modules))
             except OSError as error:  # such as a temporary folder whose path is too long for a socket
-                folder = off(f"the fork server could not be started: {error}")
+                folder = off(f"the fork server could not be started in the temporary folder (TMPDIR): {error}")
         stack.callback(_started.reset, _started.set((folder, variables)))
         yield folder
 

@@ -7,6 +7,7 @@ import gc
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Iterable
 from importlib import import_module
 
@@ -28,10 +29,22 @@ def preload(modules: Iterable[str]) -> None:
             import_module(module)
         except Exception as error:  # a library may raise anything
             raise CannotFork(f"the fork server could not import {module}: {error!r}") from error
+    _keep_operators_at_exit()
     gc.freeze()  # a search for garbage would write to every shared page
     gc.enable()
     if not given:
         del os.environ[ASK_NVML]
+
+
+def _keep_operators_at_exit() -> None:
+    """Spare every fork the tenth of a second in which torch unregisters its operators."""
+    for one in gc.get_objects():
+        if (
+            type(one) is weakref.finalize
+            and (call := one.peek())
+            and getattr(call[1], "__module__", "") == "torch.library"
+        ):
+            one.atexit = False
 
 
 def require_forkable() -> None:

@@ -12,11 +12,13 @@ import struct
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from resource import RLIMIT_NOFILE, getrlimit
 from typing import NamedTuple
 
 VARIABLE = "GVM_STREAM_FORK_SERVER"
 """Names the folder of a running server. With `OFF`, which a reason may follow, no process is forked."""
 OFF = "0"
+NOT_WITH_VLLM = "vLLM sets variables that torch and transformers read at their import"
 SOCKET, READY, FAILED = "socket", "ready", "failed"
 """Files in that folder. The second exists once the imports are done; the third says why the server has given up."""
 NUMBER = struct.Struct("i")
@@ -51,6 +53,8 @@ class ForkRequest(NamedTuple):
     environment: dict[str, str]
     folder: str
     circumstances: str
+    open_files: tuple[int, int]
+    """Limits of open files, which a producer raises for its verifiers."""
 
 
 def circumstances() -> str:
@@ -58,7 +62,10 @@ def circumstances() -> str:
     own = Path("/proc/self")
     status = re.findall(r"(?m)^(?:Umask|Uid|Gid|CapEff|Seccomp|Cpus_allowed):.*", (own / "status").read_text())
     spaces = sorted(map(os.readlink, (own / "ns").iterdir()))
-    return repr([sys.executable, os.path.realpath(__file__), os.nice(0), status, spaces, (own / "limits").read_text()])
+    limits = re.sub("Max open files.*", "", (own / "limits").read_text())
+    return repr(
+        [sys.executable, os.path.realpath(__file__), os.nice(0), status, spaces, limits, getrlimit(RLIMIT_NOFILE)[1]]
+    )
 
 
 def differing(wanted: Mapping[str, str], before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:

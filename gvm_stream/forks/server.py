@@ -98,7 +98,7 @@ class ForkLoop:
         if request.circumstances != self._circumstances:
             raise CannotFork("its program, rights, limits or cores differ from the fork server's")
         if names := differing(wanted, before, os.environ):
-            raise CannotFork(f"it differs from the fork server in {', '.join(names)}")
+            raise CannotFork(f"environment variables have changed since the fork server began: {', '.join(names)}")
         added = {name: value for name, value in os.environ.items() if wanted.get(name) == before.get(name)}
         return request._replace(environment=wanted | added)
 

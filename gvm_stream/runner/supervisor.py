@@ -23,7 +23,7 @@ from gvm_stream.display.progress import Progress
 from gvm_stream.environments.notices import NoticeFile
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
 from gvm_stream.forks.client import wait_for_imports
-from gvm_stream.forks.request import OFF, VARIABLE, off
+from gvm_stream.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
 from gvm_stream.process import leaf_error, set_on_signal
 from gvm_stream.runner.child import Child
 from gvm_stream.runner.gpus.placement import (
@@ -67,7 +67,7 @@ class Supervisor:
             "learner", ["learner", *given, "--supervised", "--run.restarts=0", *resumed], server
         )
         if config.producer.engine == "vllm":
-            server = off("vLLM sets variables that torch and transformers read at their import")
+            server = off(NOT_WITH_VLLM)
         self._producers = [
             self._child(f"producer-{i}", ["producer", *given, "--name", f"producer-{i}"], server)
             for i in range(config.run.producers)

@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -190,12 +191,12 @@ def test_a_file_on_the_import_path_that_a_fork_would_not_read_gets_a_new_python(
 def test_the_reason_for_a_new_python_is_in_its_log_or_in_that_of_the_caller(server, tmp_path, caplog):
     code, reason = (
         "from gvm_stream import logs; logs.set_up_logging('p', 'producer')",
-        "differs from the fork server in X",
+        "environment variables have changed since the fork server began: X",
     )
-    assert f"p I this process is not forked: it {reason}" in output(server, tmp_path, code, not_forked=reason, X="1")
+    assert f"p I this process is not forked: {reason}" in output(server, tmp_path, code, not_forked=reason, X="1")
     with caplog.at_level("INFO"):
         assert fork_module("program", [], (0, 1, 2), os.environ | {VARIABLE: server, "X": "1"}) is None
-    assert f"program is not forked: it {reason}" in caplog.text
+    assert f"program is not forked: {reason}" in caplog.text
 
 
 def test_forks_do_not_need_the_right_to_change_their_command_line(tmp_path, monkeypatch):
@@ -204,3 +205,12 @@ def test_forks_do_not_need_the_right_to_change_their_command_line(tmp_path, monk
     monkeypatch.chdir(tmp_path)
     with own_server("library") as server:
         assert "forks.server" in output(server, tmp_path, "print(open('/proc/self/cmdline').read())")
+
+
+def test_a_fork_gets_the_callers_limit_of_open_files(server, tmp_path):
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (999, before[1]))
+    try:
+        assert output(server, tmp_path, "print(os.sysconf('SC_OPEN_MAX'))") == "999\n"
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)

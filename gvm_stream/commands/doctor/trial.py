@@ -25,7 +25,7 @@ from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.forks.client import Started, start_module
-from gvm_stream.forks.request import OFF, VARIABLE
+from gvm_stream.forks.request import NOT_WITH_VLLM, VARIABLE, off
 from gvm_stream.installed import TESTED_ADVICE
 from gvm_stream.models.files import base_of
 
@@ -101,8 +101,8 @@ def _run(settings: Path, small: str, *, vllm: bool) -> TrialResult | Finding:
                 attempts = stack.enter_context(watch_attempts(settings.parent))
                 log: IO[bytes] = stack.enter_context(TemporaryFile())
                 variables = os.environ | offline | attempts.environment
-                if vllm and role == "producer":  # vLLM's variables must be set before torch is imported
-                    variables[VARIABLE] = OFF
+                if vllm and role == "producer":
+                    variables[VARIABLE] = off(NOT_WITH_VLLM)
                 process = start_module(STEPS_MODULE, [role, str(settings), small], (*streams, log.fileno()), variables)
                 stack.callback(_kill, process)
                 started.append((role, process, attempts, log))
