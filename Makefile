@@ -1,4 +1,4 @@
-# Two commands: `make run` (environment and arithmetic example) and `make test` (environment and all tests).
+# Two commands: `make run` (environment and arithmetic example) and `make test` (environment and tests). See `make help`.
 # They need Python 3.11 or newer and a C compiler; everything else goes into .venv.
 
 PYTHON ?= python3
@@ -12,33 +12,63 @@ READY := .venv/ready
 WITH_VLLM := .venv/ready-with-vllm
 UV := build/uv/bin/uv
 MKDOCS := build/mkdocs/bin/mkdocs
+PYTEST = $(BIN)/pytest $(if $(SHUFFLE),--shuffle=$(SHUFFLE))
+USUAL = not slow and not matrix and not installed$(if $(GVM_STREAM_TEST_LONG),, and not long)
+# A file stays with one worker, so that its fixtures are made once. tests/conftest.py sets the order.
+WORKERS := -n 3 --dist loadfile --no-loadscope-reorder
+RECORD := --cpu-times
 
-.PHONY: run test test-fast test-most test-vllm test-slow test-simulation test-matrix test-slurm test-gpu-day
-.PHONY: test-newest test-oldest test-newest-python test-conda test-pinned test-images against-trl constraints
-.PHONY: docs test-notebook test-verl test-other-releases check ops-check ops-tools ops-files ops-programs clean
+.PHONY: help run test test-fast test-long test-times check docs clean
 
-run: $(RUNNABLE)
+run: $(RUNNABLE) ## train the arithmetic example
 	$(BIN)/gvm-stream run examples/arithmetic.toml
 
-# Three processes at a time, because many tests wait. Tests with vLLM have one of their own: it changes threads and
+# Four processes at a time, because many tests wait. Tests with vLLM have one of their own: it changes threads and
 # allocators of the process that it is in. The targets of THEN='check ...' begin as these end.
-test: $(WITH_VLLM)
+test: $(WITH_VLLM) ## test every feature; SHUFFLE=1 is a seed for a random order
+	rm -rf build/test-times
 	$(MAKE) -j 2 --keep-going $(addprefix timed-,test-most test-vllm $(THEN))
+
+test-fast: $(READY) ## only the quick tests, without whole runs and vLLM
+	$(PYTEST) -m "$(USUAL) and not vllm and not stream and not heavy" $(WORKERS) --quiet
+
+test-long: export GVM_STREAM_TEST_LONG = 1
+test-long: $(WITH_VLLM) ## the tests with all their cases, the wheel on restricted systems, and verl
+	$(MAKE) -j 2 --keep-going $(addprefix timed-,test-most test-vllm test-pinned test-verl) RECORD=
+
+test-times: $(READY) ## list the tests that took the most CPU time in the last `make test`
+	@$(BIN)/python -m tests.support.cpu_times $(ARGS)
+
+check: $(WITH_VLLM) ## lint, format and types
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/mypy
+
+docs: $(MKDOCS) ## build the manual as a site
+	$(MKDOCS) build
+	@echo "To read it, with its search: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
+
+clean: ## remove the environment and all that was built
+	rm -rf .venv .mypy_cache .ruff_cache .hypothesis build *.egg-info
+
+help:
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / {printf "make %-11s %s\n", $$1, $$2}' Makefile
+
+# Parts of the targets above, and checks for particular changes (CONTRIBUTING.md).
+.PHONY: test-most test-vllm test-slow test-simulation test-matrix test-slurm test-gpu-day
+.PHONY: test-newest test-oldest test-newest-python test-conda test-pinned test-images against-trl constraints
+.PHONY: test-notebook test-verl test-other-releases ops-check ops-tools ops-files ops-programs
 
 timed-%:
 	@began=$$(date +%s); $(MAKE) --no-print-directory $*; status=$$?; \
 	echo "== make $*: $$(($$(date +%s) - began)) s, status $$status"; exit $$status
 
-# Two minutes: without whole runs, and without the files of HEAVY in tests/conftest.py.
-test-fast: $(READY)
-	$(BIN)/pytest -m "not vllm and not slow and not matrix and not installed and not stream and not heavy" -n 2 --dist worksteal --quiet
-
 test-most: $(WITH_VLLM)
-	$(BIN)/pytest -m "not vllm and not slow and not matrix and not installed" -n 2 --dist worksteal
+	$(PYTEST) -m "$(USUAL) and not vllm" $(WORKERS) $(RECORD)
 
 # Only these files are read, since reading all of them takes longer than many tests.
 test-vllm: $(WITH_VLLM)
-	$(BIN)/pytest -m "vllm and not slow and not matrix" --quiet $(shell grep -rl --include='test_*.py' pytest.mark.vllm tests)
+	$(PYTEST) -m "$(USUAL) and vllm" --quiet $(RECORD) $$(grep -rl --include='test_*.py' pytest.mark.vllm tests | sort)
 
 # A real language model (270 MB come from the Hugging Face hub): minutes.
 test-slow: $(WITH_VLLM)
@@ -55,7 +85,7 @@ test-simulation: $(READY)
 
 # The whole life of a run for every pair of settings; writes the tables of docs/compatibility.md. Half an hour.
 test-matrix: $(WITH_VLLM)
-	$(BIN)/pytest -m matrix
+	GVM_STREAM_TEST_LONG=1 $(BIN)/pytest -m matrix
 
 # A thousand generated calls, each compared with TRL's GRPOTrainer.
 against-trl: $(READY)
@@ -89,7 +119,7 @@ test-conda: $(UV)
 
 # As test-conda, with the packages of .venv that the wheel requires in place of the newest ones.
 test-pinned: $(READY) $(UV)
-	$(BIN)/python ops/check_wheel.py $(UV) pinned
+	$(BIN)/python ops/check_wheel.py $(UV) pinned $(ARGS)
 
 # The integration with verl, whose pinned release gets an environment of its own.
 test-verl: $(READY)
@@ -107,11 +137,6 @@ test-images: $(READY)
 	ops/install.sh images
 	$(BIN)/python ops/check_images.py
 
-# The manual as a site. Its search needs a server.
-docs: $(MKDOCS)
-	$(MKDOCS) build
-	@echo "To read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
-
 $(MKDOCS):
 	$(PYTHON) -m venv build/mkdocs
 	build/mkdocs/bin/pip install --quiet --no-compile mkdocs==1.6.1 mkdocs-material==9.8.3
@@ -122,11 +147,6 @@ constraints: $(UV)
 $(UV):
 	$(PYTHON) -m venv build/uv
 	build/uv/bin/pip install --quiet uv
-
-check: $(WITH_VLLM)
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/mypy
 
 # Deployment files go through the tools they are for, pages through a browser, figures to the trackers; a real Prometheus
 # scrapes a real run and is asked every query of the dashboards and alerts.
@@ -179,6 +199,3 @@ else
 	$(PIP) $(PINS) -e '.[dev,$(VLLM),tensorboard,wandb,trackio]'
 endif
 	touch $(READY) $@
-
-clean:
-	rm -rf .venv .mypy_cache .ruff_cache .hypothesis build *.egg-info

@@ -1,6 +1,6 @@
 """Kills a rank of a learner on two ranks, again and again, and counts how often the run goes on.
 
-The run is the arithmetic example's, with the real processes. Ranks 0 and 1 take turns, and die at a random moment of a
+The run trains the arithmetic model, with the real processes. Ranks 0 and 1 take turns, and die at a random moment of a
 batch. `run` and `learner` are gvm-stream's own commands; `torchrun` has `--max-restarts`, as in the deployment files.
 `rollouts_lost` are those that the batches were to have and the learner has not settled.
 
@@ -11,53 +11,44 @@ from __future__ import annotations
 
 import random
 import signal
-import subprocess
-import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from benchmarks.report import finish, machine, parser, say
 from gvm_stream.config import step_budget
 from gvm_stream.config.file import load_config
+from gvm_stream.forks.client import Started
 from tests.support import stream_processes as processes
 
 WAYS = ("run", "learner", "torchrun")
 
 
-def ranks_of(pid: int) -> dict[int, int]:
-    """Return the process ids of the ranks below a process, by rank."""
-    found: dict[int, int] = {}
-    for child in processes.descendants(pid):
-        with suppress(OSError):
-            for variable in Path(f"/proc/{child}/environ").read_text().split("\0"):
-                if variable.startswith("RANK="):
-                    found.setdefault(int(variable.removeprefix("RANK=")), child)
-    return found
-
-
-def trials(way: str, kills: int, folder: Path) -> dict[str, Any]:
-    settings = {"allocation__prompts_per_step": "8", "learner__checkpoint_every": "3", "eval__prompts": "8"}
-    given = processes.overrides(folder, run__steps="1000000", run__restarts=str(kills), learner__ranks="2", **settings)
+def trials(way: str, kills: int, folder: Path, *, cold: bool = True) -> dict[str, Any]:
+    """Unless they start `cold`, as for a user, the ranks are forks."""
+    settings = {"learner__checkpoint_every": "3"}
+    given = processes.steady(folder, run__steps="1000000", run__restarts=str(kills), learner__ranks="2", **settings)
     common, moments, seconds = [str(processes.CONFIG), *given], random.Random(0), []
     with ExitStack() as stack:
 
-        def start(verb: str, *more: str, wrapper: tuple[str, ...] = ()) -> subprocess.Popen[bytes]:
-            return stack.enter_context(processes.started([verb, *common, *more], folder / f"{verb}.log", wrapper))
+        def start(verb: str, *launcher: str) -> Started:
+            module, *words = *launcher, "gvm_stream", verb, *common
+            return stack.enter_context(
+                processes.started(words, folder / f"{verb}.log", processes.COLD * cold, module=module)
+            )
 
         if way == "run":
-            head = parent = start("run", "--plain")
+            head = parent = start("run")
         else:
             head, _ = start("allocator"), start("producer")
-            torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
-            wrapper = (*torchrun, f"--max-restarts={kills}", "--no-python") if way == "torchrun" else ()
-            parent = start("learner", wrapper=wrapper)
-        processes.wait_for_status(given, lambda status: status.step >= 4)
+            torchrun = ("torch.distributed.run", "--standalone", "--nproc-per-node=2", f"--max-restarts={kills}", "-m")
+            parent = start("learner", *torchrun * (way == "torchrun"))
+        processes.wait_for_status(given, lambda status: status.step >= 3)
         for number in range(kills):
             time.sleep(moments.uniform(0, 0.5))
-            ranks, killed_at = ranks_of(parent.pid), time.monotonic()
+            ranks, killed_at = processes.ranks_of(parent.pid), time.monotonic()
             processes.kill(ranks[number % 2])
             assert not processes.gone_within(list(ranks.values()), 60), "a rank has outlived the other"
             step = processes.wait_for_status(given, lambda status: True).step

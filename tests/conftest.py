@@ -4,14 +4,18 @@ examples in every run."""
 from __future__ import annotations
 
 import gc
+import json
 import os
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
+from random import Random
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
+from gvm_stream import user_code
 from gvm_stream.program import RARELY
 from gvm_stream.unmatched import hide_unmatched
 
@@ -23,43 +27,43 @@ gc.set_threshold(RARELY)
 hide_unmatched()
 pytest.register_assert_rewrite("tests.support")
 import_module("tests.support.forks")  # now, while the environment is as above
-settings.register_profile("repeatable", deadline=None, derandomize=True)
+cpu_times = import_module("tests.support.cpu_times")
+settings.register_profile(
+    "repeatable",
+    deadline=None,
+    derandomize=True,
+    max_examples=import_module("tests.support.effort").effort(30, 100),
+    suppress_health_check=[HealthCheck.too_slow],
+)
 settings.load_profile("repeatable")
 
-HEAVY = (
-    *("end_to_end/", "environments/", "integrations/", "learner/test_distributed", "producers/test_episodes"),
-    *("commands/test_cli", "commands/test_doctor", "display/test_report_page", "commands/test_verify"),
-    *("data/test_tasks", "data/test_prompt_estimates", "metrics/test_trackers", "models/test_adapters"),
-    *("verify/test_code.", "verify/test_constants", "verify/test_pool", "verify/test_reward_functions"),
-    *("allocator/policies/test_cochran", "allocator/policies/test_elimination", "allocator/test_properties"),
-    *(
-        "broker/test_simulation",
-        "runner/test_launch",
-        "runner/gpus/",
-        "learner/test_on_a_gpu",
-        "commands/test_trial",
-        "models/test_small",
-        "test_system",
-        "weights/test_host_cache",
-        "models/test_kernels",
-        "verify/test_blocking",
-        "wire/test_fuzz",
-        "learner/test_variance",
-        "commands/test_top",
-        "commands/test_status",
-    ),
-)
-"""Beginnings of the files that `make test-fast` leaves out."""
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shuffle", metavar="SEED", help="run the files, and the tests in each, in random order")
+    parser.addoption("--cpu-times", action="store_true", help="record them for `make test-times`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--cpu-times"):
+        config.pluginmanager.register(cpu_times.Recorder())
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """vLLM warns of things in itself and below."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """The longest files come first, so that no worker is left with one at the end."""
+    heavy, seconds = json.loads(cpu_times.SAVED.read_text()), Counter()
+    for name, taken in heavy.items():
+        seconds[cpu_times.file_of(name)] += taken
     for item in items:
-        if item.nodeid.removeprefix("tests/").startswith(HEAVY):
+        if cpu_times.function_of(item.nodeid) in heavy:
             item.add_marker(pytest.mark.heavy)
-        if item.get_closest_marker("vllm"):
+        if item.get_closest_marker("vllm"):  # it warns of things in itself and below
             item.add_marker(pytest.mark.filterwarnings("ignore"))
+    if seed := config.getoption("--shuffle"):
+        Random(seed).shuffle(items)
+        items.sort(key=lambda item: Random(seed + cpu_times.file_of(item.nodeid)).random())
+    else:
+        items.sort(key=lambda item: -seconds[cpu_times.file_of(item.nodeid)])
 
 
 def pytest_collection_finish() -> None:
@@ -72,3 +76,18 @@ def servers_end_with_the_tests() -> Iterator[None]:
     yield
     if module := sys.modules.get("tests.support.vllm_server_process"):
         module.close_shared()
+
+
+@pytest.fixture
+def quick_start() -> Iterator[None]:
+    """What the product starts in the test is a fork of the shared server."""
+    with import_module("tests.support.forks").quick_start():
+        yield
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for name in [name for name in user_code._imported if name.startswith("tests.")]:
+        del user_code._imported[name]  # or a test that changes a user's file would have other tests' modules read again
+    if item.get_closest_marker("vllm"):
+        import_module("gvm_stream.producers.engines.vllm.environment").prepare()
+        import_module("tests.support.vllm_shortcuts")

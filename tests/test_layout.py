@@ -3,6 +3,7 @@
 import ast
 import re
 from collections import defaultdict
+from functools import cache
 from pathlib import Path
 
 import gvm_stream
@@ -10,7 +11,6 @@ from tests.support import ROOT
 
 PACKAGE = Path(gvm_stream.__path__[0])
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
-TREES = {path: ast.parse(text) for path, text in SOURCES.items()}
 DOWNWARDS = (
     "compat",
     "cli vllm_plugin",
@@ -42,6 +42,11 @@ APART = ("commands", "api", "producers", "learner", "broker")
 """These import nothing of their own level either."""
 
 
+@cache
+def trees() -> dict[Path, ast.Module]:
+    return {path: ast.parse(text) for path, text in SOURCES.items()}
+
+
 def folder_of(path: Path) -> str:
     return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
 
@@ -67,7 +72,7 @@ def layer_of(name: str) -> str:
 
 def test_imports_go_downwards_only_and_no_entry_point_or_process_imports_another():
     wrong = []
-    for path, tree in TREES.items():
+    for path, tree in trees().items():
         own = layer_of(".".join(path.relative_to(PACKAGE).with_suffix("").parts))
         if own == "methods":  # they are handed a `Config`, and name its type
             tree = ast.Module([node for node in tree.body if not isinstance(node, ast.If)], [])
@@ -82,7 +87,7 @@ def test_the_processes_name_no_optional_method():
         "teacher|distill|lesson|extra_?answer|remax|brpo|solution_(starts|after)|critic|rout(ers|ed)|gvpo"
     )
     found = set()
-    for path, tree in TREES.items():
+    for path, tree in trees().items():
         if folder_of(path) in ("producers", "learner", "broker", "wire"):
             names = {getattr(node, "id", "") or getattr(node, "attr", "") for node in ast.walk(tree)} | imported(tree)
             found |= {(path.name, name) for name in names if words.search(name.lower()) or "demonstrations" in name}
@@ -96,7 +101,7 @@ def test_signs_of_ids_and_of_span_versions_are_read_at_the_wire_only():
 
 def test_no_two_classes_share_a_name():
     files = defaultdict(list)
-    for path, tree in TREES.items():
+    for path, tree in trees().items():
         for node in ast.walk(tree) if folder_of(path) != "compat" else ():
             if isinstance(node, ast.ClassDef):
                 files[node.name].append(path.name)

@@ -18,6 +18,7 @@ from gvm_stream.memory_needs import (
     trained_parameters,
 )
 from tests.support import ROOT, forks
+from tests.support.effort import effort
 from tests.support.families import save_family
 
 QWEN_7B = Shape(parameters=7_615_616_512, layers=28, hidden=3584, intermediate=18_944, keys=1024, vocabulary=152_064)
@@ -30,8 +31,16 @@ def config(*overrides):
 @pytest.mark.stream
 @pytest.mark.timeout(900)
 def test_estimates_are_within_a_tenth_of_the_tracker_for_long_rows_lora_ranks_and_publishing():
-    cases = json.loads(forks.output("-m", "benchmarks.memory", "--json", "--layers=3", timeout=800))["cases"]
-    assert len(cases) >= 13
+    usual = [
+        "0.5b, eager, float32, no checkpointing",
+        "7b, 4 ranks, one reduction",
+        "7b, LoRA, short passes",
+        "7b, QLoRA",
+    ]
+    cases = json.loads(
+        forks.output("-m", "benchmarks.memory", "--json", "--layers=3", *effort(usual, []), timeout=800)
+    )["cases"]
+    assert len(cases) >= effort(4, 13)
     for name, phases in cases.items():
         for phase in ("training", "publishing"):
             assert phases[phase]["estimated"] == pytest.approx(phases[phase]["tracked"], rel=0.1), (name, phase)

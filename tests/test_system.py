@@ -13,7 +13,7 @@ from gvm_stream import system
 from gvm_stream.commands.doctor import machine, memory
 from gvm_stream.verify.code import isolation_works
 from tests.support.refusing_kernel import NO_NAMESPACES, OLD_KERNEL, wrapper
-from tests.support.stream_processes import CONFIG, free_address, gone_within, overrides
+from tests.support.stream_processes import CONFIG, TIMEOUT_S, free_address, gone_within, overrides
 from tests.support.user_process import python
 
 WEAKER = "programs are run without namespaces"
@@ -49,7 +49,7 @@ def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it
     forks += f"open({str(tmp_path / 'pid')!r}, 'w').write(str(pid))\n"
     rewards, said = judged(tmp_path, NO_NAMESPACES, RIGHT, "print(5)", forks + RIGHT)
     assert (rewards, [WEAKER in line and "unshare" in line for line in said]) == ([1, 0, 1], [True])
-    assert gone_within([int((tmp_path / "pid").read_text())], 30) == []
+    assert gone_within([int((tmp_path / "pid").read_text())], TIMEOUT_S) == []
 
 
 def test_workers_do_not_go_on_without_the_namespaces_that_their_pool_had(tmp_path):
@@ -83,8 +83,17 @@ def test_a_run_whose_rows_name_their_verifier_is_warned_on_the_terminal(tmp_path
     given = overrides(
         tmp_path, data__train=str(tmp_path / "rows.jsonl"), data__verifier_column="kind", data__heldout=""
     )
-    run = ["-m", "gvm_stream", "run", CONFIG, *given, "--run.steps=1", "--allocation.prompts_per_step=2"]
-    assert f'is "code", {WEAKER}' in python(tmp_path, *run, wrapper=wrapper(NO_NAMESPACES))
+    run = [
+        "-m",
+        "gvm_stream",
+        "run",
+        CONFIG,
+        *given,
+        f"--run.dir={tmp_path}/rows.jsonl/run",
+    ]  # it ends after the checks
+    assert f'is "code", {WEAKER}' in python(
+        tmp_path, *run, wrapper=wrapper(NO_NAMESPACES), status=1, GVM_STREAM_FORK_SERVER="0"
+    )
 
 
 def test_a_temporary_folder_too_long_for_a_socket_does_not_stop_the_verifier(tmp_path):
@@ -101,7 +110,7 @@ def test_a_process_ends_with_its_parent(calls):
         pid = int(process.stdout.readline())
         assert gone_within([pid], 0.2) == [pid]
         process.send_signal(signal.SIGKILL)
-        assert gone_within([pid], 10) == []
+        assert gone_within([pid], TIMEOUT_S) == []
 
 
 def test_functions_that_only_linux_has_may_be_missing(monkeypatch, tmp_path):

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from gvm_stream.allocator.apportionment import SLACK, Plan, allocate, round_to_sum
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from tests.support.effort import effort
 
 
 class Problem(NamedTuple):
@@ -92,7 +93,7 @@ def one_by_one(problem: Problem) -> list[int]:
 
 
 @given(problems())
-@settings(max_examples=400)
+@settings(max_examples=effort(100, 400))
 def test_a_plan_is_what_one_rollout_after_the_other_would_give(problem: Problem) -> None:
     assert problem.plan().rollouts.tolist() == one_by_one(problem)
 
@@ -106,7 +107,7 @@ def test_so_it_is_for_many_prompts() -> None:
 
 
 @given(problems(prompts=4, most=6))
-@settings(max_examples=200)
+@settings(max_examples=effort(50, 200))
 def test_no_other_plan_is_better(problem: Problem) -> None:
     """None with as many rollouts (of a budget in rollouts), or as few tokens, has less variance."""
     rollouts = problem.plan().rollouts

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gvm_stream.allocator import BatchAllocator, Log, OnlineAllocator, Rollouts, Settings, Tokens
+from tests.support.effort import effort
 
 EIGHT = Settings(budget=Rollouts(rollouts=8))
 RATE = {f"prompt-{i}": i / 40 for i in range(41)}
@@ -60,7 +61,7 @@ def test_the_budget_holds_on_average_whether_one_prompt_is_asked_for_or_all() ->
 
 
 @given(st.integers(1, 40), st.floats(0, 1), st.integers(0, 100))
-@hypothesis_settings(max_examples=60, deadline=None)
+@hypothesis_settings(max_examples=effort(15, 60))
 def test_a_total_is_met_exactly(count: int, share: float, seed: int) -> None:
     allocator = learned(rounds=2)
     prompts = np.random.default_rng(seed).choice(list(RATE), count, replace=False).tolist()

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from gvm_stream.allocator import Log, Own, Rollouts, Settings, Tokens
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.fixed_n import FixedGroups
+from tests.support.effort import effort
 
 PLANNED = ("uniform", "gvm", "neyman", "rollout_gdro", "knapsack", "vade", "mmr1")
 
@@ -56,7 +57,7 @@ def copy(groups: FixedGroups) -> FixedGroups:
     return other
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=effort(15, 60))
 @given(
     st.sampled_from(PLANNED), st.integers(2, 5), st.integers(1, 3), st.sampled_from([0.0, 0.5]), st.integers(0, 1000)
 )
@@ -78,7 +79,7 @@ def test_every_step_has_as_many_groups_and_every_prompt_a_multiple_of_n(
     assert groups.allocator.ledger.conserved()
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=effort(15, 60))
 @given(
     st.sampled_from(["neyman", "gvm", "knapsack"]),
     st.integers(2, 5),

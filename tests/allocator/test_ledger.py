@@ -10,6 +10,7 @@ from gvm_stream.allocator import Cancelled, Disposition, Failed, Reception, Scor
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.ledger import Ledger, Receipt
 from gvm_stream.allocator.types import Expired, Outcome
+from tests.support.effort import effort
 
 
 def issue(ledger: Ledger) -> WorkItem:
@@ -99,7 +100,7 @@ class Reports(RuleBasedStateMachine):
 
 
 def test_attempts_and_tokens_are_conserved_whatever_is_reported_when() -> None:
-    run_state_machine_as_test(Reports, settings=settings(max_examples=60, stateful_step_count=30, deadline=None))
+    run_state_machine_as_test(Reports, settings=settings(max_examples=effort(15, 60), stateful_step_count=30))
 
 
 def test_a_second_attempt_is_not_ended_by_the_report_of_the_first() -> None:

@@ -43,6 +43,7 @@ from tests.support.allocator_host import (
     train,
 )
 from tests.support.allocator_world import NAMES, PLANS, World, made, reloaded, some_settings
+from tests.support.effort import effort
 
 # --- pacing ---
 
@@ -106,14 +107,14 @@ def test_a_sampler_with_old_weights_still_gets_what_it_may_make() -> None:
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
-@settings(max_examples=4, deadline=None)
+@settings(max_examples=effort(2, 4))
 @given(seed=st.integers(0, 10**9))
 def test_work_can_be_issued_exactly_when_asking_for_it_gives_some_or_changes_something(
     plan: dict[str, Any], seed: int
 ) -> None:
     chance = random.Random(seed)
     world = World(made(some_settings(plan, chance), seed, source=False), chance)
-    for _ in range(60):
+    for _ in range(effort(30, 60)):
         world.act()
         before = state(world.allocator)
         for version in (0, world.allocator.committed_steps - 1, world.allocator.committed_steps):

@@ -23,10 +23,11 @@ from gvm_stream.allocator import (
 from gvm_stream.allocator.types import Outcome
 from tests.support.allocator_host import state
 from tests.support.allocator_world import NAMES, PLANS, World, made, reloaded, some_settings
+from tests.support.effort import effort
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=effort(3, 12))
 @given(seed=st.integers(0, 10**9), source=st.booleans())
 def test_everything_is_accounted_for_and_every_run_ends(plan: dict[str, Any], seed: int, source: bool) -> None:
     chance = random.Random(seed)
@@ -43,7 +44,7 @@ def test_everything_is_accounted_for_and_every_run_ends(plan: dict[str, Any], se
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=effort(3, 12))
 @given(seed=st.integers(0, 10**9), source=st.booleans())
 def test_loading_what_was_saved_equals_never_having_stopped(plan: dict[str, Any], seed: int, source: bool) -> None:
     chance = random.Random(seed)
@@ -63,7 +64,7 @@ def test_loading_what_was_saved_equals_never_having_stopped(plan: dict[str, Any]
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
-@settings(max_examples=8, deadline=None)
+@settings(max_examples=effort(3, 8))
 @given(seed=st.integers(0, 10**9))
 def test_what_was_not_settled_can_be_made_again(plan: dict[str, Any], seed: int) -> None:
     chance = random.Random(seed)
@@ -104,7 +105,7 @@ def in_order(a: OnlineAllocator, chance: random.Random | None) -> list[ClosedGro
 @pytest.mark.parametrize(
     ("plan", "name"), [(plan, name) for plan, name in zip(PLANS, NAMES, strict=True) if plan["policy"] != "dapo"]
 )
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=effort(3, 15))
 @given(seed=st.integers(0, 10**9))
 def test_what_a_visit_comes_to_does_not_depend_on_which_rollout_ends_first(
     plan: dict[str, Any], name: str, seed: int

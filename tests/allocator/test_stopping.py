@@ -18,6 +18,7 @@ from gvm_stream.allocator.stopping import (
     leave_one_out,
     pool_baseline,
 )
+from tests.support.effort import effort
 
 BALANCED = Rule(8, 4, 2, 2)
 POSITIVE = Rule(8, 4, 1, 0)
@@ -78,7 +79,7 @@ def test_leave_one_out_is_biased_when_sampling_stops_on_the_counts() -> None:
 
 
 @given(rules, probabilities)
-@settings(max_examples=50)
+@settings(max_examples=effort(12, 50))
 def test_the_ends_of_a_rule_are_all_that_can_happen(rule: StoppingRule, p: float) -> None:
     total = sum(paths * p**s * (1 - p) ** f for (s, f), paths in rule.ends.items())
     assert total == pytest.approx(1, rel=1e-9)
@@ -86,7 +87,7 @@ def test_the_ends_of_a_rule_are_all_that_can_happen(rule: StoppingRule, p: float
 
 
 @given(rules, probabilities)
-@settings(max_examples=50)
+@settings(max_examples=effort(12, 50))
 def test_p_hat_and_q_hat_are_unbiased(rule: StoppingRule, p: float) -> None:
     chances = {(s, f): paths * p**s * (1 - p) ** f for (s, f), paths in rule.ends.items()}
     assert sum(rule.p_hat(counts) * chance for counts, chance in chances.items()) == pytest.approx(p, rel=1e-9)

@@ -10,6 +10,7 @@ import pytest
 from gvm_stream.allocator import coefficients, stopping
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
+from tests.support.effort import few
 
 BALANCED = Rule(8, 4, 2, 2)
 NEYMAN = PosteriorRule(4, 8, 0.7, 1.9, 4e-4)
@@ -86,7 +87,7 @@ def down_sampled(rewards: Floats, rule: StoppingRule) -> Floats:
     return coefficients.down_sample(coefficients.class_conditional(rewards, rule), rewards, keep=4)
 
 
-@pytest.mark.parametrize("p", [0.05, 0.3, 0.9])
+@pytest.mark.parametrize("p", few([0.05, 0.3, 0.9], [0.3]))
 @pytest.mark.parametrize(
     ("rule", "estimator"),
     [

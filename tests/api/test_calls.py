@@ -100,9 +100,10 @@ def test_calls_with_resume_get_their_own_run_or_change_nothing(root):
     assert files(root / "runs" / "a") == first
 
 
+@pytest.mark.usefixtures("quick_start")
 def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
     def train(**keys):
-        config = {"metrics.port": 0, "stream.address": free_address(), "sampling.max_tokens": 60}
+        config = {"metrics.port": 0, "stream.address": free_address(), "sampling.max_tokens": 4}
         return gvm_stream.train(
             EXAMPLE / "model", EXAMPLE / "train.jsonl", output_dir=tmp_path / "run", resume=True, config=config, **keys
         ).report

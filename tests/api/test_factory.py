@@ -12,7 +12,8 @@ from tests.support.stream_processes import free_address
 from tests.support.tool_model import save_tool_model
 
 
-@pytest.mark.matrix
+@pytest.mark.long
+@pytest.mark.usefixtures("quick_start")
 @pytest.mark.parametrize(("engine", "dtype"), [("transformers", "float32"), ("vllm", "bfloat16")])
 def test_a_model_learns_in_an_environment_that_makes_its_own_tasks(tmp_path, capsys, engine, dtype):
     class Switch:

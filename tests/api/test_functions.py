@@ -160,7 +160,6 @@ def test_the_module_in_which_a_closure_was_made_is_not_imported(tmp_path):
     assert python(tmp_path, "-c", f"{JUDGE}assert {__name__!r} not in sys.modules", keys["function"]) == {"reward": 3}
 
 
-@pytest.mark.heavy
 def test_prompts_are_prepared_beside_a_function_that_holds_a_tokenizer(tmp_path):
     example = ROOT / "examples" / "arithmetic"
     tokenizer = AutoTokenizer.from_pretrained(example / "model")

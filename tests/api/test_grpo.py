@@ -31,19 +31,12 @@ from gvm_stream.files import write_atomically
 from gvm_stream.models.loading import load_base
 from gvm_stream.models.quantized_layers import quantized_layers
 from tests.support import ROOT, forks
+from tests.support.chat_rewards import correct, short
 from tests.support.stream_processes import free_address
 
 MODEL = str(ROOT / "examples" / "arithmetic" / "model")
 ROWS = [{"prompt": [{"role": "user", "content": f"{a}+{b}="}], "sum": a + b} for a in range(10) for b in range(7)]
 ON_CPU = {"use_cpu": True, "bf16": False}
-
-
-def correct(completions, sum, **kwargs):
-    return [float(chat[0]["content"].endswith(f"####{gold}")) for chat, gold in zip(completions, sum, strict=True)]
-
-
-def short(completions, **kwargs):
-    return [-len(chat[0]["content"]) for chat in completions]
 
 
 @pytest.fixture
@@ -117,7 +110,6 @@ print(json.dumps([steps, [*inspect.signature(trl.GRPOTrainer).parameters]]))
 """
 
 
-@pytest.mark.heavy
 def test_batch_sizes_optimiser_steps_and_arguments_are_those_of_trls_trainer(translated, tmp_path):
     printed = forks.output("-c", ASK_TRAINER, cwd=tmp_path)
     of_trainer, arguments = json.loads(printed.splitlines()[-1])
@@ -153,7 +145,6 @@ def test_fields_become_the_keys_that_do_the_same(translated, given, expected):
     assert {key: getattr(learner, key) for key in expected} == expected
 
 
-@pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_generated_scripts_train_as_in_trls_trainer(tmp_path):
     options = ("-q", "-Wignore", "-p", "no:cacheprovider", f"--basetemp={tmp_path}")

@@ -18,7 +18,8 @@ from gvm_stream.api.inputs import data_source, reward_keys
 from gvm_stream.cli import main
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.user_code import import_path
-from tests.support import ROOT
+from tests.support import ROOT, forks
+from tests.support.stream_processes import free_address
 
 EXAMPLE = ROOT / "examples" / "arithmetic"
 ROWS = [json.loads(line) for line in (EXAMPLE / "train.jsonl").read_text().splitlines()[:200]]
@@ -35,14 +36,15 @@ def go(**budget):
     return gvm_stream.train(
         {str(EXAMPLE / "model")!r}, data, reward={{correct: 1.0, (lambda response: -len(response)): 0.001}},
         recipe="grpo", output_dir="run", resume=True, prompts_per_step=4, max_tokens=80, lr=1e-4, **budget,
-        config={{"eval": {{"temperature": 0, "max_tokens": 90}}, "metrics.port": 0, "model.dtype": "bfloat16"}},
+        config={{"eval": {{"temperature": 0, "max_tokens": 90}}, "metrics.port": 0, "model.dtype": "bfloat16",
+            "stream.address": ADDRESS}},
     )
 """
 
 
 @pytest.mark.stream
 def test_a_notebook_trains_is_interrupted_and_goes_on_to_its_budget(tmp_path, capsys):
-    manager, client = start_new_kernel(cwd=str(tmp_path))
+    manager, client = start_new_kernel(cwd=str(tmp_path), env=forks.environment())
     printed = []
 
     def execute(code, interrupt_at=None):
@@ -55,7 +57,7 @@ def test_a_notebook_trains_is_interrupted_and_goes_on_to_its_budget(tmp_path, ca
         return client.execute_interactive(code, output_hook=shown, timeout=300)["content"]
 
     try:
-        assert execute(SETUP)["status"] == "ok"
+        assert execute(f"ADDRESS = {free_address()!r}{SETUP}")["status"] == "ok"
         stopped = execute("go(max_seconds=250)", interrupt_at=" s left")
         assert stopped.get("ename") == "KeyboardInterrupt", (stopped, printed)
         assert "resume=True" in stopped["evalue"]

@@ -16,6 +16,7 @@ from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.payload import rollout_ids_of
+from tests.support.effort import effort
 from tests.support.scripted_peers import Learner, Peer, Producer, Stage, config, prompt_set, rollout_of
 
 CONFIGS: dict[str, dict[str, Any]] = {
@@ -247,7 +248,7 @@ def test_whatever_goes_wrong_nothing_is_lost_or_used_twice_and_the_run_ends(name
     run_state_machine_as_test(
         Run,
         settings=settings(
-            max_examples=20,
+            max_examples=effort(5, 20),
             stateful_step_count=40,
             deadline=None,
             suppress_health_check=[HealthCheck.too_slow],

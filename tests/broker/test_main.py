@@ -32,6 +32,7 @@ def test_a_run_that_was_not_written_down_is_not_begun_again_as_if_it_went_on(tmp
         main(config, resume=True, supervised=False)
 
 
+@pytest.mark.usefixtures("quick_start")
 def test_a_run_that_goes_on_keeps_its_prompts_unless_it_is_told_of_others(tmp_path: Path) -> None:
     config = write_config(tmp_path, rollouts=256)
     run, rows = Path(config.run.dir), Path(config.data.train)
@@ -43,6 +44,7 @@ def test_a_run_that_goes_on_keeps_its_prompts_unless_it_is_told_of_others(tmp_pa
     assert len(prepare(other, run).train) == 10
 
 
+@pytest.mark.usefixtures("quick_start")
 def test_a_run_of_an_earlier_release_keeps_its_first_rows_when_its_prompts_are_prepared_again(tmp_path: Path) -> None:
     config = write_config(tmp_path, rollouts=256)
     run = Path(config.run.dir)

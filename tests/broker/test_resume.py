@@ -235,9 +235,16 @@ def test_a_finished_run_goes_on_to_more_batches() -> None:
     assert [row["step"] for row in report["history"]["evaluations"]] == [0, 2, 4]
 
 
-@pytest.mark.parametrize("snapshot", [False, True], ids=["killed", "interrupted"])
 @pytest.mark.parametrize("now", PLANS, ids=NAMES)
-@pytest.mark.parametrize("until_now", ["uniform-planned-rloo", "gvm_two_stage-reference-rloo"])
+@pytest.mark.parametrize(
+    ("until_now", "snapshot"),
+    [
+        ("uniform-planned-rloo", True),
+        ("gvm_two_stage-reference-rloo", False),
+        pytest.param("uniform-planned-rloo", False, marks=pytest.mark.long),
+        pytest.param("gvm_two_stage-reference-rloo", True, marks=pytest.mark.long),
+    ],
+)
 def test_any_policy_may_follow_any_other(until_now: str, now: dict[str, Any], snapshot: bool) -> None:
     common = {"steps": 6, "max_lag": 2, "rounds_ahead": 1, "rollouts_per_prompt": 4, "max_rollouts": 6}
     stage, learner, (producer,) = ready(config(**common, **PLANS[NAMES.index(until_now)]), p=7)

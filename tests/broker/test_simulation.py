@@ -10,17 +10,18 @@ import pytest
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.run_state import RunState
+from tests.support.effort import effort
 from tests.support.simulation.scenario import FAULTS, METHODS, Scenario
 from tests.support.simulation.world import simulate
 
 
-@pytest.mark.parametrize("seed", range(2 * len(METHODS)))
+@pytest.mark.parametrize("seed", range(effort(1, 2) * len(METHODS)))
 def test_a_run_with_every_kind_of_fault_keeps_the_promises(seed):
-    run = simulate(replace(Scenario.of(seed, 30), faults=FAULTS, fault_every=4))
+    run = simulate(replace(Scenario.of(seed, effort(20, 30)), faults=FAULTS, fault_every=4))
     assert run.faults.total() > 0
 
 
-@pytest.mark.parametrize("number", range(4))
+@pytest.mark.parametrize("number", range(effort(1, 4)))
 def test_batches_that_draw_further_prompts_keep_the_promises(number):
     scenario = Scenario.of(number * len(METHODS), 20)
     keys = scenario.keys | {"allocation.options.min_signal_groups": 3}
@@ -28,12 +29,12 @@ def test_batches_that_draw_further_prompts_keep_the_promises(number):
     assert run.report["rollouts"] > 1.3 * run.report["steps"] * 4 * keys["allocation.prompts_per_step"]
 
 
-def test_two_thousand_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the_state_level():
-    scenario = Scenario.of(0, 2000)
+def test_many_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the_state_level():
+    scenario = Scenario.of(0, batches := effort(300, 2000))
     keys = scenario.keys | {"run.epochs": 0, "allocation.max_lag": 2, "eval.every_steps": 20}
     slow = {"publish_s": 1.0, "train_s": 0.05, "silent_share": 0.2, "faults": ("outage", "slow_engine")}
-    run = simulate(replace(scenario, keys=keys, fault_every=100, bad_prompts=False, **slow))
-    assert (run.report["steps"], run.report["tokens"]["stale"], run.report["quarantined_prompts"]) == (2000, 0, [])
+    run = simulate(replace(scenario, keys=keys, fault_every=effort(50, 100), bad_prompts=False, **slow))
+    assert (run.report["steps"], run.report["tokens"]["stale"], run.report["quarantined_prompts"]) == (batches, 0, [])
     assert run.state_growth < 1.3
 
 

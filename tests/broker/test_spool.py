@@ -18,6 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from gvm_stream.broker.payload_files import PayloadBytes
 from gvm_stream.broker.spool import Changes, MemorySpool, Spool
 from gvm_stream.broker.sqlite_spool import SqliteSpool
+from tests.support.effort import effort
 from tests.support.spools import MIB, commit, opened, payloads_of, turn, turns_in
 
 
@@ -305,6 +306,4 @@ class MemoryModel(Model):
 
 @pytest.mark.parametrize("model", [Model, MemoryModel])
 def test_any_sequence_of_turns_leaves_what_a_plain_picture_of_it_has(model: type[Model]) -> None:
-    run_state_machine_as_test(
-        model, settings=settings(max_examples=30, stateful_step_count=40, deadline=None, derandomize=True)
-    )
+    run_state_machine_as_test(model, settings=settings(max_examples=effort(7, 30), stateful_step_count=40))

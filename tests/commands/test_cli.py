@@ -82,7 +82,7 @@ def test_a_command_whose_output_has_no_room_says_so() -> None:
 def test_a_run_whose_output_nobody_reads_ends_in_order(tmp_path: Path) -> None:
     quiet = ["--metrics.port=0", f"--stream.address={free_address()}", "--stream.silence_s=100"]
     command = [sys.executable, "-m", "gvm_stream", "run", str(EXAMPLE), *quiet, f"--run.dir={tmp_path / 'run'}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=forks.environment()) as process:
         assert process.stdout is not None
         assert process.stderr is not None
         assert process.stdout.readline().startswith(b"run directory")

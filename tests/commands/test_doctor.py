@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import resource
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib.metadata import PackageNotFoundError
@@ -25,7 +23,7 @@ from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu
 from gvm_stream.verify.code.protection import Protection
 from gvm_stream.wire.keys import create_keys, fingerprint, load_pair
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.doubles import mounted
 from tests.support.stream_processes import free_address
 
@@ -49,14 +47,7 @@ def taken() -> Iterator[int]:
 
 
 def doctor(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "gvm_stream", "doctor", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=170,
-        env={**os.environ, "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"},
-        check=False,
-    )
+    return forks.run("-m", "gvm_stream", "doctor", *arguments)
 
 
 def test_a_machine_that_can_run_the_example_passes(config: Config, tmp_path: Path) -> None:

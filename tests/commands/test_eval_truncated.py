@@ -15,6 +15,7 @@ from tests.support import ROOT
 EXAMPLE = ROOT / "examples" / "arithmetic.toml"
 
 
+@pytest.mark.usefixtures("quick_start")
 @pytest.mark.parametrize(("max_tokens", "warned"), [(3, True), (80, False)])
 def test_nearly_only_cut_responses_are_a_warning(
     max_tokens: int, warned: bool, capsys: pytest.CaptureFixture[str]
@@ -26,6 +27,7 @@ def test_nearly_only_cut_responses_are_a_warning(
     assert ("its end token ('<|end|>')" in warning) == warned
 
 
+@pytest.mark.usefixtures("quick_start")
 def test_a_stored_run_is_evaluated_on_its_own_rows_and_the_rest_is_counted(tmp_path: Path) -> None:
     config = load_config(EXAMPLE, ["eval.prompts=2", "eval.samples=1", "sampling.max_tokens=3"])
     assert "a fixed random sample of 2 of 400" in evaluate(config, None, as_json=False, source=tmp_path)

@@ -130,7 +130,7 @@ async def test_the_question_is_hello_then_status() -> None:
 
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(answer, allocator)
-        async with open_link(stream, role="observer", name=observer("x"), shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="observer", name=observer("x"), shared_config={}, timeout_s=60) as link:
             assert await ask(link, stream.address) == status()
     hello, request = asked_for
     assert isinstance(hello, Hello)

@@ -36,12 +36,12 @@ def test_a_broken_installation_fails_with_cause_and_releases(process, how, words
 
 
 @pytest.mark.parametrize("engine", ["transformers", pytest.param("vllm", marks=pytest.mark.vllm)])
-@quick_start()
 def test_a_large_model_is_tried_as_a_small_one_with_the_settings_of_the_run(engine, tmp_path, monkeypatch):
     monkeypatch.setattr(trial, "MAX_PARAMETERS", 1000)
     model = save_family("Qwen3-MoE", tmp_path, num_hidden_layers=6)
     keys = ["model.dtype=bfloat16", "learner.lora_rank=4", "learner.gradient_checkpointing=true"]
-    finding = trial.trial(load_config(CONFIG, [f"model.path={model}", f"producer.engine={engine}", *keys]))
+    with quick_start(vllm=engine == "vllm"):
+        finding = trial.trial(load_config(CONFIG, [f"model.path={model}", f"producer.engine={engine}", *keys]))
     assert finding.result == "ok", finding
     assert finding.found.startswith(f"{engine} generated")
     assert "a small random model of this architecture" in finding.found

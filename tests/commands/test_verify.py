@@ -156,11 +156,7 @@ def test_one_takes_texts_that_begin_with_a_dash_and_the_truncation(capsys: Captu
     assert [(verdict["type"], verdict["reward"]) for verdict in verdicts] == [("scored", 1.0), ("scored", 0.0)]
 
 
-def by_level(prompt: str, completion: str, level: int) -> float:
-    return float(completion == prompt * level)
-
-
-BY_LEVEL = ["--kind=python", f"--verifier.function={__name__}:by_level"]
+BY_LEVEL = ["--kind=python", "--verifier.function=tests.support.plugins:by_level"]
 
 
 def test_a_reward_function_gets_prompt_and_columns_from_every_command(tmp_path: Path, capsys: Capture) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -14,7 +15,9 @@ from gvm_stream.data.prepare import load_tokenizer
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import describe
 from gvm_stream.environments.messages import Task, Tasks
+from gvm_stream.environments.start import command_of
 from gvm_stream.verify.verdict import VerdictScored, VerifyItem
+from tests.support import forks
 from tests.support.episodes import configured, ended, environments, request
 
 
@@ -36,7 +39,8 @@ async def played(config: Config, prompts: Sequence[Prompt]) -> list[str]:
 @pytest.mark.timeout(400)
 async def test_another_process_plays_the_listed_tasks_or_says_that_it_cannot() -> None:
     config = configured("--environment.id=drawn_tasks", "--sampling.max_tokens=4")
-    found = prepared(config)
+    with forks.quick_start():
+        found = prepared(config)
     assert (len(found.train), len(found.heldout)) == (9, 3)
     prompts = found.heldout + found.train
     *answers, large_and_unseeded = await played(config, prompts)
@@ -98,3 +102,10 @@ def test_games_that_begin_alike_are_told_apart_by_their_seed_or_number() -> None
 def test_the_share_does_not_depend_on_the_order() -> None:
     one, other = ({prompt.text for prompt in split(sums(range(40))[::step], []).heldout} for step in (1, -1))
     assert one == other
+
+
+def test_sets_have_the_same_order_in_every_worker(monkeypatch) -> None:
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    (python, *_), variables = command_of(configured())
+    first, second = (subprocess.check_output([python, "-c", "print(hash('a'))"], env=variables) for _ in range(2))
+    assert first == second

@@ -5,7 +5,7 @@ from importlib.metadata import version
 import pytest
 
 from tests.support.breaking import broken
-from tests.support.stream_processes import CONFIG, overrides
+from tests.support.stream_processes import CONFIG, steady
 from tests.support.user_process import python
 
 pytestmark = pytest.mark.stream
@@ -23,7 +23,7 @@ TWICE = "has failed twice in the same way before it ever worked"
     ],
 )
 def test_a_run_ends_with_cause_releases_and_log_and_no_advice_to_resume(process, how, restarts, cause, tmp_path):
-    given = overrides(tmp_path, eval__prompts="4")
+    given = steady(tmp_path, eval__prompts="4")
     printed = python(tmp_path, "-m", "gvm_stream", "run", CONFIG, *given, status=1, fork=True, **broken(process, how))
     error = printed.splitlines()[-1]
     assert cause in error
@@ -37,6 +37,6 @@ def test_a_run_ends_with_cause_releases_and_log_and_no_advice_to_resume(process,
 @pytest.mark.parametrize("command", [["producer", "--restarts=10"], ["learner", "--learner.ranks=2"]], ids=" ".join)
 def test_a_launcher_gives_up_as_well(command, tmp_path):
     variables = broken(command[0], "instruction")
-    printed = python(tmp_path, "-m", "gvm_stream", *command, CONFIG, *overrides(tmp_path), status=1, **variables)
+    printed = python(tmp_path, "-m", "gvm_stream", *command, CONFIG, *steady(tmp_path), status=1, **variables)
     assert printed.count("started again") == 1
     assert f"{TWICE}: killed by signal 4" in printed.splitlines()[-1]

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from gvm_stream.forks.client import wait_for_imports
+from gvm_stream.forks.request import VARIABLE
 from tests.support.stream_processes import ROOT, free_address
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(600)]
@@ -34,21 +36,35 @@ def command(tmp_path_factory):
     venv.create(environment, symlinks=True)
     python = environment / "bin" / "python"
     (wheel,) = folder.glob("*.whl")
-    subprocess.run([*pip, "--python", python, "install", "--no-deps", "--no-index", wheel], check=True)
+    subprocess.run([*pip, "--python", python, "install", "--no-deps", "--no-index", "--no-compile", wheel], check=True)
     (packages,) = environment.glob("lib/python*/site-packages")
     (packages / "needed.pth").write_text(sysconfig.get_path("purelib"))
     return environment / "bin" / "gvm-stream"
 
 
-def test_the_example_and_the_users_own_data_run_after_an_installation(command, tmp_path):
+@pytest.fixture
+def environment(command, tmp_path):
+    """Variables with which the runs share a fork server of the new environment."""
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | {
+        "OMP_WAIT_POLICY": "PASSIVE"
+    }
+    code = (
+        "from gvm_stream.forks.owner import fork_server\nwith fork_server() as s: print(s, flush=True); open(0).read()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([command.with_name("python"), "-c", code], cwd=tmp_path, env=variables, **pipes) as owner:
+        wait_for_imports(server := owner.stdout.readline().strip())
+        yield variables | {VARIABLE: server}
+
+
+def test_the_example_and_the_users_own_data_run_after_an_installation(command, environment, tmp_path):
     def gvm_stream(*arguments):
-        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
         done = subprocess.run([command, *arguments], cwd=tmp_path, env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     def run(*arguments):
-        small = ["--run.steps=2", "--eval.prompts=20", "--eval.samples=1", "--metrics.port=0"]
+        small = ["--run.steps=1", "--eval.prompts=4", "--eval.samples=1", "--metrics.port=0"]
         return gvm_stream("run", *arguments, *small, f"--stream.address={free_address()}")
 
     def report(name):

@@ -1,6 +1,7 @@
 """Rewards of any size and sign: what is allocated and trained on follows their meaning, not their scale."""
 
 from itertools import product
+from random import Random
 
 import msgspec
 import numpy as np
@@ -19,6 +20,7 @@ from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured
 from gvm_stream.learner.trainer import Trainer
 from tests.support import training as small
 from tests.support.allocator_host import run_steps
+from tests.support.effort import effort
 
 IDS = [str(i) for i in range(24)]
 RATES = np.tile([0.0, 0.2, 0.5, 1.0], 6)
@@ -72,7 +74,7 @@ def direction(vector) -> np.ndarray:
 def test_shifting_and_scaling_changes_neither_allocation_nor_the_direction_of_the_gradient(form, shape):
     sizes, gradient = online_run(FORMS[form], shape)
     assert gradient.any()
-    for change in CHANGES:
+    for change in Random(form + shape).sample(CHANGES, effort(1, len(CHANGES))):
         changed_sizes, changed_gradient = online_run(FORMS[form], shape, *change)
         assert changed_sizes == sizes
         assert direction(changed_gradient) == pytest.approx(direction(gradient), abs=1e-7)

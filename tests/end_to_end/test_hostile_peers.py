@@ -24,6 +24,7 @@ from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.link import identity_of, open_link
 from gvm_stream.wire.sockets import connect_dealer, parse_address
 from tests.support import chaos
+from tests.support.gate import Gate
 from tests.support.strangers import STRANGERS, PickleBomb
 from tests.support.stream_processes import ROOT
 from tests.support.wire_samples import ROLLOUT, TO_ALLOCATOR
@@ -147,15 +148,16 @@ def status_in_words(config: Path) -> dict[str, Any]:
 
 
 async def test_an_allocator_at_work_counts_what_strangers_send_and_goes_on(tmp_path: Path) -> None:
-    config = chaos.write_config(tmp_path, rollouts=2048, **{"stream.max_message_mib": "1"})
+    config = chaos.write_config(
+        tmp_path, rollouts=256, batch=32, **{"stream.silence_s": "30", "stream.max_message_mib": "1"}
+    )
     bomb = PickleBomb(tmp_path / "marker")
-    with trio.fail_after(120):
+    with trio.fail_after(120), Gate(tmp_path) as gate:
         async with (
             chaos.cluster(tmp_path, producers=1) as running,
             open_link(config.stream, role="observer", name="test", shared_config={}, timeout_s=60) as link,
         ):
-            while not (status := await link.status()).rollouts:  # noqa: ASYNC110 (another process)
-                await trio.sleep(0.05)
+            await trio.to_thread.run_sync(gate.hold, 1)
             unusable = await trio.to_thread.run_sync(flood, config, bomb)
             await trio.to_thread.run_sync(lie, config)
             await trio.to_thread.run_sync(make_believe, config)
@@ -165,6 +167,7 @@ async def test_an_allocator_at_work_counts_what_strangers_send_and_goes_on(tmp_p
             words = await trio.to_thread.run_sync(status_in_words, tmp_path / "config.json")
             assert words["refused"] == unusable
             await trio.to_thread.run_sync(connect_and_babble, config, bomb)
+            gate.open()
             assert [await running.wait(name) for name in running.names] == [0, 0, 0]
     bomb.assert_harmless()
     report = json.loads((tmp_path / "run" / "report.json").read_text())

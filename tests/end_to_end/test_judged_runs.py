@@ -8,11 +8,11 @@ import pytest
 import gvm_stream
 from tests.support import ROOT, forks
 from tests.support.chat_api import chat_api
+from tests.support.gate import Gate
 from tests.support.stream_processes import (
     find,
     free_address,
     kill,
-    kill_with_work,
     report,
     started,
     wait_for_status,
@@ -30,29 +30,30 @@ def places(completions, prompts):
 def test_no_group_is_judged_in_part_when_a_producer_and_the_allocator_are_killed(tmp_path):
     (tmp_path / "places.py").write_text(PLACES)
     config = {
-        "run": {"dir": str(run := tmp_path / "run"), "steps": 24, "producers": 2, "recipe": "rloo"},
+        "run": {"dir": str(run := tmp_path / "run"), "steps": 5, "producers": 2, "recipe": "rloo"},
         "model": {"path": str(EXAMPLE / "model")},
         "data": {"train": str(EXAMPLE / "heldout.jsonl"), "format": "raw", "max_prompt_tokens": 32},
-        "sampling": {"max_tokens": 60},
-        "allocation": {"rollouts_per_prompt": 6, "prompts_per_step": 8},
+        "sampling": {"max_tokens": 8, "temperature": 2.0},
+        "allocation": {"rollouts_per_prompt": 6, "prompts_per_step": 4},
         "stream": {"address": (address := free_address()), "heartbeat_s": 0.3},
         "producer": {"engine": "transformers", "slots": 8, "threads": 1},
-        "verifier": {"kind": "python", "function": "places.py:places"},
+        "verifier": {"kind": "python", "function": "places.py:places", "overlong": {"mode": "score"}},
         "eval": {"prompts": 5, "samples": 6, "every_steps": 0},
         "metrics": {"port": 0},
     }
     (file := tmp_path / "run.json").write_text(json.dumps(config))
     given = [f"--stream.address={address}"]
-    with started(["run", str(file)], tmp_path / "out") as process:
-        wait_for_status(given, lambda status: status.step and sum(peer.version >= 0 for peer in status.peers) >= 2)
-        kill_with_work(given, process.pid)
+    with Gate(tmp_path) as gate, started(["run", str(file)], tmp_path / "out") as process:
+        wait_for_status(given, lambda status: sum(peer.role == "producer" for peer in status.peers) == 2)
+        kill(gate.hold(1))
         wait_for_status(given, lambda status: status.expired)
         kill(find(process.pid, "allocator"))
+        gate.open()
         assert process.wait(200) == 0, (tmp_path / "out").read_text()
     assert {line for log in run.glob("logs/rewards-*") for line in log.read_text().splitlines()} == {"group 6 1"}
     content = report(tmp_path)
-    used = sum(content["rollouts_by_fate"][fate] for fate in ("trained", "zero_signal"))
-    assert (used, content["ledger_conserved"], content["flaky_prompts"]) == (24 * 8 * 6, True, [])
+    used = sum(content["rollouts_by_fate"].get(fate, 0) for fate in ("trained", "zero_signal"))
+    assert (used, content["ledger_conserved"], content["flaky_prompts"]) == (5 * 4 * 6, True, [])
 
 
 @forks.quick_start()

@@ -8,9 +8,10 @@ from itertools import combinations
 import pytest
 
 from gvm_stream import cli
+from tests.support.effort import few
 from tests.support.matrix.life import live
 from tests.support.matrix.rows import ADAPTERS, EPISODES, EXTRA, FACTORS, IMAGES, Row, table, write_config
-from tests.support.matrix.short_life import live_shortly, short_config
+from tests.support.matrix.short_life import distinct, live_shortly, short_config
 from tests.support.matrix.tables import PAGE, with_tables
 
 pytestmark = pytest.mark.filterwarnings(
@@ -43,7 +44,7 @@ def test_config_doctor_and_run_refuse_a_row_with_the_same_sentence(row, tmp_path
     assert sentence.removeprefix("error: ") in "".join(capsys.readouterr())
 
 
-@pytest.mark.parametrize("row", LIVING, ids=str)
+@pytest.mark.parametrize("row", few(LIVING, distinct([row for row in LIVING if row.extra != "compile"])), ids=str)
 def test_a_row_lives_a_short_life(row, tmp_path):
     live_shortly(row, tmp_path, short_config(row, tmp_path))
 
@@ -53,7 +54,7 @@ def test_a_row_lives_a_short_life(row, tmp_path):
     "row",
     [
         Row("gpt-oss", "float32", "vllm", "lora", 2, teacher="teacher", policy="elimination", extra="prefix"),
-        Row("Qwen3-Next", "bfloat16", ranks=2, optimizer="muon", reward="shaped"),
+        pytest.param(Row("Qwen3-Next", "bfloat16", ranks=2, optimizer="muon", reward="shaped"), marks=pytest.mark.long),
     ],
     ids=str,
 )

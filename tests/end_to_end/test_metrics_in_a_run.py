@@ -83,10 +83,12 @@ def test_every_metric_is_set_in_a_run_but_for_what_did_not_happen(tmp_path: Path
         "run__steps": "100000",
         "allocation__policy": "elimination",
         "allocation__shadow_uniform": "0.3",
-        "eval__prompts": "50",
+        "eval__prompts": "30",
+        "allocation__prompts_per_step": "16",
         "learner__kl_coefficient": "0.001",
         "learner__measure_every": "2",
-        "producer__slots": "64",
+        "producer__slots": "8",  # so that requests wait
+        "stream__heartbeat_s": "0.05",
         "sampling__max_tokens": "30",  # some responses are cut off
     }
     wanted = {spec.name for spec in TABLE} - DID_NOT_HAPPEN.keys()

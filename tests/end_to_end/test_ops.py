@@ -20,7 +20,9 @@ from gvm_stream.config import Config, MetricsSection, derived
 from gvm_stream.config.file import load_config
 from gvm_stream.wire.keys import create_keys, load_entries, load_pair
 from tests.support import ROOT, forks
-from tests.support.stream_processes import TIMEOUT_S, free_address
+from tests.support.gate import VARIABLE as GATE
+from tests.support.gate import Gate
+from tests.support.stream_processes import TIMEOUT_S, free_address, wait_for_status
 
 OPS = ROOT / "ops"
 RUN_FILES = sorted((ROOT / "examples").glob("qwen*.toml"))
@@ -301,14 +303,20 @@ def test_the_commands_of_compose_make_a_run(tmp_path: Path) -> None:
         "/runs/${RUN:-arithmetic}": str(tmp_path / "run"),
         "tcp://allocator:5710": address,
     }
-    small = ["--metrics.port=0", "--run.steps=2", "--eval.prompts=20", "--eval.samples=1"]
+    small = ["--metrics.port=0", "--run.steps=2", "--eval.prompts=4", "--eval.samples=1"]
+    small += ["--allocation.prompts_per_step=16", "--sampling.max_tokens=8"]
     commands = []
     for role in ("allocator", "learner", "producer", "producer"):
         words = services[role]["command"]
         for there, here in filled_in.items():
             words = [word.replace(there, here) for word in words]
         commands.append(["-m", "gvm_stream", *words, *small])
-    with (tmp_path / "log").open("a+") as log, ExitStack() as stack:
-        processes = [stack.enter_context(forks.forked(command, log, log, cwd=tmp_path)) for command in commands]
+    with Gate(tmp_path) as gate, (tmp_path / "log").open("a+") as log, ExitStack() as stack:
+        processes = [
+            stack.enter_context(forks.forked(command, log, log, cwd=tmp_path, **{GATE: tmp_path}))
+            for command in commands
+        ]
+        wait_for_status([f"--stream.address={address}"], lambda status: len(status.peers) == 3)
+        gate.open()
         assert [process.wait(TIMEOUT_S) for process in processes] == [0, 0, 0, 0], forks.written(log)
     assert (tmp_path / "run" / "report.json").exists()

@@ -10,6 +10,7 @@ import pytest
 
 from gvm_stream.cli import main
 from tests.support import ROOT
+from tests.support.gate import Gate
 from tests.support.stream_processes import (
     CONFIG,
     TIMEOUT_S,
@@ -18,7 +19,6 @@ from tests.support.stream_processes import (
     overrides,
     report,
     started,
-    wait_for_status,
 )
 
 REMAX, PLUGINS = ROOT / "examples" / "own_remax.py", ROOT / "tests" / "support" / "plugins.py"
@@ -28,23 +28,24 @@ REMAX, PLUGINS = ROOT / "examples" / "own_remax.py", ROOT / "tests" / "support" 
 def test_classes_of_the_user_train_in_bfloat16_and_survive_a_killed_allocator(tmp_path):
     given = overrides(
         tmp_path,
-        run__steps="20",
+        run__steps="3",
         run__methods=json.dumps([f"{REMAX}:GreedyResponse"]),
         model__dtype="bfloat16",
         learner__advantage=f"{REMAX}:Remax",
         allocation__coefficient="reinforce",
-        allocation__prompts_per_step="8",
+        eval__prompts="32",
         allocation__policy="tests.support.plugins:ByVariance",
         allocation__options="{power=0.5}",
         verifier__kind=f"{PLUGINS}:LastWord",
         verifier__options="{prize=2.0}",
-        producer__engine="tests.support.plugins:Signing",
+        producer__engine="tests.support.plugin_engine:Signing",
         producer__engine_options=f'{{signature="{tmp_path}/signature"}}',
     )
     output = tmp_path / "out.txt"
-    with started(["run", str(CONFIG), "--plain", *given], output) as supervisor:
-        wait_for_status(given, lambda status: status.step >= 2)
+    with Gate(tmp_path) as gate, started(["run", str(CONFIG), "--plain", *given], output) as supervisor:
+        gate.hold(1)
         os.kill(find(supervisor.pid, "allocator"), signal.SIGKILL)
+        gate.open()
         assert supervisor.wait(TIMEOUT_S) == 0, output.read_text()
     content = report(tmp_path)
     assert_account_sums(content)

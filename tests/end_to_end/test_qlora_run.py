@@ -4,26 +4,36 @@ import json
 
 import pytest
 
-from tests.support.stream_processes import CONFIG, TIMEOUT_S, overrides, report, started, wait_for_status
+from tests.support.effort import effort
+from tests.support.gate import Gate
+from tests.support.stream_processes import (
+    CONFIG,
+    TIMEOUT_S,
+    kill_all,
+    overrides,
+    report,
+    started,
+)
 
-pytestmark = [pytest.mark.matrix, pytest.mark.stream, pytest.mark.timeout(3 * TIMEOUT_S)]
+pytestmark = [pytest.mark.stream, pytest.mark.timeout(3 * TIMEOUT_S)]
 
 SETTINGS = {
     "model__quantization": "nf4-double",
     "sampling__top_p": "0.95",
-    "allocation__prompts_per_step": "4",
+    "allocation__rollouts_per_prompt": "8",
+    "sampling__temperature": "1.3",
     "allocation__max_lag": "0",
     "learner__lora_rank": "4",
     "learner__lr": "1e-3",
     "learner__mini_batches": "1",
     "learner__kl_coefficient": "0.01",
     "learner__checkpoint_every": "1",
-    "eval__prompts": "32",
+    "eval__prompts": effort("16", "32"),
     "eval__temperature": "0",
 }
 
 
-@pytest.mark.parametrize(("dtype", "ranks"), [("float32", 1), ("bfloat16", 2)])
+@pytest.mark.parametrize(("dtype", "ranks"), [("float32", 1), pytest.param("bfloat16", 2, marks=pytest.mark.long)])
 def test_engine_learner_and_export_compute_the_same(dtype, ranks, tmp_path):
     def gvm(*arguments):
         with started([*map(str, arguments)], output := tmp_path / "out.txt") as process:
@@ -31,14 +41,15 @@ def test_engine_learner_and_export_compute_the_same(dtype, ranks, tmp_path):
         return output.read_text()
 
     run, given = tmp_path / "run", overrides(tmp_path, model__dtype=dtype, learner__ranks=str(ranks), **SETTINGS)
-    with started(["run", str(CONFIG), "--plain", *given, "--run.steps=100"], tmp_path / "killed.txt"):
-        steps = wait_for_status(given, lambda status: status.step >= 2).step + 3
-    gvm("run", "--resume", run, "--plain", f"--run.steps={steps}")
+    with Gate(tmp_path) as gate, started(["run", str(CONFIG), *given, "--run.steps=4"], tmp_path / "first") as first:
+        gate.hold(1)
+        kill_all(first.pid)
+    gvm("run", "--resume", run, "--plain")
     finished = report(tmp_path)
-    assert (finished["outcome"], finished["steps"]) == ("finished", steps)
+    assert (finished["outcome"], finished["steps"]) == ("finished", 4)
     batches = [step["stats"] for step in finished["history"]["steps"]]
     assert max(batch["mismatch"] for batch in batches) < (1e-4 if dtype == "float32" else 0.03)
-    assert batches[0]["kl"] == 0 < batches[-1]["kl"]
+    assert batches[0]["kl"] == 0 < max(batch["kl"] for batch in batches)
 
     gvm("export", run, tmp_path / "merged")
     gvm("export", run, tmp_path / "adapter", "--adapter", "--best")

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from tests.support.stream_processes import CONFIG, TIMEOUT_S, overrides, report, started
+from tests.support.stream_processes import CONFIG, TIMEOUT_S, report, started, steady
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(3 * TIMEOUT_S)]
 
@@ -18,7 +18,7 @@ def test_a_finished_run_goes_on_says_that_it_is_done_and_is_followed_by_a_new_on
         return output.read_text()
 
     run, small = tmp_path / "run", {"run__steps": "1", "eval__prompts": "8", "allocation__prompts_per_step": "4"}
-    gvm("run", str(CONFIG), "--plain", *overrides(tmp_path, **small))
+    gvm("run", str(CONFIG), "--plain", *steady(tmp_path, **small))
     said = gvm("run", "--resume", str(run), "--plain", "--run.steps=3", "--learner.lr=0.001")
     assert "changed: run.steps = 3 instead of 1" in said
     assert "changed: learner.lr = 0.001 instead of " in said

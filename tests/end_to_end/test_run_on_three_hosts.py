@@ -1,10 +1,8 @@
-"""A whole run on three hosts, with keys, whose cable to the producer is pulled for half a minute."""
+"""A whole run on three hosts, with keys, whose cable to the producer is pulled until the allocator gives it up."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -14,11 +12,13 @@ import pytest
 
 from gvm_stream.config.file import load_config
 from gvm_stream.wire.keys import create_keys
+from tests.support import forks
+from tests.support.gate import Gate
 from tests.support.namespaces import Hosts, hosts
-from tests.support.stream_processes import CONFIG, ROOT, TIMEOUT_S, assert_account_sums, started
+from tests.support.stream_processes import CONFIG, TIMEOUT_S, assert_account_sums, started
 
-CUT_S = 30
-STEPS = 12
+STEPS = 4
+ON_HOST = "tests.support.on_host"
 
 
 def write_config(folder: Path, network: Hosts) -> Path:
@@ -29,8 +29,9 @@ def write_config(folder: Path, network: Hosts) -> Path:
         "stream.weights_address": f"tcp://{network.address('learner')}:5711",
         "stream.keys": str(folder / "keys"),
         "stream.heartbeat_s": "0.5",
-        "stream.silence_s": "8",
-        "eval.prompts": "20",
+        "stream.silence_s": "4",
+        "allocation.prompts_per_step": "8",
+        "eval.prompts": "8",
         "eval.samples": "1",
         "eval.every_steps": "0",
         "metrics.port": "0",
@@ -42,35 +43,32 @@ def write_config(folder: Path, network: Hosts) -> Path:
 
 
 def status(network: Hosts, config: Path) -> dict[str, Any]:
-    command = network.command(
-        "allocator", sys.executable, "-m", "gvm_stream", "status", "--json", "--config", str(config)
+    done = forks.run(
+        "-m", ON_HOST, network.namespace("allocator"), "gvm_stream", "status", "--json", "--config", config
     )
-    done = subprocess.run(command, capture_output=True, cwd=ROOT, check=False)
     return dict(json.loads(done.stdout)) if done.returncode == 0 else {}
 
 
 @pytest.mark.stream
 @pytest.mark.timeout(300)
-def test_a_run_on_three_hosts_survives_half_a_minute_without_a_cable(tmp_path: Path) -> None:
+def test_a_run_on_three_hosts_survives_the_loss_of_a_cable(tmp_path: Path) -> None:
     create_keys(tmp_path / "keys")
     (tmp_path / "run").mkdir()
     # The producer's host does not see the learner's files: it fetches the weights.
-    apart = ("unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(tmp_path / "run"))
-    with hosts("allocator", "learner", "producer") as network:
+    apart = ("tests.support.matrix.forks", str(tmp_path / "run"))
+    with hosts("allocator", "learner", "producer") as network, Gate(tmp_path) as gate:
         config = write_config(tmp_path, network)
-        given = ["--config", str(config)]
-        with (
-            started(["allocator", *given], tmp_path / "allocator.log", network.command("allocator")) as allocator,
-            started(["learner", *given], tmp_path / "learner.log", network.command("learner")),
-            started(["producer", *given], tmp_path / "producer.log", network.command("producer", *apart)),
-        ):
-            deadline = time.monotonic() + TIMEOUT_S
-            while (found := status(network, config)).get("step", 0) < 2:
-                assert time.monotonic() < deadline, found
-                time.sleep(0.5)
+
+        def start(role, *wrapper):
+            words = [network.namespace(role), *wrapper, "gvm_stream", role, "--config", str(config)]
+            return started(words, tmp_path / f"{role}.log", module=ON_HOST)
+
+        with start("allocator") as allocator, start("learner"), start("producer", *apart):
+            gate.hold(1)
             network.cut("producer")
-            time.sleep(CUT_S)
-            in_the_cut = status(network, config)
+            gate.open()
+            while "a producer to join" not in str((in_the_cut := status(network, config)).get("waits")):
+                time.sleep(1)  # another host: there is no event to wait for
             network.mend("producer")
             assert allocator.wait(TIMEOUT_S) == 0
     assert in_the_cut["step"] < STEPS

@@ -21,12 +21,13 @@ from gvm_stream.display.report.page import render
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.wire.keys import create_keys
 from tests.support.families import save_family
-from tests.support.stream_processes import TIMEOUT_S, assert_account_sums, overrides, report, started, wait_for_status
+from tests.support.gate import Gate
+from tests.support.stream_processes import TIMEOUT_S, assert_account_sums, overrides, report, started
 from tests.support.vision import picture
 
-pytestmark = [pytest.mark.stream, pytest.mark.timeout(400), pytest.mark.xdist_group("images")]
+pytestmark = [pytest.mark.stream, pytest.mark.usefixtures("quick_start")]
 
-STEPS = 12
+STEPS = 6
 REWARD = """
 def odd(completions, image):
     return [(sum(map(ord, str(text))) + one.width) % 2 for text, one in zip(completions, image)]
@@ -53,7 +54,7 @@ def run(tmp_path_factory):
     (folder / "reward.py").write_text(REWARD)
     keys = {
         "model.path": str(save_family("Idefics3", folder / "model")),
-        "data.train": rows(folder / "data" / "train", range(48)),
+        "data.train": rows(folder / "data" / "train", range(24)),
         "data.heldout": rows(folder / "data" / "heldout", range(48, 52)),
         "data.max_prompt_tokens": 64,
         "data.images": True,
@@ -68,14 +69,15 @@ def run(tmp_path_factory):
     }
     (folder / "given.json").write_text(json.dumps(nested(keys)))
     shared = overrides(folder, stream__keys=str(folder / "keys"))
+    shared = [one for one in shared if not one.startswith(("--data.", "--allocation."))]
     given = [f"--config={folder / 'given.json'}", *shared]
     apart = [f"--run.dir={folder / 'other'}", f"--stream.keys={folder / 'own'}"]
     with (
         started(["learner", *given], folder / "learner.log") as learner,
         started(["producer", *given, *apart], folder / "producer.log") as producer,
     ):
-        with started(["allocator", *given], folder / "first.log"):
-            assert wait_for_status(shared, lambda status: status.step >= 2).step < STEPS
+        with Gate(folder) as gate, started(["allocator", *given], folder / "first.log"):
+            gate.hold(2)
         shutil.rmtree(folder / "data")
         with started(["allocator", "--resume", *given], folder / "second.log") as allocator:
             assert [process.wait(TIMEOUT_S) for process in (allocator, learner, producer)] == [0, 0, 0]
@@ -140,7 +142,7 @@ def test_a_preparation_that_fails_leaves_the_prompts_of_the_run(run, tmp_path):
     copy = shutil.copytree(run, tmp_path / "run")
     with pytest.raises(DataError, match="does not exist"):
         prepare(load_config(copy, ["data.max_prompt_tokens=60"]), copy)
-    assert len(prepare(load_config(copy), copy).train) == 48
+    assert len(prepare(load_config(copy), copy).train) == 24
 
 
 def test_eval_names_a_damaged_image(run, tmp_path, capsys):
@@ -153,7 +155,7 @@ def test_eval_names_a_damaged_image(run, tmp_path, capsys):
 def test_a_lost_image_is_named_before_resuming(run, tmp_path):
     copy = shutil.copytree(run, tmp_path / "run")
     (lost := next(copy.glob("images/*/*"))).unlink()
-    with pytest.raises(DataError, match=f"lacks 1 of its 52 images, such as {lost} of prompt"):
+    with pytest.raises(DataError, match=f"lacks 1 of its 28 images, such as {lost} of prompt"):
         check_resume(load_config(copy), copy)
 
 

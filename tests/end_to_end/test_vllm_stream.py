@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
 
-from gvm_stream.wire.messages import Status
+from tests.support.gate import Gate
 from tests.support.stream_processes import (
+    COLD,
     CONFIG,
     TIMEOUT_S,
     assert_account_sums,
     descendants,
-    find,
     gone_within,
-    overrides,
     report,
     started,
-    wait_for_status,
+    steady,
 )
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(600)]
@@ -28,17 +26,12 @@ pytestmark = [pytest.mark.vllm, pytest.mark.timeout(600)]
 
 def given(folder: Path, **settings: str) -> list[str]:
     cache = {"producer__engine_options__kv_cache_memory_bytes": str(1 << 26)}  # clearing a usual one takes seconds
-    return overrides(folder, producer__engine="vllm", **cache, **{"run__steps": "8", **settings})
-
-
-def wait_for_new_producer(arguments: list[str], since: float) -> None:
-    """Wait until a producer that has joined after `since` is at work in a run that trains."""
-
-    def at_work(status: Status) -> bool:
-        producers = [peer for peer in status.peers if peer.role == "producer" and peer.connected and peer.in_flight]
-        return status.step >= 1 and any(peer.joined_s < time.monotonic() - since for peer in producers)
-
-    wait_for_status(arguments, at_work)
+    return steady(
+        folder,
+        producer__engine="vllm",
+        **cache,
+        **{"run__steps": "6", "allocation__rollouts_per_prompt": "8", **settings},
+    )
 
 
 def test_a_run_goes_on_when_its_producer_is_killed_or_leaves_and_accounts_for_every_token(tmp_path: Path) -> None:
@@ -46,25 +39,23 @@ def test_a_run_goes_on_when_its_producer_is_killed_or_leaves_and_accounts_for_ev
     arguments = given(
         tmp_path, allocation__policy="neyman", allocation__design="sequential", allocation__rounds_ahead="1"
     )
-    with started(["run", str(CONFIG), *arguments], tmp_path / "out") as run:
-        for ending in (signal.SIGKILL, signal.SIGTERM):
-            wait_for_new_producer(arguments, time.monotonic())
-            producer = find(run.pid, "producer")
-            family = [producer, *descendants(producer)]
+    with Gate(tmp_path) as gate, started(["run", str(CONFIG), *arguments], tmp_path / "out", vllm=True) as run:
+        for version, ending in enumerate((signal.SIGKILL, signal.SIGTERM), 1):
+            family = [producer := gate.hold(version), *descendants(producer)]
             os.kill(producer, ending)
-            assert gone_within(family, 60) == []
+            gate.release()
+            assert gone_within(family, TIMEOUT_S) == []
         config = str(tmp_path / "run" / "config.json")
-        with started(["producer", "--config", config, "--name", "another"], tmp_path / "another") as another:
-            wait_for_new_producer(arguments, time.monotonic())
+        with started(["producer", "--config", config, "--name", "another"], tmp_path / "another", COLD) as another:
             processes = [*descendants(run.pid), *descendants(another.pid)]
             assert run.wait(TIMEOUT_S) == 0, (tmp_path / "out").read_text()[-3000:]
             assert another.wait(60) == 0
-            assert gone_within(processes, 5) == []
+            assert gone_within(processes, TIMEOUT_S) == []
     content = report(tmp_path)
     assert_account_sums(content)
     assert content["rollouts_by_fate"]["cancelled"] > 0
     assert content["tokens"]["cancelled"] > 0
-    assert (content["final_version"], content["ledger_conserved"]) == (8, True)
+    assert (content["steps"], content["ledger_conserved"]) == (6, True)
     assert content["max_lag"] <= 1
     said = (tmp_path / "run" / "logs" / "producer-0.log").read_text()
     assert "ends: producer leaves" in said

@@ -18,15 +18,15 @@ from gvm_stream.errors import DataError
 from gvm_stream.producers.engines.base import Completion
 from gvm_stream.producers.transcript import Transcript, joined
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
+from tests.support.gate import Gate
 from tests.support.stream_processes import (
     ROOT,
     TIMEOUT_S,
     assert_account_sums,
-    kill_with_work,
+    kill,
     overrides,
     report,
     started,
-    wait_for_status,
 )
 
 
@@ -63,22 +63,23 @@ def test_a_rewritten_conversation_and_another_one_begin_new_contexts() -> None:
 
 @pytest.mark.stream
 @pytest.mark.timeout(3 * TIMEOUT_S)
-def test_a_producer_that_is_killed_between_two_turns_costs_only_its_unfinished_rollouts(tmp_path: Path) -> None:
-    given = overrides(tmp_path, run__steps="5", eval__prompts="10")
-    output = tmp_path / "out.txt"
-    with started(["run", str(ROOT / "examples" / "second_chance.toml"), "--plain", *given], output) as supervisor:
-        # It samples for seconds before the first batch is trained on, and again for the last batches.
-        wait_for_status(given, lambda status: status.scored > 0 and status.running >= 10)
-        kill_with_work(given, supervisor.pid)
+def test_a_producer_that_is_killed_during_episodes_costs_only_its_unfinished_rollouts(tmp_path: Path) -> None:
+    given = overrides(tmp_path, run__steps="3", allocation__prompts_per_step="8", allocation__max_lag="0")
+    given = [one for one in given if not one.startswith(("--data.", "--allocation.rollouts"))]
+    output, config = tmp_path / "out.txt", str(ROOT / "examples" / "second_chance.toml")
+    with Gate(tmp_path) as gate, started(["run", config, "--plain", *given], output) as supervisor:
+        kill(gate.hold(1))
+        gate.open()
         assert supervisor.wait(2 * TIMEOUT_S) == 0, output.read_text()
     content = report(tmp_path)
     assert content["outcome"] == "finished"
     assert content["attempts"]["expired"] > 0
     by_fate = content["rollouts_by_fate"]
-    assert by_fate["trained"] + by_fate["zero_signal"] == 5 * 64
-    assert by_fate["evaluation"] == 2 * 10
+    assert by_fate["trained"] + by_fate.get("zero_signal", 0) == 3 * 8
+    assert by_fate["evaluation"] == 2 * 8
     assert by_fate.get("unscorable", 0) == 0
     assert_account_sums(content)
+    assert "not forked" not in (tmp_path / "run" / "logs" / "producer-0.log").read_text()
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,7 @@ from torch import Tensor
 from gvm_stream.config import LearnerSection
 from gvm_stream.estimators.losses import LOSSES, MAX_LOG_RATIO, Loss, PolicyGradient, PpoClip, Responses
 from gvm_stream.estimators.routed import RoutedLoss
+from tests.support.effort import effort
 
 NAMES = sorted(
     name for name, loss in LOSSES.classes.items() if not loss.needs_lesson and not issubclass(loss, RoutedLoss)
@@ -115,7 +116,7 @@ def test_every_loss_has_a_reference_and_is_named_in_the_configuration() -> None:
 
 @pytest.mark.parametrize(("name", "options", "reference"), REFERENCES)
 @given(batch=batches)
-@settings(max_examples=50, deadline=None)  # the first call warms torch up
+@settings(max_examples=effort(12, 50))  # the first call warms torch up
 def test_losses_and_gradients_equal_the_written_out_formula_on_ragged_responses(
     name: str,
     options: dict[str, Any],

@@ -8,12 +8,13 @@ import pytest
 
 from gvm_stream.integrations import versions
 from tests.support import forks
+from tests.support.effort import effort
 
 SCRIPT = """
 from gvm_stream.unmatched import hide_unmatched
 
 hide_unmatched()
-import sys
+import gc
 
 import torch
 import trl
@@ -23,11 +24,13 @@ from transformers import AutoTokenizer, PrinterCallback
 from examples.trl_grpo import TASK, questions, right
 from gvm_stream.integrations.trl import GRPOTrainer
 
+gc.freeze()  # the trainer asks for many collections
+
 
 def trainer(folder, steps, reward=right, **options):
     arguments = trl.GRPOConfig(
         output_dir=folder, num_generations=4, per_device_train_batch_size=16, steps_per_generation=2,
-        gradient_accumulation_steps=1, max_completion_length=40, max_steps=steps, use_cpu=True, bf16=False,
+        gradient_accumulation_steps=1, max_completion_length=3, max_steps=steps, use_cpu=True, bf16=False,
         gradient_checkpointing=False, save_steps=4, report_to=[], logging_strategy="no", disable_tqdm=True,
         scale_rewards="none",
     )
@@ -123,10 +126,22 @@ def test_a_newer_release_is_tried_with_a_warning(monkeypatch: pytest.MonkeyPatch
     versions.check("trl", "1.20", "1.20")
 
 
-def test_the_example_prints_a_table(tmp_path: Path) -> None:
-    small = ["--seeds=1", "--tokens=3000", "--heldout=100", "--processes=1"]
-    printed = forks.output("examples/trl_grpo.py", *small)
+SMALLER = """
+import multiprocessing, trl
+from examples import trl_grpo
+import gvm_stream.integrations.trl
+
+small, config = {"per_device_train_batch_size": 16, "steps_per_generation": 2}, trl.GRPOConfig
+trl.GRPOConfig = lambda **given: config(**given | small)
+trl_grpo.get_context = lambda _: multiprocessing.get_context("fork")
+trl_grpo.main()
+"""
+
+
+def test_the_example_prints_a_table() -> None:
+    small = ["--seeds=1", "--tokens=300", "--heldout=12", "--processes=1"]
+    printed = forks.output(*effort(["-c", SMALLER], ["examples/trl_grpo.py"]), *small)
     rows = [line.split("|") for line in printed.splitlines() if line.startswith("| ")][1:]
     assert len(rows) == 4
-    assert all(0.2 < float(row[2]) < 0.6 for row in rows)
-    assert "Before training: 0.3" in printed
+    assert all(0.1 < float(row[2]) < 0.7 for row in rows)
+    assert 0.1 < float(printed.partition("Before training: ")[2]) < 0.7

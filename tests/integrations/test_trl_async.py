@@ -7,15 +7,12 @@ weights travel as LoRA adapters, because NCCL needs GPUs, too.
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from gvm_stream.integrations.checkpoints import load_state
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.vllm_server_process import FLAGS, vllm_serve
 
 SERVED_WITH = [flag for flag in FLAGS if flag not in ("--skip-tokenizer-init", "--enable-scale-out")]
@@ -26,6 +23,7 @@ from gvm_stream.unmatched import hide_unmatched
 
 hide_unmatched()
 import json
+import multiprocessing
 import sys
 from types import SimpleNamespace
 
@@ -56,6 +54,9 @@ if __name__ == "__main__":
         flash_attn_varlen_func=lambda q, k, v, **options: attention(q, k, v, **options)
     )
     on_gpus.get_peak_flops_per_device = lambda *_: None
+    context = multiprocessing.get_context("forkserver")  # the workers of both trainers share their imports
+    context.set_forkserver_preload(["gvm_stream.integrations.trl_async", "gvm_stream.integrations.trl"])
+    multiprocessing.get_context = lambda method=None: context
     url, folder = sys.argv[1:]
     for steps in (3, 4):
         arguments = AsyncGRPOConfig(
@@ -84,9 +85,7 @@ def test_a_vllm_server_samples_as_many_rollouts_as_the_allocator_says(tmp_path: 
     variables = {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1", "VLLM_API_KEY": ""}
     model = ROOT / "examples" / "arithmetic" / "model"
     with vllm_serve(model, tmp_path / "log", flags=[*SERVED_WITH, *LORA], variables=variables) as served:
-        command = [sys.executable, str(script), served.url, str(tmp_path / "out")]
-        environment = {**os.environ, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
-        done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+        done = forks.run(script, served.url, tmp_path / "out", vllm=True)
     assert done.returncode == 0, done.stderr[-3000:]
     (line,) = (line for line in done.stdout.splitlines() if line.startswith("LOG "))
     steps = [entry for entry in json.loads(line.removeprefix("LOG ")) if "batch/groups_per_step" in entry]

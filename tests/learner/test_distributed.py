@@ -5,13 +5,11 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -23,7 +21,7 @@ from transformers import PreTrainedModel
 from gvm_stream.config import LearnerSection
 from gvm_stream.errors import TrainingError
 from gvm_stream.learner.checkpoint import Saver, complete_checkpoints, read_trainer_state
-from gvm_stream.learner.distributed import gather_weights, shard, weights_of
+from gvm_stream.learner.distributed import _Collective, gather_weights, shard, weights_of
 from gvm_stream.learner.model import load_model
 from gvm_stream.learner.publisher import canary_of
 from gvm_stream.learner.ranks import Ranks, join_ranks
@@ -31,6 +29,7 @@ from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.messages import Canary, TrainGroup
 from tests.support import forks
 from tests.support.families import save_family
+from tests.support.gate import Gate
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
 from tests.support.stream_processes import (
     CONFIG,
@@ -41,10 +40,10 @@ from tests.support.stream_processes import (
     free_address,
     gone_within,
     kill,
-    overrides,
+    ranks_of,
     report,
     started,
-    wait_for_status,
+    steady,
 )
 from tests.support.tiny_models import tiny_model
 from tests.support.training import group, make_config, rollout
@@ -77,6 +76,7 @@ def make_model(family: str) -> PreTrainedModel:
     return model
 
 
+@cache
 def make_groups(step: int, off_by: float = 0.0) -> list[TrainGroup]:
     """Ragged: responses of 1 to 40 tokens, groups of 1 to 5; in step 3 one group, with one row on a rank and two short
     ones on the other. `off_by` spoils the log-probs of group 4."""
@@ -98,7 +98,7 @@ def make_groups(step: int, off_by: float = 0.0) -> list[TrainGroup]:
 
 def make_trainer(loss: str, model: PreTrainedModel, ranks: Ranks) -> Trainer:
     learner = LearnerSection(
-        lr=1e-3, loss=loss, micro_batch_tokens=64, weight_decay=0.1, warmup_steps=4, max_logprob_mismatch=20.0
+        lr=1e-3, loss=loss, micro_batch_tokens=128, weight_decay=0.1, warmup_steps=4, max_logprob_mismatch=20.0
     )
     if loss in ("pg", "muon"):
         learner = msgspec.structs.replace(learner, reduce_gradients="step")
@@ -147,9 +147,9 @@ def reductions(when: str, ranks: Ranks) -> tuple[int, int]:
     learner = LearnerSection(micro_batch_tokens=64, max_logprob_mismatch=20.0, measure_every=0, reduce_gradients=when)
     trainer = Trainer(make_config(learner), shard(make_model("qwen2"), ranks, "cpu", "float32"), ranks)
     passes = []
-    with torch.profiler.profile() as profile:
+    with patch.object(_Collective, "__call__", autospec=True, side_effect=_Collective.__call__) as calls:
         trainer.train(0, make_groups(0), lambda: passes.append(None))
-    return len(passes), sum(event.name.startswith("c10d::_reduce_scatter") for event in profile.events())
+    return len(passes), sum("op" in call.kwargs for call in calls.call_args_list)  # a gather has none
 
 
 def as_a_rank(task: str, folder: Path) -> None:
@@ -180,10 +180,6 @@ def as_a_rank(task: str, folder: Path) -> None:
         trainer = make_trainer("pg", shard(make_model("qwen2"), ranks, "cpu", "float32"), ranks)
         end = partial(os.kill, os.getpid(), signal.SIGKILL) if ranks.rank == 1 else lambda: None
         trainer.train(0, make_groups(0), end)
-
-
-def torchrun(*arguments: str) -> list[str]:
-    return [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", *arguments]
 
 
 @pytest.fixture(scope="module")
@@ -282,68 +278,47 @@ def test_a_learner_that_loses_a_rank_ends_with_a_sentence_and_leaves_nothing(tmp
     with (
         zmq.Context() as context,
         context.socket(zmq.ROUTER) as allocator,
-        learner([str(CONFIG), *overrides(tmp_path, stream__address=address)], output) as launcher,
+        learner([str(CONFIG), *steady(tmp_path, stream__address=address)], output) as launcher,
     ):
         allocator.bind(address)
         assert allocator.poll(TIMEOUT_S * 1000), output.read_text()
         everyone = descendants(launcher.pid)
-        kill(next(pid for pid in everyone if f"RANK={victim}" in environment_of(pid)))
+        kill(ranks_of(launcher.pid)[victim])
         assert launcher.wait(TIMEOUT_S) == 1
-        assert gone_within(everyone, 5) == []
+        assert gone_within(everyone, TIMEOUT_S) == []
     assert f"error: the learner ends because of rank {victim}, which is gone (killed or crashed)" in output.read_text()
 
 
 def test_a_learner_on_two_ranks_is_interrupted_and_resumed(tmp_path: Path) -> None:
-    given = overrides(
-        tmp_path,
-        run__steps="24",
-        learner__checkpoint_every="4",
-        allocation__prompts_per_step="8",
-        allocation__rollouts_per_prompt="4",
-        eval__prompts="20",
-    )
+    given = steady(tmp_path, run__steps="7", learner__checkpoint_every="4")
     common = ["--config", str(CONFIG), *given]
     with (
         started(["allocator", *common], tmp_path / "allocator.txt") as allocator,
         started(["producer", *common], tmp_path / "producer.txt") as producer,
     ):
-        with learner([str(CONFIG), *given], tmp_path / "learner.txt") as ranks:
-            wait_for_status(given, lambda status: status.step >= 6)
+        with Gate(tmp_path) as gate, learner([str(CONFIG), *given], tmp_path / "learner.txt") as ranks:
+            gate.hold(2)
             everyone = descendants(ranks.pid)
             ranks.send_signal(signal.SIGTERM)
             ranks.wait(TIMEOUT_S)
-            assert gone_within(everyone, 5) == []
+            assert gone_within(everyone, TIMEOUT_S) == []
         assert "learner ends: interrupted" in (tmp_path / "learner.txt").read_text()
         newest = complete_checkpoints(tmp_path / "run" / "checkpoints")[0]
-        assert newest.step >= 6
+        assert newest.step >= 2
         with learner([str(CONFIG), "--resume", *given], tmp_path / "again.txt") as ranks:
             statuses = [process.wait(TIMEOUT_S) for process in (ranks, allocator, producer)]
             assert statuses == [0, 0, 0], (tmp_path / "again.txt").read_text()
     assert f"continuing from {newest.path}" in (tmp_path / "again.txt").read_text()
     content = report(tmp_path)
     assert content["outcome"] == "finished"
-    assert [row["step"] for row in content["history"]["steps"]] == list(range(24))
+    assert [row["step"] for row in content["history"]["steps"]] == list(range(7))
     assert_account_sums(content)
 
 
-def environment_of(pid: int) -> list[str]:
-    return Path(f"/proc/{pid}/environ").read_text().split("\0")
-
-
-@contextmanager
-def learner(arguments: list[str], output: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Two ranks of `gvm_stream.learner ARGUMENTS`, output in a file."""
-    command = torchrun("-m", "gvm_stream.learner", *arguments)
-    environment = {**os.environ, "COLUMNS": "200"}
-    with (
-        output.open("wb") as out,
-        subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment) as process,
-    ):
-        try:
-            yield process
-        finally:
-            for pid in [*descendants(process.pid), process.pid]:
-                kill(pid)
+def learner(arguments: list[str], output: Path):
+    """Two ranks of `gvm_stream.learner ARGUMENTS` under torchrun, output in a file."""
+    words = ["--standalone", "--nproc-per-node=2", "-m", "gvm_stream.learner", *arguments]
+    return started(words, output, module="torch.distributed.run")
 
 
 if __name__ == "__main__":

@@ -10,10 +10,11 @@ import pytest
 
 from gvm_stream.errors import ModelError
 from gvm_stream.learner.checkpoint import complete_checkpoints
+from tests.support.gate import Gate
 from tests.support.matrix.life import wait_until
 from tests.support.matrix.rows import Row
 from tests.support.matrix.short_life import short_config, train
-from tests.support.stream_processes import CONFIG, TIMEOUT_S, find, overrides, started, wait_for_status
+from tests.support.stream_processes import CONFIG, TIMEOUT_S, find, started, steady
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -38,16 +39,21 @@ def test_a_link_to_a_disk_that_is_not_there_is_found_as_well(tmp_path):
 @pytest.mark.stream
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_a_last_save_that_fails_ends_the_run_and_leaves_the_checkpoint_before(tmp_path, interrupted):
-    small = {"allocation__prompts_per_step": "8", "eval__prompts": "4", "learner__checkpoint_every": "20"}
-    given = overrides(tmp_path, run__steps="1000" if interrupted else "40", **small)
+    given = steady(
+        tmp_path,
+        run__steps="1000" if interrupted else "8",
+        learner__checkpoint_every="4",
+        allocation__max_lag="0",
+    )
     checkpoints, output = tmp_path / "run" / "checkpoints", tmp_path / "out"
-    with started(["run", str(CONFIG), "--plain", *given], output) as run:
-        wait_until((checkpoints / "step-000020").exists, [])
+    with Gate(tmp_path) as gate, started(["run", str(CONFIG), "--plain", *given], output) as run:
+        gate.hold(5)
+        wait_until((checkpoints / "step-000004").exists, [])
         # Published weights fit, the state of the optimiser does not.
         resource.prlimit(find(run.pid, "learner"), resource.RLIMIT_FSIZE, (1_000_000, 1_000_000))
         if interrupted:
-            wait_for_status(given, lambda status: status.step > 20)
             run.send_signal(signal.SIGINT)
+        gate.open()
         assert run.wait(TIMEOUT_S) == 1
     assert f"cannot be saved in {checkpoints}: File too large" in output.read_text()
-    assert [checkpoint.step for checkpoint in complete_checkpoints(checkpoints)] == [20]
+    assert [checkpoint.step for checkpoint in complete_checkpoints(checkpoints)] == [4]

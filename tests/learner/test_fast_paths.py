@@ -87,7 +87,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("dtype", ["float32", pytest.param("bfloat16", marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("dtype", ["float32", pytest.param("bfloat16", marks=pytest.mark.long)])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_faulty_path_alone_is_turned_off(folder, monkeypatch, fault, dtype):
     *planted, expected = FAULTS[fault]
@@ -108,7 +108,7 @@ def test_several_faulty_paths_are_turned_off_and_a_named_kernel_gives_way_to_the
 @pytest.mark.parametrize(
     "family",
     [
-        pytest.param(name, marks=() if name in ("Qwen3-MoE", "Gemma-2", "LFM2") else pytest.mark.matrix)
+        pytest.param(name, marks=() if name in ("Qwen3-MoE", "Gemma-2", "LFM2") else pytest.mark.long)
         for name in FAMILIES | OTHER_FAMILIES | VISION_FAMILIES
     ],
 )
@@ -182,7 +182,7 @@ class Nothing(LearnerMethod):
 """
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 @pytest.mark.stream
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize(("command", "ranks"), [("doctor", "1"), ("run", "1"), ("run", "2")])

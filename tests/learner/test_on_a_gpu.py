@@ -68,7 +68,7 @@ def test_prefix_trees_give_the_steps_of_a_cpu(qwen, keys, monkeypatch):
 @pytest.mark.parametrize("trees", [False, True])
 def test_a_step_waits_twice_however_many_passes_it_has(qwen, trees):
     with emulated_cuda() as device:
-        weight_change(qwen, trees=trees, device="cuda", dtype="bfloat16", optimizer="adamw", micro_batch_tokens=128)
+        weight_change(qwen, trees=trees, device="cuda", dtype="bfloat16", optimizer="adamw", batches=2)
     loading = ("learner/model.py", "models/head.py")
     assert sum(count for line, count in device.waits.items() if not line.startswith(loading)) == 2 * 2, device.waits
 

@@ -53,7 +53,7 @@ def logits(model):
 
 @pytest.mark.parametrize(
     "family",
-    [pytest.param(name, marks=() if name == "Qwen2" else pytest.mark.matrix) for name in FAMILIES | VISION_FAMILIES],
+    [pytest.param(name, marks=() if name == "Qwen2" else pytest.mark.long) for name in FAMILIES | VISION_FAMILIES],
 )
 def test_training_with_a_kl_penalty_is_that_of_the_dequantised_model(family, tmp_path):
     packed, plain = saved_in_4_bits(family, tmp_path / "packed"), save_family(family, tmp_path / "plain")

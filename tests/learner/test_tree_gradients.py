@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from hypothesis import given, settings
@@ -10,6 +12,7 @@ from torch._dynamo.utils import counters
 
 from gvm_stream.models.loading import load_skeleton
 from gvm_stream.models.sharing import TYPES, sharing_problem
+from tests.support.effort import effort
 from tests.support.families import FAMILIES, OTHER_FAMILIES, VISION_FAMILIES, save_family
 from tests.support.trees import METHODS, assert_same, weight_change
 
@@ -52,7 +55,7 @@ def test_every_method_has_the_gradient_of_rows(case, models):
     assert_tree_equals_rows(models("Qwen3-MoE" if options.get("loss") == "rspo" else "Mistral"), **options)
 
 
-@settings(max_examples=20, deadline=None, derandomize=True)
+@settings(max_examples=effort(5, 20))
 @given(
     family=st.sampled_from([name for name in FAMILIES if name not in RECURRENT]),
     options=st.fixed_dictionaries(
@@ -82,12 +85,13 @@ def test_in_bfloat16_a_tree_is_as_near_to_float32_as_rows_are(lora_rank, models)
 @pytest.mark.stream
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
-def test_checkpointed_layers_are_compiled_around_the_attention_of_a_tree(models):
+def test_checkpointed_layers_are_compiled_around_the_attention_of_a_tree(models, monkeypatch):
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=effort("aot_eager", "inductor")))
     torch.compiler.reset()
     before = counters["stats"]["unique_graphs"]
-    compiled = weight_change(models("Llama"), trees=True, compile=True, gradient_checkpointing=True)
+    compiled = weight_change(models("Llama"), trees=True, batches=2, compile=True, gradient_checkpointing=True)
     assert 2 <= counters["stats"]["unique_graphs"] - before <= 8
-    assert_same(compiled.weights, weight_change(models("Llama"), trees=False).weights)
+    assert_same(compiled.weights, weight_change(models("Llama"), trees=False, batches=2).weights)
 
 
 @pytest.mark.parametrize("family", sorted(RECURRENT))

@@ -106,7 +106,7 @@ del CASES["advantage poise"]  # these read the whole vocabulary
 QUICK = ("loss gvpo", "adapter and reference", "norms of rollouts", "turns with routers")
 
 
-@pytest.mark.parametrize("case", [pytest.param(one, marks=() if one in QUICK else pytest.mark.matrix) for one in CASES])
+@pytest.mark.parametrize("case", [pytest.param(one, marks=() if one in QUICK else pytest.mark.long) for one in CASES])
 def test_every_method_trains_as_if_the_model_had_the_kept_tokens_only(case, models):
     options = {"trees": True, "lora_rank": 4, **CASES[case]}
     family, made = "Qwen3-MoE" if options.get("loss") == "rspo" else "Mistral", trees.sharing_groups

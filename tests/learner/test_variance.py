@@ -17,6 +17,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from gvm_stream.learner import variance
 from gvm_stream.learner.variance import PARTS, GradientNoise, random_parts
 from gvm_stream.wire.messages import NoiseStats
+from tests.support.effort import effort
 
 Floats = npt.NDArray[np.float64]
 
@@ -51,7 +52,7 @@ def measure(
     gradients=st.lists(st.lists(st.floats(-3, 3, width=32), min_size=4, max_size=4), min_size=3, max_size=8),
     seed=st.integers(0, 100),
 )
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=effort(12, 50))
 def test_for_parts_of_one_size_the_variance_is_that_between_parts(gradients: list[list[float]], seed: int) -> None:
     g = np.array(gradients)
     count = len(g)

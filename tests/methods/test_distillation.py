@@ -172,9 +172,9 @@ def test_the_learner_comes_closer_to_its_teacher_although_nothing_was_rewarded(l
     )  # fmt: skip
     model = load_model(str(ARITHMETIC), "float32", "cpu")
     trainer = Trainer(given, model)
-    results = [trainer.train(step, unrewarded(model, 64, step), lambda: None) for step in range(16)]
+    results = [trainer.train(step, unrewarded(model, 24, step), lambda: None) for step in range(16)]
     assert all(result.trained for result in results)
-    assert len(results[0].fates["trained"]) == 64
+    assert len(results[0].fates["trained"]) == 24
     divergences = [result.stats.kl for result in results]
     assert sum(divergences[-3:]) < 0.7 * sum(divergences[:3])
 

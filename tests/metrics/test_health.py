@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Iterator
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -88,13 +87,15 @@ def test_a_main_loop_that_stands_still_beyond_its_bound_is_neither_well_nor_read
     assert get(f"{url}/healthz") == (200, "ok\n")
 
 
-async def test_a_blocked_event_loop_turns_healthz_red_and_a_free_one_green_again(registry: CollectorRegistry) -> None:
-    health = Health(0.2)
+async def test_a_blocked_event_loop_turns_healthz_red_and_a_free_one_green_again(
+    registry: CollectorRegistry, clock: Clock
+) -> None:
+    health = Health(0.2, clock)
     with http_endpoints("127.0.0.1", 0, registry, health) as port:
         url = f"http://127.0.0.1:{port}/healthz"
         async with health.turning():
             await trio.lowlevel.checkpoint()
-            time.sleep(0.5)  # noqa: ASYNC251  (what must not happen in an event loop)
+            clock.now += 0.5  # without a turn of the event loop
             assert get(url)[0] == 503
             await trio.lowlevel.checkpoint()
         async with health.turning():

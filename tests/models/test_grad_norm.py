@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gvm_stream.models import grad_norm
 from gvm_stream.models.grad_norm import cheaper, lm_head_grad_sq_norms
+from tests.support.effort import effort
 from tests.support.samples import exact_grad_sq_norms
 from tests.support.tiny_models import FAMILIES, VOCABULARY, tiny_model
 
@@ -43,7 +44,7 @@ def by_autograd(hidden: Tensor, weight: Tensor, tokens: Tensor, lengths: Sequenc
     tile=st.sampled_from([16, 300, grad_norm.TILE]),
     seed=st.integers(0, 1000),
 )
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=effort(12, 50))
 def test_exact_energies_equal_autograd_on_ragged_rollouts_whatever_the_tiles(
     lengths: list[int], vocabulary: int, width: int, temperature: float, tile: int, seed: int
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+import torch._inductor.config
 from torch._dynamo.utils import counters
 
 from gvm_stream.config.file import load_config
@@ -16,6 +17,7 @@ from gvm_stream.models.kernels import set_attention
 from gvm_stream.models.loading import load_skeleton
 from gvm_stream.models.packing import micro_batch
 from gvm_stream.runner.preflight import preflight
+from tests.support.effort import effort
 from tests.support.families import save_family
 from tests.support.samples import sample
 from tests.support.stream_processes import CONFIG
@@ -53,7 +55,10 @@ def test_offloading_leaves_the_gradient_as_it_is(tmp_path):
 
 
 @pytest.mark.stream
+@torch._inductor.config.patch(effort({"cpp.vec_isa_ok": False, "fallback_by_default": True}, {}))
 def test_layers_are_compiled_once_for_all_lengths_and_give_the_same_gradient(tmp_path):
+    """Inductor generates C++ only in `make test-long`, since compiling that takes half a minute."""
+    torch.compiler.reset()
     folder, before = save_family("Llama", tmp_path), counters["stats"]["unique_graphs"]
     _, found = gradient(folder, "learner.compile=true")
     assert counters["stats"]["unique_graphs"] - before == 1

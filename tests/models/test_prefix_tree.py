@@ -19,6 +19,7 @@ from gvm_stream.models.packing import micro_batch, padding_share
 from gvm_stream.models.prefix_tree import PrefixTree
 from gvm_stream.models.sharing import hook_attention
 from gvm_stream.models.tree_attention import FLEX_BLOCK, TreeAttention
+from tests.support.effort import effort
 from tests.support.families import save_family
 from tests.support.samples import sample
 
@@ -117,7 +118,7 @@ def test_work_grows_with_the_tokens_and_no_tensor_with_their_square(family, tmp_
             response_logprobs(model, batch, 1.0).sum().backward()
         return len(batch.tree.sources), max(sizes), sum(sizes)
 
-    (few, _, little), (many, largest, much) = results(8), results(32)
-    assert many >= 16_384
+    (few, _, little), (many, largest, much) = results(effort(3, 8)), results(effort(9, 32))
+    assert many >= effort(4096, 16_384)
     assert largest <= 128 * many  # the feed-forward layer
     assert much / many < 1.1 * little / few

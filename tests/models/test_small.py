@@ -8,11 +8,12 @@ import transformers
 
 from gvm_stream.models.loading import load_base, skeleton
 from gvm_stream.models.small import save_small_model
+from tests.support.effort import few
 from tests.support.families import FAMILIES, TOKENIZER
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("family", ["Qwen2", "Gemma-3", "Qwen3-Next"])
+@pytest.mark.parametrize("family", few(["Qwen2", "Gemma-3", "Qwen3-Next"], ["Gemma-3"]))
 def test_a_model_of_billions_becomes_one_of_millions_without_its_weights(family, tmp_path):
     kind = getattr(transformers, FAMILIES[family].architecture)
     large = kind.config_class(architectures=[kind.__name__])  # the defaults are those of a published model

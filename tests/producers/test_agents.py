@@ -20,10 +20,11 @@ from gvm_stream.verify.reward.columns import ROW, encode_columns
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
+from tests.support import forks
 from tests.support.episodes import ended
 from tests.support.tool_model import TOOLS, save_tool_model, tool_config
 
-pytestmark = [pytest.mark.stream, pytest.mark.xdist_group("agents")]
+pytestmark = pytest.mark.stream
 
 MAX_TOKENS = 100
 STOPS = [("stops", stop) for n in range(1, 7) for stop in ("@1" * n, "2" + "@2" * n, "@1" * n + "@")]
@@ -47,9 +48,11 @@ ROUNDS = [
     [("uses_its_client_otherwise",), ("edits",)],
     [("is_traced",)],
     [("blames", "MaxTurnsExceeded"), ("blames", "ModelBehaviorError")],
-    [("fails", how) for how in FAILURES if how not in STOPPING_OTHERS],
-    *([("fails", how), ("stands_by", how)] for how in STOPPING_OTHERS),
+    [("fails", how) for how in FAILURES if "no reply" not in FAILURES[how]],
+    [("fails", "crash"), ("stands_by", "crash")],
 ]
+TIMED_OUT = [[("fails", "wait")], *([("fails", how), ("stands_by", how)] for how in STOPPING_OTHERS[:2])]
+"""Only these rounds have a short time limit."""
 
 
 @pytest.fixture(scope="module")
@@ -61,24 +64,24 @@ def model(tmp_path_factory):
 def done(model):
     """Completions by the function of `agent_functions.py` and its arguments, and the totals of the producer."""
     keys = {"environment.tools": [], "environment.agent": f"{TOOLS.with_name('agent_functions.py')}:agent"}
-    config = tool_config(model, keys | {"environment.timeout_s": 2})
     found, notices = {}, NoticeFile(model / "notices")
 
-    async def play():
+    async def play(rounds, timeout_s):
+        config = tool_config(model, keys | {"environment.timeout_s": timeout_s})
         send, events = trio.open_memory_channel[Event](math.inf)
         async with (
             run_engine(prepare_engine(config, "test")[0], send) as engine,
             run_episodes(config, engine, events) as episodes,
         ):
-            for ways in ROUNDS:
+            for ways in rounds:
                 episodes.submit([request(number, *way) for number, way in enumerate(ways)])
                 found.update((ways[n], one) for n, one in (await ended(episodes, len(ways))).items())
             return {"generated": engine.generated_tokens, "time": episodes.timer.totals()}
 
-    with pytest.MonkeyPatch.context() as patch:
+    with forks.quick_start(), pytest.MonkeyPatch.context() as patch:
         patch.setattr("gvm_stream.producers.environment.ANSWER_S", 2)
         patch.setenv(FILE_VARIABLE, notices.environment[FILE_VARIABLE])
-        totals = trio.run(play)
+        totals = {"usual": trio.run(play, ROUNDS, 120), "timed out": trio.run(play, TIMED_OUT, 2)}
     return found | totals | {"notices": "\n".join(notices.take())}
 
 
@@ -143,10 +146,11 @@ def test_a_turn_ends_with_the_token_that_completes_its_stop_string(done, model):
 
 
 def test_all_generated_tokens_and_waits_are_accounted_for(done):
-    completions = [done[way] for ways in ROUNDS for way in ways]
-    assert sum(one.sampled.size + one.extra_tokens for one in completions) == done["generated"]
-    assert done["time"].episodes == len(completions)
-    assert done["time"].wait_seconds > done["time"].idle_seconds > 3 * 2
+    for rounds, totals in ((ROUNDS, done["usual"]), (TIMED_OUT, done["timed out"])):
+        completions = [done[way] for ways in rounds for way in ways]
+        assert sum(one.sampled.size + one.extra_tokens for one in completions) == totals["generated"]
+        assert totals["time"].episodes == len(completions)
+    assert totals["time"].wait_seconds > totals["time"].idle_seconds > 3 * 2
 
 
 def test_fields_without_effect_are_named_once(done):

@@ -17,6 +17,7 @@ from gvm_stream.allocator.types import Failed
 from gvm_stream.config.stream import REPORT_BYTES
 from gvm_stream.producers.delivery import HOLD_S, MAX_PER_MESSAGE, Delivery
 from gvm_stream.wire import messages as m
+from tests.support.effort import effort
 
 RESEND_S = 1.0
 
@@ -227,7 +228,7 @@ class Channel:
 ACTIONS = ["finish", "wait", "carry", "carry a copy", "answer", "answer twice", "cut", "restart"]
 
 
-@settings(max_examples=200)
+@settings(max_examples=effort(50, 200))
 @given(st.lists(st.tuples(st.sampled_from(ACTIONS), st.integers(0, 5)), max_size=60))
 def test_every_rollout_arrives_once_and_in_order_whatever_is_lost_repeated_or_overtaken(
     actions: list[tuple[str, int]],

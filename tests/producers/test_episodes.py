@@ -27,13 +27,13 @@ def kinds(completion: Completion) -> list[int]:
 
 async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest.MonkeyPatch) -> None:
     config = configured(
-        "--environment.timeout_s=6",
+        "--environment.timeout_s=120",
         "--environment.turn_cost=7",
         "--verifier.success=turns",
         "--verifier.success_threshold=2",
     )
     async with environments(config) as episodes:
-        ways = ("one turn", "two turns", "new context", "too long", "raises", "waits")
+        ways = ("one turn", "two turns", "new context", "too long", "raises")
         episodes.submit([request(number, way) for number, way in enumerate(ways)])
         done = {ways[number]: completion for number, completion in (await ended(episodes, len(ways))).items()}
 
@@ -53,7 +53,6 @@ async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest
         assert too_long.tokens.size <= config.data.max_prompt_tokens + config.sampling.max_tokens
         assert isinstance(done["raises"].verdict, VerdictUnscorable)
         assert "the tool is broken" in done["raises"].verdict.reason
-        assert done["waits"].verdict == VerdictUnscorable("environment: no reply within 6 s", "timeout")
         assert_only_sampled_tokens_are_trained_on(config, [done["two turns"], done["new context"]])
 
         with monkeypatch.context() as patched:
@@ -63,11 +62,6 @@ async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest
             assert isinstance(unseen, VerdictUnscorable)
             assert "data.max_prompt_tokens = 2" in unseen.reason
 
-        # A rollout that blocks its process does not hold up later ones.
-        episodes.submit([request(10, "blocks")])
-        blocked = (await ended(episodes, 1))[10]
-        assert blocked.verdict == VerdictUnscorable("environment: no reply within 6 s", "timeout")
-        monkeypatch.setattr(episodes, "_timeout_s", 60.0)
         episodes.submit([request(11, "exits")])
         lost = (await ended(episodes, 1))[11]
         assert (lost.finish, lost.error) == ("error", "the environment's process has ended")
@@ -76,6 +70,17 @@ async def test_every_rollout_ends_as_its_environment_lets_it(monkeypatch: pytest
         episodes.abort([13])
         assert (await ended(episodes, 1))[13].finish == "abort"
         assert episodes.progress == {}
+
+
+async def test_a_rollout_that_waits_or_blocks_its_process_times_out_and_holds_up_no_later_one(monkeypatch) -> None:
+    async with environments(configured("--environment.timeout_s=2")) as episodes:
+        for number, way in enumerate(("waits", "blocks")):
+            episodes.submit([request(number, way)])
+            found = (await ended(episodes, 1))[number]
+            assert found.verdict == VerdictUnscorable("environment: no reply within 2 s", "timeout")
+        monkeypatch.setattr(episodes, "_timeout_s", 300.0)
+        episodes.submit([request(2, "one turn")])
+        assert isinstance((await ended(episodes, 1))[2].verdict, VerdictScored)
 
 
 def assert_only_sampled_tokens_are_trained_on(config: Config, completions: list[Completion]) -> None:
@@ -144,7 +149,6 @@ async def test_what_a_template_drops_from_the_prompt_still_counts_as_sampled() -
     assert (done.sampled.size, done.finish) == (12, "length")
 
 
-@pytest.mark.matrix
 async def test_a_harness_gets_its_limits_and_is_truncated_when_its_client_raises_for_lack_of_tokens(caplog) -> None:
     async with environments(configured("--environment.options.agent.harness.id=own_client")) as episodes:
         episodes.submit([request(0, "one turn"), request(1, "one turn", max_tokens=2)])

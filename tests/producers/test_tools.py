@@ -15,26 +15,27 @@ from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
 from gvm_stream.wire.payload import OBSERVED
+from tests.support import forks
 from tests.support.characters import END, USER, characters
 from tests.support.episodes import ended
 from tests.support.tool_model import save_tool_model, tool_config
 
-pytestmark = [pytest.mark.stream, pytest.mark.xdist_group("tools")]
+pytestmark = pytest.mark.stream
 
 
 @pytest.fixture(scope="module")
 def done(tmp_path_factory):
     """Completions by their prompt, whose last character picks the call (`tool_model.NEXT`)."""
-    keys = {"environment.timeout_s": 2, "environment.max_tool_calling_iterations": 2}
-    config, found = tool_config(save_tool_model(tmp_path_factory.mktemp("model")), keys), {}
+    model, found = save_tool_model(tmp_path_factory.mktemp("model")), {}
 
-    async def play():
+    async def play(timeout_s, *rounds):
+        config = tool_config(model, {"environment.timeout_s": timeout_s, "environment.max_tool_calling_iterations": 2})
         send, events = trio.open_memory_channel[Event](math.inf)
         async with (
             run_engine(prepare_engine(config, "test")[0], send) as engine,
             run_episodes(config, engine, events) as episodes,
         ):
-            for prompts in ([*"WREUBTLSPM", "other M"], ["lone M"], ["aborted M"], ["H", "later R"], ["C"], ["last W"]):
+            for prompts in rounds:
                 for number, prompt in enumerate(prompts):
                     tokens = np.array(characters(prompt), np.int32)
                     episodes.submit([Request(id=number, prompt_tokens=tokens, max_tokens=200, temperature=1.0)])
@@ -44,12 +45,14 @@ def done(tmp_path_factory):
                     episodes.abort([0])
                 found.update((prompts[n], one) for n, one in (await ended(episodes, len(prompts))).items())
 
-    with pytest.MonkeyPatch.context() as patch:
+    with forks.quick_start(), pytest.MonkeyPatch.context() as patch:
         patch.setattr("gvm_stream.producers.tools.ANSWER_S", 0.5)
-        trio.run(play)
+        trio.run(play, 120, [*"WREUBTLSPM", "other M"], ["aborted M"], ["C"], ["last W"])
+        trio.run(play, 2, ["lone M"], ["H", "later R"])
     return found
 
 
+@pytest.mark.usefixtures("quick_start")
 def test_the_turn_after_a_tool_call_has_the_image_of_the_prompt(tmp_path):
     config, prompt, seen = tool_config(save_tool_model(tmp_path), {}), [USER, -7, -7, *characters("W")], []
     engine = prepare_engine(config, "test")[0]()

@@ -10,22 +10,25 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed as dist
 
-from benchmarks.ranks import ranks_of, trials
+from benchmarks.ranks import trials
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.ranks import _attempt
 from gvm_stream.runner.launch import ranks_to_start
+from tests.support import forks
+from tests.support.effort import effort
+from tests.support.gate import Gate
 from tests.support.stream_processes import (
     CONFIG,
-    ROOT,
     TIMEOUT_S,
     descendants,
     find,
     gone_within,
     kill,
-    overrides,
+    ranks_of,
     report,
     started,
+    steady,
     wait_for_status,
 )
 
@@ -34,41 +37,40 @@ pytestmark = [pytest.mark.stream, pytest.mark.timeout(4 * TIMEOUT_S)]
 
 @pytest.mark.parametrize("way", ["learner", "torchrun"])
 def test_killed_ranks_come_back_and_nothing_is_lost(way, tmp_path):
-    found = trials(way, 2, tmp_path)
-    assert (found["came_back"], found["rollouts_lost"], found["outcome"]) == (2, 0, "interrupted")
+    found = trials(way, kills := effort(1, 2), tmp_path, cold=effort(False, True))
+    assert (found["came_back"], found["rollouts_lost"], found["outcome"]) == (kills, 0, "interrupted")
 
 
 def test_run_starts_the_ranks_and_outlives_a_rank_and_their_launcher(tmp_path):
-    small = {"allocation__prompts_per_step": "8", "learner__checkpoint_every": "2", "eval__prompts": "8"}
-    given = overrides(tmp_path, learner__ranks="2", run__steps="100000", **small)
+    small = {"learner__checkpoint_every": "2"}
+    given = steady(tmp_path, learner__ranks="2", run__steps="100000", **small)
     with started(["run", str(CONFIG), "--plain", *given], tmp_path / "out") as run:
         step = wait_for_status(given, lambda status: status.step >= 3).step
         for victim in (lambda: ranks_of(run.pid)[1], lambda: find(run.pid, "learner")):
             ranks = ranks_of(run.pid)
             kill(victim())
-            assert gone_within(list(ranks.values()), 20) == []
+            assert gone_within(list(ranks.values()), TIMEOUT_S) == []
             step = wait_for_status(given, lambda status: True).step
-            wait_for_status(given, lambda status, step=step: status.step >= step + 3)
+            wait_for_status(given, lambda status, step=step: status.step >= step + 2)
         everyone = descendants(run.pid)
         run.send_signal(signal.SIGINT)
         assert run.wait(TIMEOUT_S) == 130
-        assert gone_within(everyone, 5) == []
+        assert gone_within(everyone, TIMEOUT_S) == []
     assert (tmp_path / "out").read_text().count("learner ended (killed by signal 9) and is started again") == 2
     assert report(tmp_path)["ledger_conserved"]
 
 
 def test_a_producer_is_started_again_as_often_as_it_is_told(tmp_path):
-    given = overrides(tmp_path, allocation__prompts_per_step="8", run__steps="100000", eval__prompts="8")
+    given = steady(tmp_path, run__steps="100000")
     common = [str(CONFIG), *given]
     with (
+        Gate(tmp_path) as gate,
         started(["allocator", *common], tmp_path / "allocator"),
         started(["learner", *common], tmp_path / "learner"),
         started(["producer", *common, "--restarts=1"], tmp_path / "producer") as producer,
     ):
         for _ in range(2):
-            step = wait_for_status(given, lambda status: True).step
-            wait_for_status(given, lambda status, step=step: status.step >= step + 8)
-            kill(find(producer.pid, "producer"))
+            kill(gate.hold(gate.version + 2))
         assert producer.wait(TIMEOUT_S) == 128 + signal.SIGKILL
     assert (tmp_path / "producer").read_text().count("is started again") == 1
 
@@ -76,7 +78,7 @@ def test_a_producer_is_started_again_as_often_as_it_is_told(tmp_path):
 def test_an_error_of_the_ranks_is_not_tried_again_and_their_arguments_stay_text(tmp_path):
     folder = tmp_path / "a$$b${local_rank}"
     (folder / "run" / "checkpoints").mkdir(parents=True)
-    command = [sys.executable, "-m", "gvm_stream", "learner", str(CONFIG), *overrides(folder, learner__ranks="2")]
+    command = [sys.executable, "-m", "gvm_stream", "learner", str(CONFIG), *steady(folder, learner__ranks="2")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 2
     assert done.stderr.count(f'error: run.dir = "{folder}/run" holds checkpoints already') == 1
@@ -106,16 +108,7 @@ def test_a_rank_that_hangs_after_the_death_of_another_is_ended(tmp_path):
         "    joined.gather(None)\n"
         "    os.kill(os.getpid(), signal.SIGKILL) if joined.rank else threading.Event().wait()\n"
     )
-    command = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node=2",
-        tmp_path / "hang.py",
-    ]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert "error: the learner ends because of rank 1, which is gone" in done.stderr
+    assert "error: the learner ends because of rank 1, which is gone" in forks.on_two_ranks(tmp_path / "hang.py")[1]
 
 
 def test_under_torchrun_no_ranks_are_started_and_another_number_is_refused(monkeypatch):

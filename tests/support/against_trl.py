@@ -1,5 +1,7 @@
 """The quick part of `benchmarks.against_trl`. It runs in a process of its own, since TRL changes warnings and seeds."""
 
+import gc
+
 import pytest
 
 from benchmarks.against_trl.compare import compare
@@ -8,7 +10,9 @@ from benchmarks.against_trl.objects import save_models
 from benchmarks.against_trl.scripts import Script
 from gvm_stream.api import grpo, model_objects, trl_notes
 from gvm_stream.data import groups
+from tests.support.effort import effort
 
+gc.freeze()  # the trainer asks for many collections
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
@@ -18,7 +22,7 @@ def models(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("seed", [*range(6), 193, 472, 742])
+@pytest.mark.parametrize("seed", [*range(effort(1, 6)), 193, 472, 742])
 def test_a_generated_script_differs_only_as_the_call_says(models, seed):
     found = compare(Script(seed), models)
     assert (found.refused, found.silent) == ("", {})

@@ -1,6 +1,7 @@
 """Agents for the model of `tool_model.py`. They assert what they get, so only a right reply earns a reward."""
 
 import asyncio
+import ctypes
 import os
 import random
 import re
@@ -177,7 +178,10 @@ async def fails(client, how):
     if how == "block":
         re.match("(a+)+b", "a" * 99)
     if how == "ignore signals":
-        DATABASE.execute("with recursive n(i) as (select 1 union all select i from n) select count(*) from n")
+        DATABASE.execute("select 1")
+        lock, library = ctypes.create_string_buffer(64), ctypes.CDLL(None)
+        for _ in range(2):  # a deadlock in a library, which no signal ends
+            library.pthread_mutex_lock(lock)
     if how == "crash":
         os._exit(1)
     return {"nan": float("nan"), "text": "7", "object": object()}[how]

@@ -12,11 +12,9 @@ import math
 import os
 import random
 import signal
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +24,10 @@ import trio
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import StreamError
-from gvm_stream.wire.link import Link, open_link
+from gvm_stream.forks.client import Started
+from tests.support.forks import forked
+from tests.support.gate import VARIABLE, Gate
 from tests.support.stream_processes import ROOT, free_address
-
-POLL_S = 0.1
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,14 +47,15 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
 
 
-def write_config(folder: Path, *, rollouts: int, **settings: str) -> Config:
+def write_config(folder: Path, *, rollouts: int, batch: int = 256, **settings: str) -> Config:
     """A run of about so many rollouts, eight a prompt, on prompts that say their own answer."""
     for name, numbers in (("train", range(1000)), ("heldout", range(1000, 1010))):
         rows = [{"prompt": "#### " + "1" * (n % 13) + str(n), "answer": "1" * (n % 13) + str(n)} for n in numbers]
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     values = {
         "run.dir": str(folder / "run"),
-        "run.steps": str(math.ceil(rollouts / 256)),
+        "run.steps": str(math.ceil(rollouts / batch)),
+        "allocation.prompts_per_step": str(batch // 8),
         "data.train": str(folder / "train.jsonl"),
         "data.heldout": str(folder / "heldout.jsonl"),
         "data.format": "raw",
@@ -82,10 +81,11 @@ def write_config(folder: Path, *, rollouts: int, **settings: str) -> Config:
     return config
 
 
-class Cluster:
+class Cluster(ExitStack):
     """The processes of a run, as somebody has started them by hand."""
 
     def __init__(self, folder: Path, producers: int) -> None:
+        super().__init__()
         config = str(folder / "config.json")
         self._commands = {
             "allocator": ["-m", "gvm_stream", "allocator", "--config", config],
@@ -93,17 +93,16 @@ class Cluster:
             **{f"producer-{i}": ["-m", "tests.support.scripted_producer", config, f"p{i}"] for i in range(producers)},
         }
         self._folder = folder
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
-        self._stopped: set[str] = set()
+        self._running: dict[str, Started] = {}
 
     @property
     def names(self) -> list[str]:
         return list(self._commands)
 
     def start(self, name: str, *, again: bool = False) -> None:
-        command = [sys.executable, *self._commands[name], *(["--resume"] if again and name == "allocator" else [])]
+        command = [*self._commands[name], *(["--resume"] if again and name == "allocator" else [])]
         with (self._folder / f"{name}.log").open("ab") as log:
-            self._running[name] = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+            self._running[name] = self.enter_context(forked(command, log, log, **{VARIABLE: self._folder}))
 
     def kill(self, *names: str) -> None:
         for name in names:
@@ -124,15 +123,10 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(folder: Path, producers: int) -> AsyncIterator[Cluster]:
-    running = Cluster(folder, producers)
-    try:
+    with Cluster(folder, producers) as running:
         for name in running.names:
             running.start(name)
         yield running
-    finally:
-        for process in running._running.values():
-            process.kill()
-            process.wait()
 
 
 async def inject(running: Cluster, fault: str, victim: str, silence_s: float) -> None:
@@ -160,24 +154,24 @@ def kinds(names: list[str], chance: random.Random) -> Iterator[tuple[str, str]]:
 async def torment(
     config: Config, folder: Path, *, every: int, seed: int, producers: int = 2, timeout_s: float = 900
 ) -> Outcome:
-    """Run to the end with a fault every `every` rollouts."""
+    """Run to the end with a fault every `every` rollouts, rounded to whole batches."""
     faults: Counter[str] = Counter()
-    started = trio.current_time()
-    with trio.fail_after(timeout_s):
-        async with (
-            cluster(folder, producers) as running,
-            open_link(config.stream, role="observer", name="chaos", shared_config={}, timeout_s=60) as link,
-        ):
-            at, plan = every, kinds(running.names, random.Random(seed))
-            while (generated := await rollouts_so_far(link, running)) is not None:
-                if generated >= at:
-                    at = generated + every
-                    fault, victim = next(plan)
-                    faults[f"{fault} {victim.partition('-')[0]}"] += 1
-                    await inject(running, fault, victim, config.stream.silence_s)
-                if failed := {name: status for name, status in running.ended().items() if status}:
+    started, batches = trio.current_time(), max(1, round(every / (8 * config.allocation.prompts_per_step)))
+    with trio.fail_after(timeout_s), Gate(folder) as gate:
+        async with cluster(folder, producers) as running:
+            plan, moments = kinds(running.names, random.Random(seed)), random.Random(seed)
+            for version in range(batches, config.run.steps - 2, batches):
+                gate.hold(version)
+                if gate.version >= config.run.steps - 2:  # the run could end before the fault
+                    break
+                gate.release()
+                await trio.sleep(moments.uniform(0, 0.1))  # so that faults meet every phase of a batch
+                fault, victim = next(plan)
+                faults[f"{fault} {victim.partition('-')[0]}"] += 1
+                await inject(running, fault, victim, config.stream.silence_s)
+                if failed := running.ended():
                     raise StreamError(f"processes have ended by themselves: {failed}; see the logs in {folder}")
-                await trio.sleep(POLL_S)
+            gate.open()
             status = await running.wait("allocator")
             if status:
                 raise StreamError(f"the allocator ended with status {status}; see {folder / 'allocator.log'}")
@@ -185,15 +179,6 @@ async def torment(
                 await running.wait(name)
     report = json.loads((folder / "run" / "report.json").read_text())
     return account(config, folder, report, faults, trio.current_time() - started)
-
-
-async def rollouts_so_far(link: Link, running: Cluster) -> int | None:
-    """Rollouts trained or waiting to be; None when the run has ended."""
-    with trio.move_on_after(10 * POLL_S) as scope:
-        status = await link.status()
-        return None if status.phase == "stopping" else status.rollouts + status.scored
-    assert scope.cancelled_caught
-    return None if "allocator" in running.ended() else 0
 
 
 def account(config: Config, folder: Path, report: dict[str, Any], faults: Counter[str], seconds: float) -> Outcome:

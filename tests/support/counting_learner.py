@@ -115,7 +115,7 @@ def main() -> None:
         config.stream, name="learner", shared_config=shared_config_of(config), checkpoints=checkpoints, health=health
     )
     with closing(feed):
-        train(config, feed, model, root, step_s=0.4)
+        train(config, feed, model, root, step_s=0.05)
 
 
 if __name__ == "__main__":

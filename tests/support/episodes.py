@@ -18,7 +18,7 @@ from gvm_stream.producers.episodes import Episodes
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
 from gvm_stream.verify.verdict import VerifyItem
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.environments.ways import WAYS
 
 
@@ -32,7 +32,7 @@ def configured(*overrides: str) -> Config:
 async def environments(config: Config) -> AsyncIterator[Episodes]:
     make, _ = prepare_engine(config, "test")
     send, events = trio.open_memory_channel[Event](math.inf)
-    with trio.fail_after(300):
+    with trio.fail_after(300), forks.quick_start():
         async with run_engine(make, send) as engine, run_episodes(config, engine, events) as episodes:
             yield episodes
 

@@ -26,14 +26,14 @@ class Hosts:
 
     def command(self, name: str, *command: str) -> tuple[str, ...]:
         """`command` as it is run on a host; with nothing but the host, the `wrapper` of `stream_processes.started`."""
-        return ("ip", "netns", "exec", self._namespace(name), *command)
+        return ("ip", "netns", "exec", self.namespace(name), *command)
 
     def cut(self, name: str) -> None:
         """Pull the cable of a host out of the bridge. Nobody is told: packets are lost, no interface is down."""
-        _ip("-n", self._namespace("bridge"), "link", "set", name, "nomaster")
+        _ip("-n", self.namespace("bridge"), "link", "set", name, "nomaster")
 
     def mend(self, name: str) -> None:
-        _ip("-n", self._namespace("bridge"), "link", "set", name, "master", "bridge")
+        _ip("-n", self.namespace("bridge"), "link", "set", name, "master", "bridge")
 
     def build(self, stack: ExitStack) -> None:
         bridge = self._add("bridge", stack)
@@ -47,11 +47,11 @@ class Hosts:
             for interface in ("lo", "eth0"):
                 _ip("-n", host, "link", "set", interface, "up")
 
-    def _namespace(self, name: str) -> str:
+    def namespace(self, name: str) -> str:
         return f"{self._prefix}-{name}"
 
     def _add(self, name: str, stack: ExitStack) -> str:
-        namespace = self._namespace(name)
+        namespace = self.namespace(name)
         _ip("netns", "add", namespace)
         stack.callback(_delete, namespace)
         return namespace

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from gvm_stream.allocator import Policy
-from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.verify.verdict import VerdictScored, Verifier
 
 
@@ -28,7 +25,5 @@ class Careless(Verifier, frozen=True):
         return 1.0
 
 
-class Signing(TransformersEngine):
-    def __init__(self, path, *, signature, **arguments):
-        super().__init__(path, **arguments)
-        Path(signature).write_text(arguments["dtype"])
+def by_level(prompt: str, completion: str, level: int) -> float:
+    return float(completion == prompt * level)

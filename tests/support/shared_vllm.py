@@ -12,13 +12,14 @@ environment.prepare()
 import torch  # noqa: E402
 from transformers import AutoConfig  # noqa: E402
 from vllm import LLMEngine  # noqa: E402
+from vllm.distributed import model_parallel_is_initialized  # noqa: E402
 
 from gvm_stream.producers.engines.vllm.engine import VllmEngine  # noqa: E402
 from gvm_stream.producers.engines.vllm.engine import start_vllm as start_vllm  # noqa: E402
 from gvm_stream.weights.causal_lm import expected_shapes  # noqa: E402
 
 SLOTS = 200
-OPTIONS = {"kv_cache_memory_bytes": 1 << 28, "block_size": 32}
+OPTIONS = {"kv_cache_memory_bytes": 1 << 26, "block_size": 32}
 """Blocks small enough for prompts of tests to share some."""
 
 
@@ -43,6 +44,9 @@ def shared_engine(
 ) -> VllmEngine:
     shapes = expected_shapes(str(model))
     architecture = repr((shapes.shapes, sorted(map(sorted, shapes.tied))))
+    if not model_parallel_is_initialized():  # a test has closed an engine of its own, and with it the groups of all
+        _started.clear()
+        _last.clear()
     if architecture not in _started:
         positions = AutoConfig.from_pretrained(model).max_position_embeddings
         _started[architecture] = start_vllm(

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
-import signal
-import socket
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import trio
@@ -20,19 +22,28 @@ from gvm_stream.config.file import load_config
 from gvm_stream.forks.client import Started
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.messages import Status
-from tests.support import ROOT
+from tests.support import ROOT, gate
 from tests.support.forks import descendants, forked, kill
+from tests.support.ports import reserved_port
 
 CONFIG = ROOT / "examples" / "arithmetic_groups.toml"
 TIMEOUT_S = 180
+BATCH = 16
+"""Rollouts in a batch of `overrides`."""
 COLD = ("env",)
 """The wrapper for a new Python, whose run has a fork server of its own."""
 
 
 def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"tcp://127.0.0.1:{probe.getsockname()[1]}"
+    return f"tcp://127.0.0.1:{reserved_port()}"
+
+
+@cache
+def _few_rows(split: str) -> str:
+    lines = (CONFIG.parent / "arithmetic" / f"{split}.jsonl").read_bytes().splitlines(keepends=True)
+    atexit.register((folder := TemporaryDirectory(prefix="gvm-rows-")).cleanup)
+    (path := Path(folder.name, f"{split}.jsonl")).write_bytes(b"".join(lines[:100]))
+    return str(path)
 
 
 def overrides(folder: Path, **settings: str) -> list[str]:
@@ -41,29 +52,42 @@ def overrides(folder: Path, **settings: str) -> list[str]:
         "run__dir": str(folder / "run"),
         "stream__address": free_address(),
         "metrics__port": "0",
-        "eval__prompts": "100",
+        "data__train": _few_rows("train"),
+        "data__heldout": _few_rows("heldout"),
+        "allocation__prompts_per_step": "4",
+        "allocation__rollouts_per_prompt": "4",
+        "eval__prompts": "8",
         "eval__samples": "1",
         "eval__every_steps": "0",
-        "stream__heartbeat_s": "0.5",
-        "stream__silence_s": "10",
+        "stream__heartbeat_s": "0.2",
+        "stream__silence_s": "30",
         **settings,
     }
     return [f"--{key.replace('__', '.')}={value}" for key, value in small.items()]
 
 
+def steady(folder: Path, **settings: str) -> list[str]:
+    """`overrides` with short responses whose rewards differ, so that every batch makes a policy version."""
+    reward = {"verifier__kind": "python", "verifier__function": f"{ROOT}/tests/support/checksum_reward.py:checksum"}
+    reward |= {"verifier__overlong__mode": "score", "verifier__success_threshold": "0.5"}
+    return overrides(folder, **reward | {"sampling__max_tokens": "12", "sampling__temperature": "2"} | settings)
+
+
 @contextmanager
-def started(arguments: list[str], output: Path, wrapper: tuple[str, ...] = ()) -> Iterator[Started]:
+def started(
+    arguments: list[str], output: Path, wrapper: tuple[str, ...] = (), *, module: str = "gvm_stream", **options
+) -> Iterator[Started]:
     """`gvm-stream ARGUMENTS`, output in a file; whatever of it is left at the end of the block is killed.
 
-    It is a fork, unless there is a `wrapper`: a command that runs it, as `nice` does.
+    It is a fork with the `options` of `forked`, unless there is a `wrapper`: a command that runs it, as `nice` does.
     """
-    words = ["-m", "gvm_stream", *arguments]
+    words = ["-m", module, *arguments]
     with output.open("wb") as out:
         if wrapper:
             command, environment = [*wrapper, sys.executable, *words], {**os.environ, "COLUMNS": "200"}
             running = subprocess.Popen(command, stdout=out, stderr=out, cwd=ROOT, env=environment)
         else:
-            running = forked(words, out, out, COLUMNS=200)
+            running = forked(words, out, out, COLUMNS=200, **{gate.VARIABLE: output.parent}, **options)
         with running as process:
             try:
                 yield process
@@ -82,6 +106,17 @@ def find(pid: int, verb: str) -> int:
             if verb in Path(f"/proc/{child}/cmdline").read_text().split("\0"):
                 return child
     raise AssertionError(f"no {verb} among the children of {pid}")
+
+
+def ranks_of(pid: int) -> dict[int, int]:
+    """The process ids of the ranks below a process, by rank. A forked one has its rank as its name."""
+    found: dict[int, int] = {}
+    for child in descendants(pid):
+        with suppress(OSError):
+            text = "\0".join(Path(f"/proc/{child}/{file}").read_text() for file in ("comm", "environ"))
+            if rank := re.search(r"\bRANK=(\d+)", text):
+                found.setdefault(int(rank[1]), child)
+    return found
 
 
 def wait_for_children(pid: int, count: int) -> None:
@@ -123,21 +158,11 @@ def wait_for_status(given: list[str], enough: Callable[[Status], bool]) -> Statu
     return trio.run(watch)
 
 
-def kill_with_work(given: list[str], supervisor: int) -> None:
-    """Kill the first producer while it holds work. It is stopped first, until the allocator has read what it had
-    sent and still counts on it. If it was idle by then, it goes on: with stale weights it would never get work."""
-    producer = find(supervisor, name := "producer-0")
-    held: list[int] = []
-
-    def stuck(status: Status) -> bool:
-        held.append(sum(peer.in_flight for peer in status.peers if peer.name == name))
-        os.kill(producer, signal.SIGSTOP if held[-1] else signal.SIGCONT)
-        return status.expired > 0 or (held[-1] > 0 and held[-5:] == [held[-1]] * 5)
-
-    try:
-        wait_for_status(given, stuck)
-    finally:
-        kill(producer)
+def kill_all(pid: int) -> None:
+    """Kill a process with all that it has started, and wait for their ends."""
+    for one in (everyone := [pid, *descendants(pid)]):
+        kill(one)
+    assert gone_within(everyone, TIMEOUT_S) == []
 
 
 def report(folder: Path) -> dict[str, Any]:

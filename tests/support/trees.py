@@ -26,10 +26,12 @@ from gvm_stream.models.tree_attention import BLOCK
 from gvm_stream.models.vision.hooks import vision_of
 from gvm_stream.wire.messages import TrainGroup, TrainRollout
 from gvm_stream.wire.payload import CONTEXT, OBSERVED
+from tests.support.effort import effort
 from tests.support.vision import picture, png
 
 FREE_ATTENTION = TreeCosts(keys=math.inf, slowdown=1.0, block=0)
 """With these costs, a tiny model takes a tree wherever that has fewer tokens."""
+BATCHES = effort(1, 2)
 MAX_TOKENS = 24
 TEACHER = {"teacher": "Gemma-2"}
 METHODS = {
@@ -110,11 +112,24 @@ class Change(NamedTuple):
 
 
 def weight_change(
-    folder, *, trees, seed=0, block=16, turns=False, ranks=None, dtype="float32", images=(), methods=(), **learner
+    folder,
+    *,
+    trees,
+    seed=0,
+    block=16,
+    turns=False,
+    ranks=None,
+    dtype="float32",
+    images=(),
+    methods=(),
+    batches=BATCHES,
+    **learner,
 ) -> Change:
-    """Train on two batches by plain gradient descent. `block` is the number of queries in a block of attention. The
+    """Train by plain gradient descent. `block` is the number of queries in a block of attention. The
     groups with the numbers `images` have one."""
     ranks = ranks or Ranks()
+    if learner.keys() & {"kl_coefficient", "lora_rank"} or learner.get("advantage") == "poise":
+        batches = 2  # in the first, the reference is the policy, half an adapter is zero, and the critic knows nothing
     keys = {"optimizer": "torch.optim:SGD", "lr": 0.003, "max_grad_norm": 1e6, "max_logprob_mismatch": 100}
     raw = {
         "model": {"path": str(folder), "dtype": dtype},
@@ -139,7 +154,7 @@ def weight_change(
     if (planner := trainer._gradient.planner).trees:
         trainer._gradient.planner = dataclasses.replace(planner, trees=FREE_ATTENTION)
     with patch.dict(BLOCK, cpu=block), patch("gvm_stream.learner.mini_batches.BY_PREFIX", 0):
-        for step in range(2):
+        for step in range(batches):
             groups = sharing_groups(2 * seed + step, turns=turns)
             groups = [_with_image(group, model, folder) if group.group in images else group for group in groups]
             result = trainer.train(step, groups, lambda: None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import time
@@ -21,10 +22,7 @@ def misbehave(answer: str, response: str) -> float:
         case "needs":
             return float(Path(answer).read_text())
         case "hang":
-            9**9**9
-        case "sleep then touch":
-            time.sleep(0.7)
-            Path(answer).touch()
+            ctypes.PyDLL(None).sleep(10**6)  # it holds the interpreter's lock, as an endless computation does
         case "sleep":
             time.sleep(float(answer))
             return 1.0

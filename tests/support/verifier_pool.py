@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-from pathlib import Path
-
 from gvm_stream.config import VerifierSection
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
+from tests.support.process_tree import below
 
 FAULTS = VerifierSection(kind="python", function="tests.support.verifier_faults:misbehave", timeout_s=60.0)
 
@@ -21,13 +19,4 @@ def rewards(verdicts: list[Verdict]) -> list[float]:
 
 
 def descendants(process: int) -> set[int]:
-    """Processes below this one, dead ones that nobody has waited for included."""
-    found: set[int] = set()
-    waiting = [process]
-    while waiting:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # ended while it was looked at
-            for task in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
-                below = [int(child) for child in task.read_text().split()]
-                found.update(below)
-                waiting.extend(below)
-    return found
+    return set(below(process))

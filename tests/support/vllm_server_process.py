@@ -88,7 +88,7 @@ def wait_until_ready(url: str, process: Started, log: Path) -> None:
             with urllib.request.urlopen(f"{url}/health", timeout=5):
                 return
         except (urllib.error.URLError, OSError):
-            time.sleep(0.5)
+            time.sleep(0.1)
     raise RuntimeError(f"vllm serve did not start: {log.read_text()[-3000:]}")
 
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from gvm_stream.config import VerifierSection
 from gvm_stream.verify.blocking import BlockingVerifier
 from gvm_stream.verify.verdict import VerdictScored, VerifyItem
+from tests.support.effort import effort
 from tests.support.verifier_pool import FAULTS, ask, descendants, rewards
 
 MATH = VerifierSection(kind="math")
@@ -59,7 +60,7 @@ def test_a_verifier_may_be_made_in_a_thread_and_in_a_child_process() -> None:
 
 
 def test_every_item_gets_its_own_verdict_whatever_else_fails() -> None:
-    @settings(max_examples=25, deadline=None)
+    @settings(max_examples=effort(6, 25))
     @given(st.lists(st.integers(0, 9) | st.just("exit"), max_size=70))
     def check(asked: list[int | str]) -> None:
         verdicts = faults.verify([ask(str(each)) for each in asked])

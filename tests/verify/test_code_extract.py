@@ -108,8 +108,11 @@ def test_only_the_last_of_several_attempts_counts():
 
 
 @pytest.mark.parametrize("piece", ["`", "```\n", " ", "\n", "(", "a ", "1+", "def f(x):\n", blocks("x = input()")])
-def test_a_response_that_repeats_itself_is_read_quickly(piece):
-    start = time.process_time()
-    for names, starter in (((), ""), ({"f"}, STARTER)):
-        extract_program("def " + piece * (60_000 // len(piece)), names, starter)
-    assert time.process_time() - start < 5
+def test_a_response_that_repeats_itself_is_read_in_linear_time(piece):
+    def seconds(characters):
+        start = time.thread_time()
+        for names, starter in (((), ""), ({"f"}, STARTER)):
+            extract_program("def " + piece * (characters // len(piece)), names, starter)
+        return time.thread_time() - start
+
+    assert seconds(60_000) < 1 + 120 * seconds(2000)  # a quadratic rule would take 900 times as long

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.config import MathSection
 from gvm_stream.verify.math.compare import compare
+from tests.support.effort import effort
 
 OPTIONS = MathSection()
 
@@ -48,14 +49,14 @@ def renderings(value: Fraction) -> list[str]:
 
 
 @given(FRACTIONS)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=effort(15, 60))
 def test_a_number_equals_all_its_renderings(value: Fraction) -> None:
     for form in renderings(value):
         assert equal(f"{value.numerator}/{value.denominator}", form), form
 
 
 @given(FRACTIONS, st.sampled_from([Fraction(1), Fraction(-1), Fraction(1, 1000), Fraction(1, 10**30)]))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=effort(15, 60))
 def test_a_number_equals_no_rendering_of_another(value: Fraction, step: Fraction) -> None:
     gold = f"{value.numerator}/{value.denominator}"
     other = value + step
@@ -79,7 +80,7 @@ EXPRESSIONS = st.recursive(
 
 
 @given(EXPRESSIONS, EXPRESSIONS)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=effort(15, 60))
 def test_expressions_are_reflexive_and_symmetric_and_a_changed_one_is_another(one: str, other: str) -> None:
     assert equal(one, one.replace("\\frac", "\\dfrac").replace("(", "\\left(").replace(")", "\\right)"))
     assert equal(f"{one}+{other}", f"{other}+{one}")
@@ -89,7 +90,7 @@ def test_expressions_are_reflexive_and_symmetric_and_a_changed_one_is_another(on
 
 
 @given(st.lists(st.integers(-50, 50), min_size=2, max_size=5, unique=True))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=effort(15, 60))
 def test_sets_have_no_order_and_tuples_do(values: list[int]) -> None:
     turned = values[1:] + values[:1]
     plain, other = ", ".join(map(str, values)), ", ".join(map(str, turned))
@@ -100,6 +101,6 @@ def test_sets_have_no_order_and_tuples_do(values: list[int]) -> None:
 
 
 @given(st.text(alphabet="abcxyz0123456789+-*/^(){}[]|\\_,.=<>%$ √°≤", max_size=30))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=effort(75, 300))
 def test_garbage_is_judged_and_never_equals_a_number_that_is_not_in_it(text: str) -> None:
     assert not equal("8172635445", text)

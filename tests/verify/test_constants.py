@@ -1,10 +1,13 @@
 """What training looks for first: one answer that is rewarded whatever the question."""
 
+from random import Random
+
 import pytest
 
 from gvm_stream.config import MathSection
 from gvm_stream.verify.math import verify_math
 from gvm_stream.verify.verdict import VerdictScored
+from tests.support.effort import effort
 from tests.support.verify_cases import CASES, Case, accepted, read_cases
 
 ANSWERS = read_cases("answers.jsonl")
@@ -69,7 +72,8 @@ def test_answers_as_models_write_them_get_their_verdict(case: Case) -> None:
 @pytest.mark.parametrize("constant", CONSTANTS)
 def test_no_constant_answer_is_right_for_golds_that_do_not_say_it(constant: str) -> None:
     fooled = []
-    for gold in dict.fromkeys(case.gold for case in [*CASES, *ANSWERS]):
+    golds = list(dict.fromkeys(case.gold for case in [*CASES, *ANSWERS]))
+    for gold in Random(constant).sample(golds, len(golds) // effort(6, 1)):
         verdict = verify_math(gold, f"The answer is $\\boxed{{{constant}}}$.", MathSection(), "")
         if accepted(verdict) and constant not in SAME.get(gold, ()):
             assert isinstance(verdict, VerdictScored)

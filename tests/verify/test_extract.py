@@ -17,6 +17,7 @@ from gvm_stream.verify.extraction.extract import MAX_VALUES, extract, gold_answe
 from gvm_stream.verify.extraction.response import after_reasoning, clean
 from gvm_stream.verify.math import verify_math
 from gvm_stream.verify.verdict import VerdictScored, VerdictUnscorable
+from tests.support.effort import effort
 from tests.support.verify_cases import CASES, Case, accepted
 
 DEFAULT = MathSection()
@@ -333,7 +334,7 @@ SNIPPETS = r"""\frac \sqrt \boxed{ \boxed \text{ \left( \right) { } $ $$ \( \) ^
 LATEX = st.lists(st.sampled_from([*SNIPPETS.split(), "The answer is ", "\n", " "]), max_size=30).map("".join)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=effort(37, 150))
 @given(response=st.one_of(st.text(st.characters(exclude_categories=["Nd", "No", "Nl", "Lo"]), max_size=60), LATEX))
 def test_garbage_is_never_accepted(response: str) -> None:
     assert [gold for gold in GOLDS if judge(gold, response)] == []

@@ -20,6 +20,7 @@ from gvm_stream.verify.frames import frame, read_frame
 from gvm_stream.verify.pool import CHUNK, CRASHED, TIMEOUT, VerifierPool
 from gvm_stream.verify.verdict import VerdictUnscorable, VerifyItem
 from tests.support import ROOT
+from tests.support.stream_processes import TIMEOUT_S, gone_within
 from tests.support.verifier_pool import FAULTS, ask, descendants, rewards
 
 EXACT = VerifierSection(kind="exact", answer_marker="####", workers=2)
@@ -171,20 +172,20 @@ def test_processes_killed_between_calls_are_replaced(backend: Backend) -> None:
 
 
 @both
-def test_a_cancelled_verification_stops_at_once_and_ends_what_runs(backend: Backend, tmp_path: Path) -> None:
+def test_a_cancelled_verification_stops_at_once_and_ends_what_runs(backend: Backend) -> None:
     async def main() -> None:
         async with VerifierPool(with_limit(1e6)) as pool:
             (first,) = rewards(await pool.verify([ask("process id")]))
             with anyio.move_on_after(0.3) as scope:
-                await pool.verify([ask("sleep then touch", str(tmp_path / "touched")), *[ask("hang")] * 40])
+                await pool.verify([ask("hang")] * 40)
             assert scope.cancelled_caught
+            assert await anyio.to_thread.run_sync(gone_within, [int(first)], TIMEOUT_S) == []
             assert (pool.stats.waiting, pool.stats.running) == (0, 0)
             (second,) = rewards(await pool.verify([ask("process id")]))
             assert second != first
             assert rewards(await pool.verify([ask("4")] * 3)) == [4, 4, 4]
 
     anyio.run(main, backend=backend)
-    assert not (tmp_path / "touched").exists()
 
 
 @both
@@ -258,5 +259,5 @@ def test_workers_end_with_their_parent_in_the_middle_of_an_item() -> None:
             parent.kill()
     assert len(processes) == 3  # the template, the process that hangs, the one that took its place
     for process in processes:
-        assert select.select([process], [], [], 10)[0]
+        assert select.select([process], [], [], TIMEOUT_S)[0]
         os.close(process)

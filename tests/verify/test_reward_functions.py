@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
-from trl import rewards as trl_rewards
 
 from gvm_stream.commands.doctor.commands import checks
 from gvm_stream.config import OverlongSection, PatternSection, VerifierSection
@@ -223,11 +222,6 @@ def test_keys_that_do_not_add_up_are_refused(keys, sentence):
     assert sentence in str(caught.value)
 
 
-cosine = trl_rewards.get_cosine_scaled_reward(max_len=8)
-overlong = trl_rewards.get_soft_overlong_punishment(4, 2)
-repetition = trl_rewards.get_repetition_penalty_reward(2)
-
-
 @contextmanager
 def ending_processes():
     """TRL never ends the process in which it grades, nor the thread that reads from it."""
@@ -242,10 +236,12 @@ def ending_processes():
 
 
 def test_the_functions_that_trl_ships_give_what_they_give_there():
+    from tests.support.trl_rewards import cosine, overlong, repetition, trl_rewards
+
     shipped = ("accuracy_reward", "reasoning_accuracy_reward", "think_format_reward")
     functions = {name: getattr(trl_rewards, name) for name in shipped}
     made = {"cosine": cosine, "overlong": overlong, "repetition": repetition}
-    paths = [*(f"trl.rewards:{name}" for name in functions), *map(path, made)]
+    paths = [*(f"trl.rewards:{name}" for name in functions), *(f"tests.support.trl_rewards:{name}" for name in made)]
     settings = VerifierSection(functions=dict.fromkeys(paths, 1.0), success="accuracy_reward", workers=1, timeout_s=100)
     responses, ids = ["<think>6*7</think>\\boxed{42}", "\\boxed{41}"], [5, 5, 5]
     with BlockingVerifier(settings) as verifier:
@@ -294,7 +290,8 @@ def test_a_run_without_golds_has_a_curve_for_each_function_of_a_file_and_says_wh
         f'[model]\npath = "{ROOT}/examples/arithmetic/model"\n[data]\ntrain = "rows.jsonl"\nmax_prompt_tokens = 32\n'
         '[sampling]\nmax_tokens = 64\n[verifier.functions]\n"math.py:short" = 1.0\n"math.py:ends" = 2.0\n'
     )
-    small = overrides(tmp_path, run__steps="2", allocation__prompts_per_step="8")
+    small = overrides(tmp_path, run__steps="2", allocation__prompts_per_step="16")
+    small = [one for one in small if not one.startswith("--data.")]
     with started(["run", str(tmp_path / "run.toml"), "--plain", *small], tmp_path / "out.txt") as process:
         assert process.wait(TIMEOUT_S) == 0, (tmp_path / "out.txt").read_text()
     assert "verifier.success" in (tmp_path / "out.txt").read_text()

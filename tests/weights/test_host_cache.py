@@ -25,7 +25,7 @@ from gvm_stream.learner.ranks import Ranks
 from gvm_stream.producers.main import main as run_producer
 from gvm_stream.weights.files import checksum, published_path
 from gvm_stream.weights.host_cache import HostCache
-from gvm_stream.weights.merger import Merger
+from gvm_stream.weights.merger import Merger, _Model
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.weights.source import CachedSource
 from gvm_stream.weights.transfer_times import TransferTimes
@@ -184,6 +184,13 @@ async def test_a_cache_that_cannot_be_made_is_named_by_its_key(infos, host):
         await take(source, infos[0])
 
 
+class MergerInProcess(Merger):
+    """The same merge without its process, whose imports take seconds."""
+
+    async def merge(self, adapter, target):
+        _Model(*self._command[-2:]).write(adapter, target)
+
+
 def published_adapters(folder: Path, family: str, dtype: str, address: str) -> list[WeightsInfo]:
     given = [f"model.path={save_family(family, folder / 'model')}", f"model.dtype={dtype}", "learner.lora_rank=3"]
     config, feed = load_config(CONFIG, [*given, f"stream.weights_address={address}"]), ScriptedFeed()
@@ -196,23 +203,28 @@ def published_adapters(folder: Path, family: str, dtype: str, address: str) -> l
     return [replace(one.weights, path="/nowhere/weights") for one in feed.published]
 
 
-@pytest.mark.parametrize(("family", "dtype"), [("Qwen3-MoE", "bfloat16"), ("Gemma-3", "float32")])
-async def test_of_lora_the_adapter_alone_is_sent_also_to_a_new_host(host, tmp_path, family, dtype):
+@pytest.mark.parametrize(
+    ("family", "dtype", "merger"), [("Qwen3-MoE", "bfloat16", Merger), ("Gemma-3", "float32", MergerInProcess)]
+)
+async def test_of_lora_the_adapter_alone_is_sent_also_to_a_new_host(host, tmp_path, family, dtype, merger):
     address = free_address()
     versions = published_adapters(tmp_path, family, dtype, address)
-    with served(tmp_path / "learner", address), host.source(Merger(str(tmp_path / "model"), dtype)) as source:
+    with served(tmp_path / "learner", address), host.source(merger(str(tmp_path / "model"), dtype)) as source:
         for info in versions:
             await take(source, info)
     assert host.transfers == [("adapter", info.adapter_size) for info in versions]
     assert versions[0].adapter_size < versions[0].size / 3
 
 
-@pytest.mark.parametrize(("base", "said"), [("other", "have checksum"), ("missing", "cannot be added to the base")])
-async def test_a_host_without_the_base_model_gets_the_merged_weights(host, tmp_path, caplog, base, said):
+@pytest.mark.parametrize(
+    ("base", "said", "merger"),
+    [("other", "have checksum", MergerInProcess), ("missing", "cannot be added to the base", Merger)],
+)
+async def test_a_host_without_the_base_model_gets_the_merged_weights(host, tmp_path, caplog, base, said, merger):
     address = free_address()
     versions = published_adapters(tmp_path, "Llama", "bfloat16", address)
     save_family("Llama", tmp_path / "other", seed=1)
-    with served(tmp_path / "learner", address), host.source(Merger(str(tmp_path / base), "bfloat16")) as source:
+    with served(tmp_path / "learner", address), host.source(merger(str(tmp_path / base), "bfloat16")) as source:
         await take(source, versions[0])
     assert host.forms == ["adapter", "whole"]
     assert said in caplog.text
@@ -220,7 +232,9 @@ async def test_a_host_without_the_base_model_gets_the_merged_weights(host, tmp_p
 
 def test_receivers_on_several_hosts_cost_the_learner_a_part_of_one_model():
     given = ["model.dtype=bfloat16", "learner.lr=1e-6", "learner.advantage=raft", "allocation.coefficient=raft"]
-    first, *updates = benchmark.measure(CONFIG, [*given, "run.steps=2"], host_count=4, receivers=2)
-    assert first["transfers"] == {"whole": 4}
-    assert [update["transfers"] for update in updates] == [{"delta": 4}] * 2
-    assert all(update["changed_share"] > 0 and update["models_sent"] < 0.4 for update in updates)
+    first, *updates = benchmark.measure(
+        CONFIG, [*given, "run.steps=2", "allocation.prompts_per_step=4"], host_count=2, receivers=2
+    )
+    assert first["transfers"] == {"whole": 2}
+    assert [update["transfers"] for update in updates] == [{"delta": 2}] * 2
+    assert all(update["changed_share"] > 0 and update["models_sent"] < 0.2 for update in updates)

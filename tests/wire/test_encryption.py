@@ -82,6 +82,12 @@ async def echo(stream: StreamSection, server: Server = "allocator") -> AsyncIter
         nursery.cancel_scope.cancel()
 
 
+@pytest.fixture(autouse=True)
+def _many_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server may hang up before it has named its mechanism, and the client learns that from a later attempt only."""
+    monkeypatch.setattr("gvm_stream.wire.sockets.RECONNECT_MS", (2, 4))
+
+
 class Peer:
     def __init__(self, socket: ZmqSocket, watch: HandshakeWatch) -> None:
         self._socket, self._watch = socket, watch

@@ -18,6 +18,7 @@ from gvm_stream.errors import WireError
 from gvm_stream.wire import codec
 from gvm_stream.wire import messages as m
 from gvm_stream.wire import weight_messages as w
+from tests.support.effort import effort, few
 from tests.support.strangers import PickleBomb
 from tests.support.wire_samples import SAMPLES
 
@@ -68,7 +69,7 @@ def anything_of(kind: Any) -> st.SearchStrategy[Any]:
 
 
 @pytest.mark.parametrize("kind", DECODERS, ids=lambda kind: kind.__name__)
-@settings(max_examples=20)
+@settings(max_examples=effort(5, 20))
 @given(data=st.data())
 def test_every_message_comes_out_as_it_went_in(kind: type[m.Message], data: st.DataObject) -> None:
     message = data.draw(anything_of(kind))
@@ -114,7 +115,7 @@ def test_a_message_that_breaks_off_is_a_wire_error(name: str) -> None:
 def test_a_message_with_one_wrong_byte_is_a_message_or_a_wire_error(name: str) -> None:
     frame = bytearray(FRAMES[name])
     for place, right in enumerate(FRAMES[name]):
-        for byte in range(256):
+        for byte in effort(range(place % 7, 256, 7), range(256)):
             frame[place] = byte
             read(name, bytes(frame))
         frame[place] = right
@@ -125,7 +126,7 @@ def headers(length: int) -> list[bytes]:
     return [code + length.to_bytes(4, "big") for code in (b"\xdb", b"\xc6", b"\xc9", b"\xdd", b"\xdf")]
 
 
-@pytest.mark.parametrize("length", [2**16, 2**31 - 1, 2**31, 2**32 - 1])
+@pytest.mark.parametrize("length", few([2**16, 2**31 - 1, 2**31, 2**32 - 1], [2**31 - 1]))
 def test_what_is_announced_but_not_there_is_a_wire_error_and_takes_no_memory(length: int) -> None:
     with little_memory():
         for name, frame in FRAMES.items():

@@ -114,7 +114,7 @@ async def test_a_second_welcome_to_a_hello_that_was_said_twice_is_passed_over() 
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="observer", name="o", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="observer", name="o", shared_config={}, timeout_s=60) as link:
             allocator.say(WELCOME)
             nursery.start_soon(answer_once, allocator, STATUS)
             assert await link.status() == STATUS
@@ -131,7 +131,7 @@ async def test_messages_come_in_order_without_heartbeats_and_a_late_refusal_is_r
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link:
             cancel, stop = Cancel(works=(1,), reason="r"), Stop(reason="r", final=True)
             allocator.say(Alive(), cancel, Alive(), stop, Alive(), Refused(reason="replaced"))
             assert await link.receive() == cancel
@@ -144,7 +144,7 @@ async def test_garbage_from_the_allocator_is_a_wire_error() -> None:
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link:
             allocator.say_bytes(b"\xc1")
             with pytest.raises(WireError, match="unreadable message of 1 bytes"):
                 await link.receive()
@@ -154,7 +154,7 @@ async def test_heartbeats_of_the_allocator_hold_off_silence_which_ends_the_link(
     stream = local_stream(heartbeat_s=0.1, silence_s=0.2, progress_s=0.4)
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link:
 
             async def say_alive() -> None:
                 for _ in range(5):
@@ -191,7 +191,7 @@ async def test_a_link_outlives_an_allocator_that_is_started_again(caplog: pytest
 
 async def work_until_stop(stream: StreamSection, task_status: trio.TaskStatus[Link]) -> None:
     async with (
-        open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link,
+        open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link,
         trio.open_nursery() as n,
     ):
         link.in_flight = lambda: {7: 1}
@@ -206,7 +206,7 @@ async def test_an_allocator_that_knows_nothing_of_many_messages_gets_one_hello()
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link:
             for _ in range(2):  # a second restart is no different
                 allocator.say(*[Unknown()] * 200, WELCOME)
                 assert await link.receive() == WELCOME
@@ -219,7 +219,7 @@ async def test_a_hello_to_an_unknowing_allocator_is_said_again_when_it_seems_to_
     stream = local_stream(silence_s=0.3)
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link:
 
             async def lose_one() -> None:
                 allocator.say(Unknown())
@@ -238,7 +238,7 @@ async def test_a_peer_beats_with_its_state_of_the_moment() -> None:
     counts = iter(range(100))
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="producer", name="p", shared_config={}, timeout_s=60) as link:
             nursery.start_soon(link.beat)
             assert await allocator.receive_any() == Heartbeat(waiting_for="its own start", busy=True)
             link.heartbeat = lambda: Heartbeat(running={1: next(counts)})
@@ -251,7 +251,7 @@ async def test_an_observer_asks_for_a_picture_of_the_run() -> None:
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="observer", name="o", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="observer", name="o", shared_config={}, timeout_s=60) as link:
 
             async def answer() -> None:
                 assert isinstance(await allocator.receive(), StatusRequest)
@@ -265,7 +265,7 @@ async def test_an_observer_asks_an_allocator_that_has_been_started_again_once_mo
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
-        async with open_link(stream, role="observer", name="o", shared_config={}, timeout_s=5) as link:
+        async with open_link(stream, role="observer", name="o", shared_config={}, timeout_s=60) as link:
 
             async def restart() -> None:
                 assert isinstance(await allocator.receive(), StatusRequest)

@@ -20,6 +20,7 @@ from gvm_stream.errors import ConfigError, StreamError, WireError
 from gvm_stream.wire import codec
 from gvm_stream.wire.handshake import HandshakeWatch
 from gvm_stream.wire.sockets import RECONNECT_MS, bind_router, connect_dealer, is_loopback, parse_address
+from tests.support.ports import reserved_port
 from tests.support.strangers import GREETING, STRANGERS, PickleBomb
 from tests.support.stream_processes import free_address
 
@@ -131,14 +132,12 @@ def test_a_star_is_for_listening_and_no_place_to_connect_to(context: Context) ->
 
 
 def free_port(family: socket.AddressFamily = socket.AF_INET) -> int:
-    with socket.socket(family) as probe:
-        try:
-            probe.bind(("::1" if family == socket.AF_INET6 else "127.0.0.1", 0))
-        except OSError as error:
-            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                raise
-            pytest.skip(f"this machine has no IPv6: {error.strerror}")
-        return int(probe.getsockname()[1])
+    try:
+        return reserved_port("::1" if family == socket.AF_INET6 else "127.0.0.1")
+    except OSError as error:
+        if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+            raise
+        pytest.skip(f"this machine has no IPv6: {error.strerror}")
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from gvm_stream.allocator.policies import Coefficient, Outcomes, Plan, PromptSta
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.risk import none_accepted, raft_risk
 from gvm_stream.allocator.stopping import Rule, class_conditional, implied_objective
+from tests.support.effort import effort
 
 
 def view(
@@ -125,7 +126,7 @@ def risk_of(seen: PromptStats, rollouts: Ints) -> float:
 
 
 @given(st.integers(0, 100), st.floats(1, 32))
-@settings(max_examples=25)
+@settings(max_examples=effort(6, 25))
 def test_a_number_of_rollouts_is_spent_exactly(seed: int, mean: float) -> None:
     seen = learned(seed)
     rollouts = planned(seen, Rollouts(rollouts=mean)).rollouts

@@ -15,6 +15,7 @@ from gvm_stream.allocator.stopping import AcceptedRule
 from gvm_stream.commands.simulate.drive import drive
 from gvm_stream.commands.simulate.measure import measure
 from gvm_stream.commands.simulate.world import World, WorldSettings
+from tests.support.effort import effort, few
 from tests.support.policies import view
 
 EIGHT = Rollouts(rollouts=8.0)
@@ -123,7 +124,7 @@ def test_reinforce_is_unbiased_for_any_planned_number() -> None:
     settings = Settings(policy="uniform", coefficient="reinforce", prompts_per_step=200, min_rollouts=1, max_lag=0)
     allocator = OnlineAllocator(settings, seed=0)
     allocator.add(world.ids)
-    measured = measure(world, drive(allocator, world, steps=60))
+    measured = measure(world, drive(allocator, world, steps=effort(25, 60)))
     assert abs(measured.bias_squared) < 0.02 * measured.error
 
 
@@ -143,7 +144,7 @@ def test_one_rollout_at_a_time_until_a_new_prompt_is_worth_more() -> None:
         )
         allocator = OnlineAllocator(settings, seed=0)
         allocator.add(world.ids, [400.0] * 64)
-        measured[design] = measure(world, drive(allocator, world, steps=100))
+        measured[design] = measure(world, drive(allocator, world, steps=effort(40, 100)))
     found = measured["sequential"]
     assert len({int(n) for n in found.rollouts[-1]}) > 3
     assert found.error * found.tokens < 1.1 * measured["planned"].error * measured["planned"].tokens
@@ -198,7 +199,7 @@ def driven(policy, rollouts, shadow_uniform):
     return allocator, measure(world, drive(allocator, world, steps=250))
 
 
-@pytest.mark.parametrize("rollouts", [1, 8])
+@pytest.mark.parametrize("rollouts", few([1, 8], [1]))
 def test_the_gain_that_is_measured_is_that_of_whole_batches(rollouts) -> None:
     """Over uniform visits of one rollout and of eight, the choice of prompts included."""
     errors = [driven(policy, rollouts, 0.0)[1] for policy in ("uniform", "cochran")]

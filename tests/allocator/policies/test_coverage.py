@@ -8,6 +8,7 @@ import pytest
 from gvm_stream.allocator import OnlineAllocator, Rollouts, Settings
 from gvm_stream.config.recipes import recipe_keys
 from tests.support.allocator_host import run_steps, scored
+from tests.support.effort import effort
 
 TASKS = {"short": (0.4, 200), "long": (0.4, 2000), "hard": (0.06, 200), "solved": (1.0, 200)}
 """Pass rate and tokens of a response."""
@@ -18,9 +19,8 @@ def task_of(prompt: str) -> str:
     return prompt.partition("-")[0]
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize(("with_shares", "least"), [(False, 0.06), (True, 0.24)])
-def test_a_thousand_batches_have_every_prompt_and_keep_returning_to_every_task(with_shares: bool, least: float) -> None:
+def test_many_batches_have_every_prompt_and_keep_returning_to_every_task(with_shares: bool, least: float) -> None:
     keys = recipe_keys({"run.recipe": "recommended", "allocation.prompts_per_step": 16})
     random = np.random.default_rng(0)
     recipe = {name: keys[f"allocation.{name}"] for name in ("policy", "options", "coefficient")}
@@ -32,7 +32,7 @@ def test_a_thousand_batches_have_every_prompt_and_keep_returning_to_every_task(w
         rate, tokens = TASKS[task_of(item.prompt)]
         return scored(float(random.random() < rate), tokens=tokens, version=item.step)
 
-    visits = [group.prompt for batch in run_steps(allocator, 1000, outcome) for group in batch]
+    visits = [group.prompt for batch in run_steps(allocator, effort(400, 1000), outcome) for group in batch]
     late = visits[len(visits) // 2 :]
     assert set(visits) == set(PROMPTS)
     assert len(set(late)) >= 0.95 * len(PROMPTS)

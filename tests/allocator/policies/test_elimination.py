@@ -24,6 +24,7 @@ from gvm_stream.allocator import (
 from gvm_stream.allocator.coefficients import FIXED
 from gvm_stream.allocator.selection.inclusion import capped_shares, systematic_sample
 from gvm_stream.estimators.advantages import Allocated
+from tests.support.effort import effort, few
 
 RATES = np.tile([0.0, 0.5, 1.0], 100)
 IDS = [str(i) for i in range(len(RATES))]
@@ -67,7 +68,7 @@ def share_at(rate: float, prompts) -> float:
 @pytest.mark.parametrize("form", FORMS)
 def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
     allocator = allocator_with(**FORMS[form], shadow_uniform=0)
-    train(allocator, 100)
+    train(allocator, effort(50, 100))
     late = train(allocator, 30)
     assert share_at(0.5, late) > 0.8
     assert min(share_at(0, late), share_at(1, late)) > 0
@@ -76,7 +77,7 @@ def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
 @pytest.mark.parametrize("form", FORMS)
 def test_the_census_finds_the_thirds_if_one_visit_is_enough(form: str) -> None:
     allocator = allocator_with(**FORMS[form], shadow_uniform=0, options={"min_visits": 1})
-    train(allocator, 130)
+    train(allocator, effort(80, 130))
     census = allocator.census()
     assert census.prompts == pytest.approx({"active": 100, "solved": 100, "hopeless": 100}, abs=30)
     assert min(census.skipped_tokens.values()) > 0
@@ -262,7 +263,7 @@ def test_a_users_policy_may_have_an_option_called_weights() -> None:
     assert {group.weight for group in train(allocator, 1)} == {1.0}
 
 
-@pytest.mark.parametrize("p", [0.1, 0.5, 0.8])
+@pytest.mark.parametrize("p", few([0.1, 0.5, 0.8], [0.8]))
 @pytest.mark.parametrize("failed", [1.0, 0.25, 0.0])
 @pytest.mark.parametrize("design", ["planned", "sequential"])
 def test_the_advantages_of_a_group_follow_their_objective_by_enumeration(design: str, failed: float, p: float) -> None:

@@ -13,6 +13,7 @@ from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Vari
 from gvm_stream.allocator.policies import POLICIES, Coefficient, Plan, Policy, PromptStats, make_policy, register
 from gvm_stream.allocator.policies.selection import Cures, Mmr1, Vade, ViCurl
 from gvm_stream.allocator.stopping import StoppingRule, expected_rollouts
+from tests.support.effort import effort
 from tests.support.policies import Beta, outcomes, view
 
 PLANNED = (
@@ -56,7 +57,7 @@ def views(draw: st.DrawFn, *, coefficient: Coefficient = "rloo") -> PromptStats:
 
 @pytest.mark.parametrize("policy", PLANNED)
 @given(seen=views() | views(coefficient="raft"), mean=st.floats(2, 32))
-@settings(max_examples=30)
+@settings(max_examples=effort(7, 30))
 def test_a_plan_has_exactly_the_rollouts_of_its_budget_within_the_bounds(
     policy: str, seen: PromptStats, mean: float
 ) -> None:

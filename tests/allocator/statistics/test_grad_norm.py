@@ -6,6 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.allocator.statistics.grad_norm import MAX_RATIO, MEMORY, SHRINKAGE_RANGE, GradNormModel
+from tests.support.effort import effort
 
 classes = pytest.mark.parametrize("success", [True, False])
 
@@ -89,7 +90,7 @@ def test_an_energy_counts_as_at_most_30_times_what_was_expected_and_at_least_a_t
         st.tuples(st.booleans(), st.integers(0, 10**6), st.just(0.0) | st.floats(1e-30, 1e30)), min_size=1, max_size=30
     )
 )
-@settings(max_examples=100)
+@settings(max_examples=effort(25, 100))
 def test_predictions_are_positive_and_finite_whatever_is_observed(rollouts: list[tuple[bool, int, float]]) -> None:
     model = GradNormModel()
     for success, tokens, energy in rollouts:

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.statistics.posterior import Posterior
+from tests.support.effort import effort
 
 parameters = st.floats(math.log(0.05), math.log(1e4)).map(math.exp)
 betas = st.tuples(parameters, parameters)
@@ -41,7 +42,7 @@ def test_a_mixture_lies_between_its_parts() -> None:
 
 
 @given(posteriors(), st.integers(0, 100), st.integers(0, 100))
-@settings(max_examples=50)
+@settings(max_examples=effort(12, 50))
 def test_expectations_agree_with_closed_forms(posterior: Posterior, successes: int, failures: int) -> None:
     expected = posterior.expect(lambda p: p**successes * (1 - p) ** failures)
     assert expected == pytest.approx(posterior.moment(successes, failures), abs=1e-7)

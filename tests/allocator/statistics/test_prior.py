@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.allocator.statistics.prior import MAX_STRENGTH, MEMORY, MIN_STRENGTH, OnlinePrior, log_marginal
+from tests.support.effort import effort
 
 parameters = st.floats(0.1, 20)
 rollouts = st.integers(0, 40)
@@ -85,7 +86,7 @@ def test_few_prompts_do_not_throw_it_off() -> None:
 
 
 @given(st.floats(0.1, 10), st.floats(0.1, 10), st.lists(st.tuples(rollouts, rollouts, st.floats(0, 1e4)), max_size=50))
-@settings(max_examples=50)
+@settings(max_examples=effort(12, 50))
 def test_it_stays_a_proper_prior_whatever_happens(a: float, b: float, visits: list[tuple[int, int, float]]) -> None:
     prior = OnlinePrior(a, b)
     for s, f, known in visits:

@@ -13,6 +13,7 @@ from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.risk import RiskRule, decreases, none_accepted, raft_risk, rollouts_to_resolve
 from gvm_stream.allocator.stopping import Rule, StoppingRule
+from tests.support.effort import effort
 
 probabilities = st.floats(0.001, 0.999)
 shares = st.floats(0.01, 0.99)
@@ -165,7 +166,7 @@ def cost_under(rule: StoppingRule, a: float, b: float, threshold: float, share: 
 
 
 @given(st.floats(0.1, 5), st.floats(0.1, 5), st.floats(1e-3, 0.1), shares)
-@settings(max_examples=25)
+@settings(max_examples=effort(6, 25))
 def test_no_other_rule_has_less_risk_for_its_price(a: float, b: float, threshold: float, share: float) -> None:
     best = cost_under(risk_rule(a, b, threshold, share, max_rounds=10), a, b, threshold, share)
     others = [Rule(1, n) for n in range(1, 11)] + [Rule(1, n, k) for n in range(2, 11) for k in range(1, 5)]
@@ -184,7 +185,7 @@ def resolved(rule: StoppingRule, p: float) -> float:
 
 
 @given(rules, probabilities, st.integers(1, 18))
-@settings(max_examples=50)
+@settings(max_examples=effort(12, 50))
 def test_patience_bounds_the_bias_at_every_rate(rule: RiskRule, p: float, rollouts: int) -> None:
     patience = min(rule.patience, rule.round_size * rule.max_rounds)
     assume(patience <= rollouts)

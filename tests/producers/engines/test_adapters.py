@@ -21,7 +21,7 @@ from tests.support.adapters import RANK, Adapted
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
 from tests.support.tiny_models import random_prompts, requests_for, run
 
-VLLM, LONG = pytest.mark.vllm, pytest.mark.matrix
+VLLM, LONG = pytest.mark.vllm, pytest.mark.long
 PROMPTS = random_prompts(3, shortest=40, longest=70)  # longer than a block of vLLM's prefix cache
 
 

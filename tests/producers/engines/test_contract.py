@@ -21,6 +21,7 @@ from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.sample import SampleKind
+from tests.support.effort import effort
 from tests.support.tiny_models import (
     LONGEST,
     VOCABULARY,
@@ -530,7 +531,7 @@ ACTIONS = st.lists(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@settings(max_examples=30, deadline=None, derandomize=True)
+@settings(max_examples=effort(7, 30))
 @given(actions=ACTIONS)
 def test_whatever_happens_every_request_ends_once_with_spans_and_logprobs_of_its_versions(
     kind: str, model: Path, other: Path, actions: list[tuple[str, int, int]]

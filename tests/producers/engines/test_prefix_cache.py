@@ -13,6 +13,7 @@ from gvm_stream.models.loading import load_base
 from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.engines.transformers.prefix_cache import PrefixCache
+from tests.support.effort import effort
 from tests.support.families import FAMILIES, OTHER_FAMILIES, save_family
 from tests.support.tiny_models import full_forward_logprobs, run, save_tiny_model
 
@@ -48,15 +49,15 @@ def assert_exact(model, requests, completions):
 
 
 @pytest.mark.parametrize("kv_policy", ["recompute", "keep"])
-@pytest.mark.parametrize("wave", [1, 16, 40])
+@pytest.mark.parametrize("wave", [1, 16, 20])
 def test_a_common_prefix_is_computed_once_for_each_version(wave, kv_policy, versions):
     engine = engine_for(versions[0], kv_policy=kv_policy)
     tokens = counted(engine)
     for version, model in enumerate(versions):
         engine.load_weights(model / "model.safetensors", version)
         tokens.clear()
-        requests = [request(i, [*PREFIX, i, 1, 2], 1 + i % 4) for i in range(40)]
-        for first in range(0, 40, wave):
+        requests = [request(i, [*PREFIX, i, 1, 2], 1 + i % 4) for i in range(20)]
+        for first in range(0, 20, wave):
             assert_exact(model, requests[first : first + wave], run(engine, requests[first : first + wave]))
         assert sum(tokens) == len(PREFIX) + sum(2 + one.max_tokens for one in requests)
 
@@ -81,7 +82,7 @@ def test_a_common_prefix_is_held_once_and_a_rare_one_in_its_slots():
     assert (len(prefill.missing), len(prefill.copies[0])) == (len(PREFIX) + 16 * 20, 16 * 20)
 
 
-@settings(max_examples=25, deadline=None, derandomize=True)
+@settings(max_examples=effort(6, 25))
 @given(st.integers(0, 10_000), st.sampled_from([1, 3, 9, 24]), st.sampled_from(["recompute", "keep"]))
 def test_logprobs_are_exact_through_evictions_aborts_and_updates(versions, seed, slots, kv_policy):
     rng, engine = np.random.default_rng(seed), engine_for(versions[0], slots, kv_policy)

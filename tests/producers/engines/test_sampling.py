@@ -8,9 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.producers.engines.transformers.sampling import sample_tokens
+from tests.support.effort import effort
 
 
-@settings(max_examples=20, deadline=None, derandomize=True)
+@settings(max_examples=effort(5, 20))
 @given(
     logits=st.lists(st.floats(-4, 4, width=32), min_size=2, max_size=12),
     temperature=st.sampled_from([0.5, 1.0, 2.0]),

@@ -13,6 +13,7 @@ from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.engines.transformers import draws, slots
 from gvm_stream.producers.engines.transformers import engine as engine_module
 from tests.support.distributions import assert_distributed, enumerated
+from tests.support.effort import effort
 from tests.support.tiny_models import FAMILIES, full_forward_logprobs, run, save_tiny_model
 
 PROMPT, TEMPERATURE = tuple(range(5, 25)), 0.25
@@ -147,7 +148,7 @@ def test_the_seed_decides_the_responses(versions):
     assert first == again != other
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(effort(3, 12)))
 def test_groups_stay_exact_through_rounds_evictions_aborts_and_updates(seed, versions, slow_prefill, monkeypatch):
     rng, kv_policy, slot_count = np.random.default_rng(seed), ("recompute", "keep")[seed % 2], (4, 9, 24)[seed % 3]
     monkeypatch.setattr(draws, "SPARE_DRAWS", int(rng.choice([2, 64])))

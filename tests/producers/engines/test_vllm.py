@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import multiprocessing
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from gvm_stream.errors import ConfigError, ModelError, WeightsError
 from gvm_stream.producers.engines.base import Completion, Engine, Int32, Request
 from gvm_stream.weights.causal_lm import expected_shapes
 from gvm_stream.weights.files import checksum
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 from tests.support.tiny_models import (
     cache_argument,
@@ -67,28 +68,28 @@ def assert_spans_are_right(completions: Iterable[Completion], requests: list[Req
             np.testing.assert_allclose(completion.logprobs[start:end], expected, rtol=0, atol=2e-4)
 
 
-def test_twenty_updates_under_128_requests_lose_nothing_and_every_token_knows_its_version(tmp_path: Path) -> None:
+def test_updates_under_32_requests_lose_nothing_and_every_token_knows_its_version(tmp_path: Path) -> None:
     from tests.support.shared_vllm import shared_engine
 
-    engine = shared_engine(ARITHMETIC, slots=128, max_length=80)
-    weights = [ARITHMETIC, *(perturbed(tmp_path, ARITHMETIC, version) for version in range(1, 21))]
+    engine = shared_engine(ARITHMETIC, slots=32, max_length=80)
+    weights = [ARITHMETIC, *(perturbed(tmp_path, ARITHMETIC, version) for version in range(1, 7))]
     rng = np.random.default_rng(0)
     requests = [
         Request(id=i, prompt_tokens=rng.integers(8, 90, 20).astype(np.int32), max_tokens=int(cap), temperature=1.0)
-        for i, cap in enumerate(rng.integers(5, 60, 400))
+        for i, cap in enumerate(rng.integers(5, 30, 80))
     ]
     for request in requests:
         engine.submit(request)
     completions: list[Completion] = []
-    for version in range(1, 21):
+    for version in range(1, 7):
         for _ in range(4):
             completions += engine.step()
-        assert engine.load().running > 100
+        assert engine.load().running > 24
         engine.load_weights(weights[version] / "model.safetensors", version)
     completions += run(engine, []).values()
-    assert sorted(completion.id for completion in completions) == list(range(400))
+    assert sorted(completion.id for completion in completions) == list(range(80))
     assert {completion.finish for completion in completions} == {"length"}
-    assert sum(len(completion.spans) > 3 for completion in completions) > 100
+    assert sum(len(completion.spans) > 3 for completion in completions) > 20
     assert engine.load().preemptions == 0  # what an update puts back is not counted
     assert_spans_are_right(completions, requests, weights)
 
@@ -377,15 +378,18 @@ def test_temperatures_that_vllm_would_change_are_refused(model: Path) -> None:
         assert completion.error == f"request 0: temperature = {temperature}; vLLM samples at 0.01 .. 2"
 
 
-def test_of_two_workers_both_load_the_weights_or_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_of_two_workers_both_load_the_weights_or_none(tmp_path: Path) -> None:
+    forks.output("-m", __name__, tmp_path, vllm=True)
+
+
+def load_on_two_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.v1.executor import multiproc_executor
 
     from gvm_stream.producers.engines.vllm import engine as vllm_engine
     from tests.support.shared_vllm import start
 
-    # vLLM imports itself again in each worker otherwise. The threads of this process would not be in a fork of it.
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["vllm.v1.worker.cpu_worker"])
+    # vLLM imports itself again in each worker otherwise. Unlike pytest's process, this one has no threads.
+    context = multiprocessing.get_context("fork")
     monkeypatch.setattr(multiproc_executor, "get_mp_context", lambda: context)
     old, new = (save_tiny_model(tmp_path / str(seed), "two-heads", seed) for seed in (0, 1))
     broken = tmp_path / "broken.safetensors"
@@ -484,3 +488,7 @@ def test_with_the_asynchronous_scheduler_of_gpus_every_token_has_its_version_and
             assert done[request.id].logprobs[first:end] == pytest.approx(expected[first:end], abs=1e-3)
     assert "Failed to load weights" not in caplog.text
     engine.close()
+
+
+if __name__ == "__main__":
+    load_on_two_workers(Path(sys.argv[1]), pytest.MonkeyPatch())

@@ -8,7 +8,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import numpy as np
@@ -24,8 +24,9 @@ from gvm_stream.producers.engines.base import Request
 from gvm_stream.producers.engines.vllm import server_client, server_engine
 from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
 from gvm_stream.weights.causal_lm import expected_shapes
+from tests.support import forks
 from tests.support.samples import sample, teacher_of
-from tests.support.stream_processes import CONFIG, overrides, report, started, wait_for_status
+from tests.support.stream_processes import CONFIG, report, started, steady, wait_for_status
 from tests.support.tiny_models import (
     LONGEST,
     VOCABULARY,
@@ -143,9 +144,16 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
         while not all(engine.progress().values()):
             engine.step()
         relay.cut()
-        completions = run(engine, [])
+        completions = {}
+        while len(completions) < 4:
+            completions |= {completion.id: completion for completion in engine.step()}
+        so_far = engine.progress()
+        while any(engine.progress()[id] == count for id, count in so_far.items()):
+            assert engine.step() == []
+        engine.abort(list(so_far))
+        completions |= run(engine, [])
         lost = [completion for completion in completions.values() if completion.finish == "error"]
-        assert sorted(completion.finish for completion in completions.values()) == ["error"] * 4 + ["length"] * 4
+        assert sorted(completion.finish for completion in completions.values()) == ["abort"] * 4 + ["error"] * 4
         assert all(len(completion.tokens) and relay.url in completion.error for completion in lost)
         assert engine.generated_tokens == sum(len(completion.tokens) for completion in completions.values())
         assert f"the server {relay.url} is not to be reached" in caplog.text
@@ -290,7 +298,12 @@ def test_an_update_that_the_server_refuses_leaves_it_running_with_what_it_had(
             with pytest.raises(WeightsError, match="answers update_weights with status 500"):
                 engine.load_weights(broken, 2)
         assert engine.version == 1
-        assert run(engine, [])[0].spans == ((1, 0, 2000),)
+        so_far = engine.progress()[0]
+        while engine.progress()[0] < so_far + 50:
+            engine.step()
+        engine.abort([0])
+        (done,) = run(engine, []).values()
+        assert done.spans == ((1, 0, len(done.tokens)),)
         engine.load_weights(model / "model.safetensors", 3)
         assert run(engine, requests_for(random_prompts(1)))[0].spans == ((3, 0, 12),)
     finally:
@@ -340,6 +353,8 @@ def test_a_server_without_the_routes_for_training_is_refused_with_what_it_lacks(
 
 
 def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic: Served) -> None:
+    with closing(engine_for(ARITHMETIC, arithmetic.url, max_length=64)) as engine:  # another test trains this server
+        engine.load_weights(ARITHMETIC / "model.safetensors", 0)
     scores = []
     for teacher in (arithmetic.url, str(ARITHMETIC)):
         given = ["--learner.loss=distill", f"--learner.teacher={teacher}", "--learner.teacher_top_k=5"]
@@ -353,6 +368,7 @@ def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic
         assert (served.tokens == local.tokens).float().mean() > 0.95  # but for ties
 
 
+@forks.quick_start(vllm=True)
 def test_the_doctor_generates_on_a_server_and_leaves_its_version_as_it_is(arithmetic: Served) -> None:
     def ask(route: str, body: bytes | None = None) -> bytes:
         request = urllib.request.Request(f"{arithmetic.url}/{route}", body, {"content-type": "application/json"})
@@ -370,22 +386,21 @@ def test_a_run_goes_on_when_its_only_server_is_replaced_and_ends_with_a_sentence
 ) -> None:
     proxy = Relay(arithmetic.url)
     settings = {"producer__engine": "vllm-server", "producer__servers": f'["{proxy.url}"]', "producer__slots": "32"}
-    settings |= {"allocation__prompts_per_step": "8", "allocation__max_lag": "0", "eval__prompts": "8"}
-    given = overrides(tmp_path, run__steps="1000000", run__restarts="0", stream__progress_s="60", **settings)
-    with (
-        vllm_serve(ARITHMETIC, tmp_path / "log") as fresh,
-        started(["run", str(CONFIG), "--plain", *given], tmp_path / "out") as running,
-    ):
+    settings |= {"allocation__max_lag": "0", "eval__prompts": "8"}
+    given = steady(tmp_path, run__steps="1000000", run__restarts="0", stream__progress_s="30", **settings)
+    with vllm_serve(ARITHMETIC, tmp_path / "log") as doomed, ExitStack() as stack:
+        proxy.lead_to(doomed.url)
+        running = stack.enter_context(started(["run", str(CONFIG), "--plain", *given], tmp_path / "out", vllm=True))
         wait_for_status(given, lambda status: status.step >= 2)
-        arithmetic.kill()
+        doomed.kill()
         step = wait_for_status(given, lambda status: True).step
-        proxy.lead_to(fresh.url)
-        wait_for_status(given, lambda status: status.step >= step + 4)
-        fresh.kill()
+        proxy.lead_to(arithmetic.url)
+        wait_for_status(given, lambda status: status.step >= step + 3)
+        proxy.cut()
         assert running.wait(100) == 1
     log = (tmp_path / "run" / "logs" / "producer-0.log").read_text()
     assert f"the server {proxy.url} is well again and is taken back" in log
-    assert "there has been no server for 30 s" in (tmp_path / "out").read_text()
+    assert "there has been no server for 15 s" in (tmp_path / "out").read_text()
     content = report(tmp_path)
     assert content["ledger_conserved"]
     assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < 1e-4

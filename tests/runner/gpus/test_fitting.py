@@ -17,6 +17,7 @@ from gvm_stream.runner.gpus.placement import division_advice, place, shortage
 from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
+from tests.support.effort import effort
 
 
 def example(name, *overrides):
@@ -33,7 +34,7 @@ def seconds(config, size, gpu, ranks, producers):
 
 @pytest.mark.parametrize(("name", "size", "engine"), list(product(CARDS, QWEN, ENGINES)))
 def test_a_chosen_run_fits_uses_all_gpus_and_is_divided_well(name, size, engine):
-    for count in range(1, 9):
+    for count in effort((1, 4), range(1, 9)):
         with machine(name, count, size) as gpus:
             if (name, count, size) == ("T4", 1, "7B"):
                 with pytest.raises(ConfigError, match=r"it fits with sampling.max_tokens = 256"):

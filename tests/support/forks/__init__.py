@@ -15,6 +15,7 @@ from contextlib import ExitStack, chdir, contextmanager, suppress
 from contextvars import Context
 from functools import cache
 from glob import glob
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
@@ -30,9 +31,12 @@ from tests.support import ROOT
 from tests.support.process_tree import below
 
 TIMEOUT_S = 380
+WORKERS = [f"gvm_stream.environments.{name}" for name in ("worker", "agents.player", "tasksets", "chat")]
+WORKERS += ["verifiers.v1.tasksets", "openai.resources.chat"]
 hide_unmatched()
 _ENVIRONMENT = {"OMP_WAIT_POLICY": "PASSIVE", "PYTHONHASHSEED": "0", **os.environ}
 """Before tests and libraries add to it. Without these two, runs with many threads or turns have their own server."""
+_PATH = [*sys.path]
 _starting = threading.Lock()
 _servers: list[psutil.Process] = []
 
@@ -41,6 +45,7 @@ _servers: list[psutil.Process] = []
 def _server(vllm: bool, inherited: str) -> str:
     """A library may change the limits or cores of this process, which then needs another server."""
     modules = [*[f"{__name__}.with_vllm"] * vllm, *MODULES, f"{__name__}.preload"]
+    modules += WORKERS if find_spec("verifiers") and not vllm else ()
     stack, context = ExitStack(), Context()  # in which runs of this process do not find it unasked
     with patch("os.environ", _ENVIRONMENT), chdir(ROOT):
         before = psutil.Process().children()
@@ -58,9 +63,12 @@ def environment(*, vllm: bool = False) -> dict[str, str]:
 
 
 @contextmanager
-def quick_start() -> Iterator[None]:
-    """Runs that this process starts in the block, or in the decorated function, use the shared server."""
-    with patch.dict(os.environ, environment(), clear=True):
+def quick_start(*, vllm: bool = False) -> Iterator[None]:
+    """Runs and workers that this process starts in the block, or in the decorated function, use the shared server."""
+    with patch.dict(os.environ, environment(vllm=vllm), clear=True), ExitStack() as stack:
+        stack.enter_context(patch("sys.path", [*_PATH]))  # without the folders that other tests have added
+        if vllm:  # as in with_vllm.py
+            stack.enter_context(patch("gvm_stream.commands.doctor.trial.off", lambda _: os.environ[VARIABLE]))
         yield
 
 

@@ -3,18 +3,30 @@
 import os
 import runpy
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
+from gvm_stream.config.file import load_config
 from gvm_stream.forks.request import READ_LATE
 from gvm_stream.unmatched import CHILDREN
+from tests.support import ROOT, gate
 
-for module in ("gvm_stream.api.train", "gvm_stream.commands.eval", "peft"):
+for module in (
+    *("gvm_stream.api.train", "gvm_stream.commands.eval", "gvm_stream.display.report.page", "peft", "datasets"),
+    *("transformers.models.llama.modeling_llama", "torch.distributed.run", "tests.support.forks.children"),
+    *["tabulate"] * bool(find_spec("tabulate")),  # torch imports it at every exit
+    *["peft.tuners.lora.bnb"] * bool(find_spec("bitsandbytes")),
+):
     import_module(module)
+load_config(ROOT / "examples" / "arithmetic_groups.toml")  # the first one takes long
+gate.hook_engines()
 READ_LATE.update(
     ("RANK", "GROUP_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"),
     ("VLLM_SERVER_DEV_MODE", "VLLM_API_KEY", "VLLM_ALLOW_RUNTIME_LORA_UPDATING", "OPENAI_API_KEY"),
-    ("GVM_STREAM_DEPRECATIONS", "BROKEN_PROCESS", "BROKEN_HOW"),
+    ("GVM_STREAM_DEPRECATIONS", "BROKEN_PROCESS", "BROKEN_HOW", "PATH", gate.VARIABLE),
+    ("CLICOLOR", "CLICOLOR_FORCE", "FORCE_COLOR", "GIT_PAGER", "PAGER", "TERM"),  # these and the next: of a notebook
+    ("JPY_PARENT_PID", "MPLBACKEND", "PYDEVD_USE_FRAME_EVAL"),
 )
 
 

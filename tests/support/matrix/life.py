@@ -23,6 +23,7 @@ from gvm_stream.producers.engines.vllm.arguments import model_arguments
 from gvm_stream.weights.adapter_file import as_folder
 from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from gvm_stream.wire.images import run_images
+from tests.support.effort import effort
 from tests.support.families import FAMILIES, VISION_FAMILIES, VOCABULARY
 from tests.support.matrix.forks import TIMEOUT_S, Fork
 from tests.support.matrix.rows import EPISODES, QUANTIZATION, Row, write_config
@@ -82,7 +83,7 @@ def live(row: Row, folder: Path) -> None:
         if row.extra == "budget":
             stack.enter_context(Fork(folder / "export.log", "export", run, folder / "out", "--dtype=float32")).output()
             checkpoints.insert(0, folder / "out")
-        for checkpoint in checkpoints:
+        for checkpoint in effort(checkpoints[:1], checkpoints):
             with Fork(folder / "eval.log", "eval", "--config", file, "--checkpoint", checkpoint) as evaluation:
                 assert f"{8 if row.reward == 'ranks' else 4} scored samples" in evaluation.output()
     with _transformers:

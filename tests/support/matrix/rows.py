@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import json
 import random
+from collections import defaultdict
 from itertools import combinations, product
 from pathlib import Path
 from typing import NamedTuple
@@ -138,12 +139,11 @@ def covering(candidates: list[Row], covered: set[tuple]) -> list[Row]:
     """Take the row with the most new pairs until there are none. Of equals, the one that takes less time."""
     random.Random(0).shuffle(candidates)
     candidates.sort(key=lambda row: (row.source, row.ranks))
-    new, rows = {row: row.pairs - covered for row in candidates}, []
-    while new := {row: left for row, left in new.items() if left}:
-        rows.append(max(new, key=lambda row: len(new[row])))
-        taken = set(new[rows[-1]])
-        for left in new.values():
-            left -= taken
+    bits = defaultdict(lambda: 1 << len(bits))  # a set of pairs is a number, since every process of pytest does this
+    new, rows = [sum(map(bits.__getitem__, row.pairs - covered)) for row in candidates], []
+    while taken := max(new, key=int.bit_count):
+        rows.append(candidates[new.index(taken)])
+        new = [left & ~taken for left in new]
     return sorted(rows, key=lambda row: (FACTORS["family"].index(row.family), row.engine))
 
 

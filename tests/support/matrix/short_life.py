@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from functools import cache
+from itertools import combinations
 from pathlib import Path
 
 import torch
@@ -29,15 +31,36 @@ from tests.support.scripted_feed import Killed, ScriptedFeed
 STEPS = 4
 
 
+def distinct(rows: list[Row]) -> list[Row]:
+    """Return few rows that have every feature, every family with each type and with and without LoRA, and every pair of
+    the learner's other settings. Engines, ranks, policies and rewards have no part in a short life."""
+
+    def covered(row: Row) -> set:
+        settings = [(key, getattr(row, key)) for key in ("dtype", "weights", "teacher", "optimizer", "average")]
+        pairs = combinations(settings, 2) if row.extra == "none" else settings
+        return {*pairs, (row.family, row.dtype), (row.family, row.weights == "full"), row.extra, row.source}
+
+    left, chosen = set().union(*map(covered, rows)), []
+    while left:
+        chosen.append(max(rows, key=lambda row: len(covered(row) & left)))
+        left -= covered(chosen[-1])
+    return chosen
+
+
 def short_config(row: Row, folder: Path, *overrides: str) -> Config:
     file = write_config(row._replace(engine="transformers"), folder)
     short = [f"run.steps={STEPS}", "learner.checkpoint_every=2", "learner.max_logprob_mismatch=100"]
     return load_config(file, [*short, *overrides])
 
 
+@cache
+def _groups() -> tuple:
+    return tuple(small.good_and_bad(small.make_model(), step) for step in range(STEPS))
+
+
 def train(config: Config, **script) -> ScriptedFeed:
     """Run a learner from its newest checkpoint, to the end or until the script kills it."""
-    groups = [small.good_and_bad(small.make_model(), step) for step in range(STEPS)]
+    groups = list(_groups())
     if config.run.methods:  # ReMax, whose greedy responses were wrong
         groups = [replace(g, rollouts=tuple(replace(r, answers=(0.0,)) for r in g.rollouts)) for g in groups]
     if images := run_images(config):
