@@ -49,10 +49,18 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def arithmetic(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def arithmetic_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     flags = [flag for flag in FLAGS if flag != "--skip-tokenizer-init"]  # a teacher is asked how it divides texts
     with vllm_serve(ARITHMETIC, tmp_path_factory.mktemp("serve") / "log", flags=flags) as served:
         yield served
+
+
+@pytest.fixture
+def arithmetic(arithmetic_server: Served) -> Served:
+    """With its first weights. A test may have trained it, and cut it off while it was paused for an update."""
+    with closing(engine_for(ARITHMETIC, arithmetic_server.url, max_length=64)) as engine:
+        engine.load_weights(ARITHMETIC / "model.safetensors", 0)
+    return arithmetic_server
 
 
 def replicas_of(engine: VllmServerEngine) -> list[server_engine.Replica]:
@@ -353,8 +361,6 @@ def test_a_server_without_the_routes_for_training_is_refused_with_what_it_lacks(
 
 
 def test_a_server_teaches_what_the_same_model_beside_the_learner_does(arithmetic: Served) -> None:
-    with closing(engine_for(ARITHMETIC, arithmetic.url, max_length=64)) as engine:  # another test trains this server
-        engine.load_weights(ARITHMETIC / "model.safetensors", 0)
     scores = []
     for teacher in (arithmetic.url, str(ARITHMETIC)):
         given = ["--learner.loss=distill", f"--learner.teacher={teacher}", "--learner.teacher_top_k=5"]
