@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import NamedTuple, NoReturn, Self, TypeVar
+from uuid import uuid4
 
 import trio
 import zmq
@@ -25,6 +26,12 @@ T = TypeVar("T")
 FAILED = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 _WATCHED = FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CLOSED
 _HUNG_UP = (errno.EPIPE, errno.ECONNRESET)
+
+
+def monitor_of(socket: zmq.Socket[bytes], events: int) -> zmq.Socket[bytes]:
+    """Return a socket that reports these events. pyzmq would name it after a descriptor, which a new socket may get
+    while the monitor of a closed one still has that name."""
+    return socket.get_monitor_socket(events, f"inproc://monitor-{uuid4()}")
 
 
 class HandshakeFailure(NamedTuple):
@@ -45,7 +52,7 @@ class HandshakeWatch:
     def __init__(self, socket: zmq.Socket[bytes], explanation: HandshakeFailure, timeout_s: float) -> None:
         """Create the watch before `socket` connects. A server that closes connections may just be ending, so this
         counts as a refusal only after `timeout_s`."""
-        self._monitor = socket.get_monitor_socket(_WATCHED)
+        self._monitor = monitor_of(socket, _WATCHED)
         self._monitor.linger = 0
         self._explanation, self._timeout_s = explanation, timeout_s
         self._problem = ""

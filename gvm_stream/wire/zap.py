@@ -20,7 +20,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError
-from gvm_stream.wire.handshake import FAILED
+from gvm_stream.wire.handshake import FAILED, monitor_of
 from gvm_stream.wire.keys import CLIENTS, PUBLIC, Entry, Server, fingerprint, load_entries
 from gvm_stream.wire.messages import Role
 from gvm_stream.wire.sockets import bind_router
@@ -140,7 +140,7 @@ async def listening(
         with ZmqSocket(zap) as requests:
             zap.bind(ENDPOINT)  # before the first connection; without keys there are no requests
             raw = bind_router(context, address, key, stream=stream, server=server)
-            monitor = raw.get_monitor_socket(FAILED)
+            monitor = monitor_of(raw, FAILED)
             monitor.linger = 0
             with ZmqSocket(monitor) as failures, ZmqSocket(raw, guard.admits if guard is not None else None) as socket:
                 async with trio.open_nursery() as nursery:

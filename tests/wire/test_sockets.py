@@ -18,7 +18,7 @@ import gvm_stream
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError, StreamError, WireError
 from gvm_stream.wire import codec
-from gvm_stream.wire.handshake import HandshakeWatch
+from gvm_stream.wire.handshake import HandshakeFailure, HandshakeWatch
 from gvm_stream.wire.sockets import RECONNECT_MS, bind_router, connect_dealer, is_loopback, parse_address
 from tests.support.ports import reserved_port
 from tests.support.strangers import GREETING, STRANGERS, PickleBomb
@@ -170,11 +170,18 @@ def test_ipv6(listen: str, connects: str, context: Context) -> None:
 def test_processes_do_not_all_come_back_at_the_same_moment(context: Context) -> None:
     pauses: set[int] = set()
     for _ in range(10):
-        dealer, watch = connect(context, "tcp://127.0.0.1:5710")
+        dealer, watch = connect(context, free_address())
         with dealer, watch:
             pauses.add(int(dealer.getsockopt(zmq.RECONNECT_IVL)))
     assert len(pauses) > 1
     assert min(pauses) >= RECONNECT_MS[0]
+
+
+def test_a_socket_is_watched_while_the_monitor_of_one_with_its_descriptor_is_still_there(context: Context) -> None:
+    with context.socket(zmq.DEALER) as dealer, context.socket(zmq.PAIR) as earlier:
+        earlier.bind(f"inproc://monitor.s-{dealer.FD}")
+        with HandshakeWatch(dealer, HandshakeFailure("key", "mechanism", "hung up"), 1) as watch:
+            watch.check()
 
 
 # --- strangers ---
