@@ -16,9 +16,9 @@ from tests.support.stream_processes import (
     assert_account_sums,
     descendants,
     gone_within,
+    overrides,
     report,
     started,
-    steady,
 )
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(600)]
@@ -26,16 +26,17 @@ pytestmark = [pytest.mark.vllm, pytest.mark.timeout(600)]
 
 def given(folder: Path, **settings: str) -> list[str]:
     cache = {"producer__engine_options__kv_cache_memory_bytes": str(1 << 26)}  # clearing a usual one takes seconds
-    return steady(
+    return overrides(
         folder,
         producer__engine="vllm",
         **cache,
-        **{"run__steps": "6", "allocation__rollouts_per_prompt": "8", **settings},
+        **{"run__steps": "6", "allocation__rollouts_per_prompt": "8", "allocation__prompts_per_step": "16", **settings},
     )
 
 
 def test_a_run_goes_on_when_its_producer_is_killed_or_leaves_and_accounts_for_every_token(tmp_path: Path) -> None:
-    """Producers with vLLM also cancel the rollouts that a closed visit does not need."""
+    """Producers with vLLM also cancel the rollouts that a closed visit does not need. That takes responses of
+    different lengths, and enough visits."""
     arguments = given(
         tmp_path, allocation__policy="neyman", allocation__design="sequential", allocation__rounds_ahead="1"
     )
