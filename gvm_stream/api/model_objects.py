@@ -25,6 +25,7 @@ from gvm_stream.models.files import ADAPTER, is_adapter, with_revision
 from gvm_stream.models.loading import load_base
 from gvm_stream.models.quantization import bitsandbytes_arguments, quantization_name, stored_quantization
 from gvm_stream.models.quantized_layers import quantized_layers
+from gvm_stream.models.rounding import as_evaluated, rounded
 from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.models.vision.processor import MODEL_TYPES, load_processor
 
@@ -179,16 +180,21 @@ def own_template(tokenizer: Any, source: str) -> str:  # noqa: ANN401
     return template if isinstance(template, str) and template != load_tokenizer(source).chat_template else ""
 
 
-def update(model: Any, origin: Origin, checkpoint: Path) -> None:  # noqa: ANN401
-    """Give the object the weights or the adapter of a checkpoint of the run that began at `origin`."""
+def update(model: Any, origin: Origin, checkpoint: Path, computed_in: str = "float32") -> None:  # noqa: ANN401
+    """Give the object the weights or the adapter of a checkpoint of the run that began at `origin`.
+    `computed_in` is its `model.dtype`."""
     if not is_adapter(str(checkpoint)):
         base = _base(model)
-        base.load_state_dict(type(base).from_pretrained(checkpoint, dtype=base.dtype).state_dict())
+        trained = type(base).from_pretrained(checkpoint, dtype=torch.float32).state_dict()  # mapped into memory
+        for key, own in base.state_dict().items():
+            own.copy_(as_evaluated(trained.pop(key), own.cpu(), own.dtype, getattr(torch, computed_in)))
     elif getattr(model, "peft_config", None):
         from peft import load_peft_weights, set_peft_model_state_dict
 
         (name,) = model.peft_config
-        set_peft_model_state_dict(model, load_peft_weights(str(checkpoint), device="cpu"), name)
+        dtype = next(factor.dtype for key, factor in model.named_parameters() if ".lora_" in key)
+        factors = load_peft_weights(str(checkpoint), device="cpu")
+        set_peft_model_state_dict(model, {key: rounded(factor, dtype) for key, factor in factors.items()}, name)
     else:
         model.load_adapter(str(checkpoint))
     _trained[model] = origin, weights_checksum(model)

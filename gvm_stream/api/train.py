@@ -47,6 +47,7 @@ from gvm_stream.wire.report import rows_by_reason
 from gvm_stream.wording import PYTHON_CALL
 
 if TYPE_CHECKING:
+    import torch
     from torch.nn import Module
 
 OUTPUT_DIR = "runs/train"
@@ -65,7 +66,8 @@ class TrainResult:
 
     Attributes:
         run_dir: The run directory, which commands such as `gvm-stream eval` take.
-        model_path: The last checkpoint, which transformers loads, or peft if it is an adapter.
+        model_path: The last checkpoint, which transformers loads, or peft if it is an adapter. It has the float32
+            master weights: load it in the run's `model.dtype`, or use `save_model`.
         best_model_path: The model with the highest held-out accuracy, or reward where nothing is a success.
         accuracy_before: The held-out accuracy before training, from 0 to 1, or None without a valid evaluation.
         accuracy_after: The same after training.
@@ -85,7 +87,7 @@ class TrainResult:
     reward_before: float | None = None
     reward_after: float | None = None
 
-    def save_model(self, output_dir: str | PathLike[str] | None = None) -> Path:
+    def save_model(self, output_dir: str | PathLike[str] | None = None, dtype: str | torch.dtype | None = None) -> Path:
         """Export the last model with its tokenizer, or its adapter if it was trained with LoRA.
 
         Example:
@@ -95,8 +97,10 @@ class TrainResult:
             ```
 
         Args:
-            output_dir: The folder to write to. A model in it is overwritten. By default, and in the place of a run
-                directory, which has a config.json of its own, it is `run_dir/model`.
+            output_dir: The folder to write to. A model in it is replaced, and other files stay. By default, and in
+                the place of a run directory, which has a config.json of its own, it is `run_dir/model`.
+            dtype: The type in which the model will be served: `"bfloat16"`, `"float16"` or `"float32"`. The default
+                is that of the original's files. With a dtype, an adapter is merged into the weights.
 
         Returns:
             The absolute path of the folder.
@@ -105,13 +109,17 @@ class TrainResult:
             ConfigError: The run has no checkpoint any more, or the folder cannot be written.
             ModelError: The weights cannot be loaded or saved.
         """
-        from gvm_stream.runner.export import export
+        from gvm_stream.runner.export import DTYPES, export
 
+        name = None if dtype is None else str(dtype).removeprefix("torch.")
+        if name not in (None, *DTYPES):
+            raise ConfigError(f"dtype = {dtype!r} in save_model: expected one of {', '.join(DTYPES)}")
         folder, config = Path(output_dir or self.run_dir).absolute(), load_config(self.run_dir)
-        if (folder / "report.json").is_file():
+        if all((folder / file).exists() for file in ("report.json", "config.json", "checkpoints")):
             folder = self.run_dir / "model"
         with hidden_meanwhile():
-            export(config, self.run_dir, folder, adapter=bool(config.learner.lora_rank), overwrite=True)
+            adapter = bool(config.learner.lora_rank) and not name
+            export(config, self.run_dir, folder, adapter=adapter, dtype=name, overwrite=True)
         return folder
 
 
@@ -226,7 +234,8 @@ def train(
         if given.origin:
             from gvm_stream.api.model_objects import update
 
-            update(model, given.origin._replace(source=str(given.keys["model.path"])), result.model_path)
+            origin = given.origin._replace(source=str(given.keys["model.path"]))
+            update(model, origin, result.model_path, result.report["config"]["model"]["dtype"])
     return result
 
 

@@ -111,8 +111,11 @@ def load_and_shard(path: str, config: Config, ranks: Ranks, *, gradient_checkpoi
         at = device if config.model.quantized else at  # 4-bit weights are not sharded
         model = load_model(base_of(config.model.source), config.model.dtype, at, quantization=config.model.quantization)
         add_adapter(model, learner, path if is_adapter(path) else None)
+    elif is_adapter(path):  # merged in the type of the passes, which would otherwise round it away
+        model = load_model(path, config.model.dtype, at)
+        torch.nn.Module.float(model)
     else:
-        model = load_model(path, "auto" if ranks.sharded and not is_adapter(path) else "float32", at)
+        model = load_model(path, "auto" if ranks.sharded else "float32", at)
     return set_up(model, config, ranks, gradient_checkpointing=gradient_checkpointing)
 
 

@@ -24,6 +24,7 @@ from gvm_stream.installed import install_advice
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.loading import has_text_class, text_model
 from gvm_stream.models.quantized_layers import dequantize
+from gvm_stream.models.rounding import KeptUpdate, rounded
 
 NAME = "default"
 """Name of the adapter in the model."""
@@ -123,12 +124,20 @@ def outside_text(model: PreTrainedModel) -> str | None:
     return rf".*\b({'|'.join(others)})\..*" if others else None
 
 
-def merge_adapter(model: PreTrainedModel, source: str) -> None:
+def merge_adapter(model: PreTrainedModel, source: str, kept: KeptUpdate | None = None) -> None:
     """Merge the adapter at `source` into the weights of `model`. Raise ModelError if that cannot be done. 4-bit
-    layers are dequantised first, since quantising the sum would round most of the adapter away."""
+    layers are dequantised first, since quantising the sum would round most of the adapter away. `kept`
+    measures what the weights have of it."""
     dequantize(model)
     wrapper = load_adapter(model, source)
     with warnings.catch_warnings(action="ignore", category=UserWarning):
+        for layer in lora_layers(model):  # peft would round each sum to the nearest number
+            weight = getattr(*_place(layer))
+            start, weight.data = weight.data, weight.data.to(torch.float32, copy=True)
+            layer.merge()
+            exact, weight.data = weight.data, rounded(weight.data, start.dtype)
+            if kept:
+                kept.add(start, exact, weight)
         wrapper.merge_and_unload()
     vars(model).pop("peft_config", None)
 
@@ -230,7 +239,7 @@ def _place(layer: Any) -> tuple[nn.Module, str]:  # noqa: ANN401
 @torch.no_grad()
 def _merged(layer: Any, dtype: torch.dtype, precision: torch.dtype = torch.float32) -> Tensor:  # noqa: ANN401
     """Return the frozen tensor of a layer plus its part of the adapter, whole. The factors are multiplied in
-    `precision`, and the sum is float32 before it is rounded to `dtype`."""
+    `precision`, and the sum is float32 before it is rounded stochastically to `dtype`."""
     factors = {
         f"layer.{name}": whole(factor).to(precision)
         for name, factor in layer.named_parameters()
@@ -239,13 +248,13 @@ def _merged(layer: Any, dtype: torch.dtype, precision: torch.dtype = torch.float
     frozen, names = whole(getattr(*_place(layer))), [f"layer.lora_{one}.{NAME}.weight" for one in "AB"]
     if not (frozen.is_cpu and type(layer).__name__ == "Linear" and list(factors) == names) or layer.fan_in_fan_out:
         delta: Tensor = functional_call(_DeltaWeight(layer), factors, tie_weights=False).float()
-        return delta.add_(frozen).to(dtype)
+        return rounded(delta.add_(frozen), dtype)
     (a, b), merged = factors.values(), torch.empty(frozen.shape, dtype=dtype)
     height, width = MERGE_BLOCK * torch.get_num_threads(), 2 * MERGE_BLOCK
     for row, column in product(range(0, len(b), height), range(0, a.shape[1], width)):
         rows, columns = slice(row, row + height), slice(column, column + width)
         update = (b[rows] @ a[:, columns]).mul_(layer.scaling[NAME]).float()
-        merged[rows, columns] = update.add_(frozen[rows, columns])
+        merged[rows, columns] = rounded(update.add_(frozen[rows, columns]), dtype, row, column)
     return merged
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from gvm_stream.errors import ConfigError, ModelError, plain
 from gvm_stream.files import checkpoint_folders, require_access
+from gvm_stream.runner.model_folder import check_replaceable, replace_model
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -19,9 +19,12 @@ if TYPE_CHECKING:
 
     from gvm_stream.config import Config
     from gvm_stream.models.description import Files
+    from gvm_stream.models.rounding import KeptUpdate
 
 WEIGHTS = "model.safetensors"
 DTYPES = ("bfloat16", "float16", "float32")
+MIN_KEPT = 0.8
+"""Share of the update below which an export warns."""
 
 
 def checkpoint_of(run: Path, *, best: bool = False, averaged: bool = False) -> Path:
@@ -87,6 +90,11 @@ def export(
     source, out = checkpoint_of(run, best=best, averaged=averaged), target.absolute()
     if out.exists() and (not out.is_dir() or (any(out.iterdir()) and not overwrite)):
         raise ConfigError(f"{target} exists and is not overwritten; expected a new or empty folder")
+    if out.resolve().is_relative_to((run / "checkpoints").resolve()) and out.exists():
+        raise ConfigError(f"{target} holds the run's own checkpoints; expected another folder")
+    if config.learner.lora_rank and (base := _original(config)) and Path(base).resolve() == out.resolve():
+        raise ConfigError(f"{target} holds the base model, which the run's adapters need; expected another folder")
+    check_replaceable(out)
     if adapter and not is_adapter(str(source)):
         why = (
             "is kept merged; leave out --adapter or --best" if config.learner.lora_rank else "was not trained with LoRA"
@@ -94,17 +102,16 @@ def export(
         raise ConfigError(f"--adapter: {source} {why}")
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(prefix=".partial-", dir=out.parent) as beside:  # OUT is complete or not there
-            folder = Path(beside) / out.name
+        used = overwrite and out.is_dir()  # it may be on another file system than its parent
+        with TemporaryDirectory(prefix=".partial-", dir=out if used else out.parent) as partial:
+            folder = Path(partial) / "model"
             folder.mkdir()
             if adapter:
                 form = _export_adapter(config, run, source, folder)
             else:
                 form = _export_model(config, run, source, folder, dtype)
-            if overwrite and out.is_dir():
-                for shard in (*out.glob("model-*-of-*.safetensors"), *out.glob(f"{WEIGHTS}.index.json")):
-                    shard.unlink()
-                shutil.copytree(folder, out, copy_function=os.replace, dirs_exist_ok=True)
+            if used:
+                replace_model(out, folder)
             else:
                 folder.replace(out)
     except OSError as error:
@@ -127,8 +134,11 @@ def _export_adapter(config: Config, run: Path, source: Path, folder: Path) -> st
 def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted: str | None) -> str:
     """Write the model of a checkpoint with weights of the `wanted` dtype, or else of the original's, and return the
     form of the export in a few words."""
+    import torch
+
     from gvm_stream.models.description import CONFIG, original_files, with_dtype, write_description
     from gvm_stream.models.files import base_of, is_adapter, text_settings
+    from gvm_stream.models.rounding import KeptUpdate, as_evaluated
     from gvm_stream.weights.original import OriginalWeights
 
     adapter = is_adapter(str(source))
@@ -137,10 +147,11 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
     named = settings.get("dtype") or settings.get("torch_dtype") or ("float32" if settings else "")
     if (dtype := wanted or original.dtype or named) not in DTYPES:
         raise ConfigError(f"the type of the weights of model.path = {config.model.path!r} is not known; give --dtype")
-    model = _merged(str(source), base, dtype) if adapter else _merged(str(source), str(source), "float32")
+    kept, computed_in = KeptUpdate(), "float32" if adapter else config.model.dtype
+    model = _merged(str(source), base, dtype, kept=kept) if adapter else _merged(str(source), str(source), "float32")
     files = with_dtype(_files(config, run, source), dtype)
     packed = "quantization_config" in settings  # its tensors are no pattern for whole weights
-    if weights := {} if packed else original.replaced_by(model, wanted):
+    if weights := {} if packed else original.replaced_by(model, wanted, computed_in, None if adapter else kept):
         unchanged = original_files(base)
         if not wanted and with_dtype(unchanged, dtype)[CONFIG] == files[CONFIG]:  # its parts may differ in their dtypes
             files[CONFIG] = unchanged[CONFIG]
@@ -149,9 +160,32 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
             f"warning: model.path = {config.model.path!r} has no safetensors files of this model on this machine, so "
             "the export has the tensors that transformers loads, under its names\n"
         )
+    for weight in () if weights else model.parameters():
+        weight.data = as_evaluated(weight.data, None, getattr(torch, dtype), getattr(torch, computed_in))
     write_description(files, folder)
     _save(weights or _published(model, dtype), folder)
-    return f"in {dtype}"
+    if not kept.squared_norm:
+        return f"in {dtype}"
+    if warning := _lost_update(kept, dtype, computed_in):
+        sys.stderr.write(f"warning: {warning}\n")
+    return f"in {dtype}, with {kept.share:.0%} of the update"
+
+
+def _lost_update(kept: KeptUpdate, dtype: str, computed_in: str) -> str:
+    """Return what an export loses of the update and what to do about it, or an empty text if that is little."""
+    if kept.share < MIN_KEPT and computed_in == "bfloat16":
+        return (
+            f"the export has the weights that were evaluated, but the run's bfloat16 has rounded {1 - kept.share:.0%} "
+            'of the update away; more steps, a higher learner.lr or model.dtype = "float32" lose less'
+        )
+    if kept.share < MIN_KEPT:
+        return f"rounding to {dtype} keeps only {kept.share:.0%} of the update; the dtype float32 keeps all"
+    if kept.share_in_bfloat16 < MIN_KEPT:
+        return (
+            f"loading this export in bfloat16 rounds {1 - kept.share_in_bfloat16:.0%} of the update away; serve it in "
+            f"{dtype}, or export with the dtype bfloat16, which keeps the update"
+        )
+    return ""
 
 
 def _original(config: Config) -> str:
@@ -178,7 +212,9 @@ def _files(config: Config, run: Path, source: Path) -> Files:
     return trained_files(config, run, config.model.source if _original(config) else str(source))
 
 
-def _merged(source: str, base: str, dtype: str, quantization: str = "") -> PreTrainedModel:
+def _merged(
+    source: str, base: str, dtype: str, quantization: str = "", kept: KeptUpdate | None = None
+) -> PreTrainedModel:
     """Load the whole model `base`, and merge `source` into it if that is an adapter. A base that the adapter was
     trained on in 4 bits, or else with `quantization`, has the values of these 4 bits, in `dtype`."""
     import torch
@@ -197,7 +233,7 @@ def _merged(source: str, base: str, dtype: str, quantization: str = "") -> PreTr
     for parameter in model.parameters() if computed_in not in ("", dtype) else ():
         parameter.data = parameter.data.to(getattr(torch, dtype))
     if is_adapter(source):
-        merge_adapter(model, source)
+        merge_adapter(model, source, kept)
     return model
 
 

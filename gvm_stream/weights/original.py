@@ -18,6 +18,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.models.files import read_settings, small_files
 from gvm_stream.models.loading import load_base, skeleton
+from gvm_stream.models.rounding import KeptUpdate, as_evaluated
 from gvm_stream.weights.causal_lm import checkpoint_names
 
 _DTYPES = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
@@ -51,9 +52,12 @@ class OriginalWeights:
             sizes[header.dtype] += math.prod(header.shape)
         return _DTYPES.get(sizes.most_common(1)[0][0]) if sizes else None
 
-    def replaced_by(self, model: PreTrainedModel, dtype: str | None) -> dict[str, Tensor]:
+    def replaced_by(
+        self, model: PreTrainedModel, dtype: str | None, computed_in: str = "float32", kept: KeptUpdate | None = None
+    ) -> dict[str, Tensor]:
         """Return the original's tensors with the values of `model` where it has them, each in `dtype` or else in its
-        own. The result is empty unless every weight of `model` has a place among them."""
+        own. The result is empty unless every weight of `model` has a place among them. `computed_in` is the
+        type in which they were evaluated, and `kept` measures what the result has of their update."""
         if not self._headers:
             return {}
         trained = self._placed(model, skeleton(model.config))
@@ -68,7 +72,11 @@ class OriginalWeights:
             if value.itemsize < stored.itemsize and torch.equal(value, stored.to(value.dtype)):
                 value = stored  # a frozen tensor that was rounded by loading
             kind = getattr(torch, dtype) if dtype and stored.is_floating_point() else stored.dtype
-            tensors[name] = value.to(kind, copy=tied).contiguous()
+            tensors[name] = (
+                as_evaluated(value, stored, kind, getattr(torch, computed_in)).to(kind, copy=tied).contiguous()
+            )
+            if kept and stored.is_floating_point():
+                kept.add(stored, value, tensors[name])
         return tensors
 
     def _placed(self, model: PreTrainedModel, naming: PreTrainedModel) -> dict[str, Tensor]:
