@@ -35,6 +35,7 @@ from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config
+    from gvm_stream.config.file import Resolved
 
 OVERRIDES = "any key of the configuration can be overridden by --section.key=value, for example --run.steps=50"
 
@@ -193,13 +194,13 @@ def split_overrides(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     return rest, overrides
 
 
-def _load(path: Path, overrides: list[str]) -> Config:
-    from gvm_stream.config.file import load_config
+def _load(path: Path, overrides: list[str]) -> Resolved:
+    from gvm_stream.config.file import resolve_config
 
-    config = load_config(path, overrides)
-    for source in filter(None, (config.model.path, config.learner.teacher)):
+    resolved = resolve_config(path, overrides)
+    for source in filter(None, (resolved.config.model.path, resolved.config.learner.teacher)):
         require_access(Path(source))
-    return config
+    return resolved
 
 
 def _logging(name: str, role: str, config: Config) -> None:
@@ -225,21 +226,24 @@ def _run(options: argparse.Namespace, overrides: list[str]) -> int:
     resume = options.resume or (options.file if options.file and options.file.is_dir() else None)
     path = resume / "config.json" if resume else options.file or example_file(options.example)
     extra = ExtraOutput(options.show_prints, options.show_completions)
-    return run(_load(path, overrides), resume=resume, plain=options.plain, extra=extra)
+    config, origins = _load(path, overrides)
+    return run(config, resume=resume, plain=options.plain, extra=extra, origins=origins)
 
 
 def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.broker.main import main as run_allocator
 
-    config = _load(config_path(options), overrides)
+    config, origins = _load(config_path(options), overrides)
     require_access(Path(config.run.dir) / "allocator", write=True)
     _logging("allocator", "allocator", config)
-    run_allocator(config, resume=options.resume, supervised=options.supervised)
+    run_allocator(
+        config, resume=options.resume, supervised=options.supervised, origins=None if options.supervised else origins
+    )
     return 0
 
 
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
-    config = _load(config_path(options), overrides)
+    config = _load(config_path(options), overrides).config
     require_access(Path(config.run.dir) / "checkpoints")
     _logging("learner", "learner", config)
     from gvm_stream.runner.launch import launch, ranks_to_start
@@ -261,7 +265,7 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
         from gvm_stream.system import end_with_parent
 
         end_with_parent(signal.SIGTERM, options.parent)
-    config = _load(config_path(options), overrides)
+    config = _load(config_path(options), overrides).config
     _logging(options.name or "producer", "producer", config)
     if options.restarts < 0:
         raise ConfigError(f"--restarts {options.restarts}: expected 0 or more")
@@ -277,7 +281,7 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _eval(options: argparse.Namespace, overrides: list[str]) -> int:
-    config = _load(config_path(options), overrides)
+    config = _load(config_path(options), overrides).config
     from gvm_stream.commands.eval import evaluate
 
     path = config_path(options)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from gvm_stream.rewards import RewardScale
 from gvm_stream.wire.messages import StepStats
 
 SEVERAL = 3
@@ -60,12 +61,14 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wr
 
 
 def has_diverged(batches: Sequence[StepStats]) -> bool:
-    """Return whether the share of groups with a success has collapsed, from the earlier batches to the last ones."""
+    """Return whether the share of groups with a success has collapsed, from the earlier batches to the last ones,
+    and the reward has fallen with it. Under a penalty for wrong answers, a model may rightly stop trying."""
     if len(batches) <= SEVERAL or _rate(batches[-SEVERAL:]) > COLLAPSED_RATE:
         return False
     worked = [number for number, stats in enumerate(batches[:-SEVERAL], 1) if _rate([stats]) > COLLAPSED_RATE]
     ends = {*worked[:1], *worked[-1:]}
-    return any(has_collapsed(*_solved(batches[:end]), *_solved(batches[end:])) for end in ends)
+    fallen = [end for end in ends if _reward(batches[-SEVERAL:]) <= _reward(batches[:end])]
+    return any(has_collapsed(*_solved(batches[:end]), *_solved(batches[end:])) for end in fallen)
 
 
 def has_collapsed(before: float, trials_before: int, after: float, trials_after: int) -> bool:
@@ -86,7 +89,7 @@ def evaluation_diagnosis(
         return ""
     if (overlong != "score" or not accuracy) and truncated >= TRUNCATED_SHARE * len(rewards):
         return _all_truncated(max_tokens, overlong)
-    if len(set(rewards)) > 1:  # there is something to learn from
+    if RewardScale().differ(rewards):  # there is something to learn from
         return ""
     return {0.0: NONE_ACCEPTED, 1.0: ALL_ACCEPTED}.get(accuracy, "")
 
@@ -106,6 +109,10 @@ def _solved(batches: Sequence[StepStats]) -> tuple[int, int]:
 def _rate(batches: Sequence[StepStats]) -> float:
     solved, groups = _solved(batches)
     return solved / max(groups, 1)
+
+
+def _reward(batches: Sequence[StepStats]) -> float:
+    return sum(stats.reward_mean * stats.groups for stats in batches) / max(_solved(batches)[1], 1)
 
 
 def _grown(max_tokens: int) -> str:

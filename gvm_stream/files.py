@@ -62,3 +62,10 @@ def require_access(folder: Path, *, write: bool = False) -> None:
             mode = os.R_OK | (os.W_OK if write else 0) | (os.X_OK if os.path.isdir(path) else 0)
             if os.path.exists(path) and not os.access(path, mode):
                 raise ConfigError(f"{path} cannot be {'changed' if write else 'read'}: permission denied")
+
+
+def numbered_folders(wanted: Path) -> list[Path]:
+    """Return `wanted` and the folders that were made because it was taken, oldest first."""
+    beside = os.listdir(wanted.parent) if os.path.isdir(wanted.parent) and os.access(wanted.parent, os.R_OK) else []
+    numbers = [name.removeprefix(f"{wanted.name}-") for name in beside if name.startswith(f"{wanted.name}-")]
+    return [wanted, *(wanted.with_name(f"{wanted.name}-{n}") for n in sorted(filter(str.isdecimal, numbers), key=int))]

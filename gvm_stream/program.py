@@ -6,13 +6,28 @@ import atexit
 import gc
 import logging
 import os
+import site
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
+from pathlib import Path
 
 RARELY = 10_000
 """Number of new objects after which Python looks for garbage."""
+
+
+def module_command(module: str, environment: Mapping[str, str] = os.environ, folder: str | None = None) -> list[str]:
+    """Return the command that runs a module with this process's gvm_stream, in a child with this environment and
+    working directory. These may lead to another checkout, as may the import path that a stored reward brings."""
+    package = Path(__file__).resolve().parent
+    searched = (Path(folder or "", entry) for entry in ["", *environment.get("PYTHONPATH", "").split(os.pathsep)])
+    if first := next((path for path in searched if os.path.isfile(path / package.name / "__init__.py")), None):
+        finds_it = (first / package.name).resolve() == package
+    else:  # the installed one, which this is unless the program has put a checkout on its path
+        added = {*map(os.path.realpath, sys.path)} - {*map(os.path.realpath, site.getsitepackages())}
+        finds_it = str(package.parent) not in added
+    return [sys.executable, *[str(package / "children" / "same_package.py")] * (not finds_it), "-m", module]
 
 
 def run_program(main: Callable[[], int]) -> int:

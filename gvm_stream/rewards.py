@@ -1,6 +1,14 @@
-"""The success threshold and the limits on reward components. They are in a module of their own, so that verifiers
-import neither the allocator nor numpy."""
+"""What counts as a success and as signal, for verifiers, allocator, learner and diagnosis alike. It needs no numpy."""
 
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+SAME_REWARD = 1e-9
+"""Rewards count as equal if they differ by at most this share of their magnitude, because the floating-point mean of
+equal numbers may differ from them."""
 SUCCESS_REWARD = 0.5
 """Minimum reward that counts as a success, for rollouts without an explicit `success`."""
 MAX_PARTS = 32
@@ -12,3 +20,39 @@ MAX_EXPLANATION = 1000
 
 def is_success(reward: float, success: bool | None) -> bool:
     return reward >= SUCCESS_REWARD if success is None else success
+
+
+class GroupRewards(NamedTuple):
+    rewards: Sequence[float]
+    successes: Sequence[bool]
+
+    @property
+    def gap(self) -> float | None:
+        """Reward of the worst success minus that of the best failure; None without both outcomes."""
+        if all(self.successes) or not any(self.successes):
+            return None
+        pairs = list(zip(self.rewards, self.successes, strict=True))
+        return min(r for r, success in pairs if success) - max(r for r, success in pairs if not success)
+
+
+class RewardScale(msgspec.Struct, frozen=True):
+    gap: float = 0.0
+    """Typical reward of a success over a failure; 0 if the estimated pass rate is to be no baseline."""
+    tolerance: float = 0.0
+    """Difference up to which the rewards of two successes, or of two failures, count as equal."""
+    binary: bool = False
+    """True if the run's rewards have had at most two values."""
+
+    def differ(self, rewards: Sequence[float], *, mixed: bool = False) -> bool:
+        """Return whether rewards differ by more than the tolerance, or than rounding if outcomes are `mixed`."""
+        low, high = min(rewards), max(rewards)
+        return high - low > max(0.0 if mixed else self.tolerance, SAME_REWARD * max(-low, high))
+
+    def has_signal(self, group: GroupRewards, prior: tuple[float, float], threshold: float = math.inf) -> bool:
+        """Return whether a group is worth training on: its rewards differ, or its one outcome had a posterior
+        probability of at most 1 - `threshold`. The latter needs the estimated pass rate as the baseline."""
+        mixed = len({*group.successes}) > 1
+        if self.differ(group.rewards, mixed=mixed):
+            return True
+        surprise = prior[group.successes[0]] / (sum(prior) + len(group.rewards) - 1)
+        return self.gap > 0 and not mixed and surprise >= threshold

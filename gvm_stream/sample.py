@@ -10,6 +10,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from gvm_stream.rewards import RewardScale
+
 Int32 = npt.NDArray[np.int32]
 Float32 = npt.NDArray[np.float32]
 SampleKey = tuple[int, int]
@@ -165,3 +167,4 @@ class SampleGroup(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """All samples that the allocator has sent."""
     samples: tuple[Sample, ...]
     """The samples to train on: the learner leaves out stale and empty ones, and methods may add others."""
+    scale: RewardScale | None = None

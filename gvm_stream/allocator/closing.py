@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 import numpy as np
@@ -64,11 +63,15 @@ def close_group(
     )
 
 
+def real_rewards(scored: list[Scored], planner: Planner) -> list[float]:
+    return [o.reward for o in scored if not (o.stand_in or (o.truncated and planner.settings.truncated_last))]
+
+
 def _rewards(scored: list[Scored], planner: Planner) -> list[float]:
-    if not planner.settings.truncated_last:
-        return [outcome.reward for outcome in scored]
-    lowest = min([outcome.reward for outcome in scored if not outcome.truncated], default=math.inf)
-    return [min(o.reward, lowest) if o.truncated and o.success is False else o.reward for o in scored]
+    if len(real := real_rewards(scored, planner)) == len(scored):
+        return real
+    last, floor = planner.settings.truncated_last, planner.reward_floor
+    return [floor.lowered(o.reward, real) if o.ranks_last(last) else o.reward for o in scored]
 
 
 def _coefficients(group: OpenGroup, rewards: Floats, won: Bools, planner: Planner) -> list[float]:

@@ -13,11 +13,8 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.stopping import StoppingRule, balanced
+from gvm_stream.rewards import SAME_REWARD as SAME_REWARD
 from gvm_stream.rewards import SUCCESS_REWARD
-
-SAME_REWARD = 1e-9
-"""Rewards count as equal if they differ by at most this share of their magnitude, because the floating-point mean of
-equal numbers may differ from them."""
 
 
 def success_mask(rewards: Floats, successes: Bools | None) -> Bools:

@@ -42,6 +42,7 @@ from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
+from gvm_stream.rewards import RewardScale
 
 STATE_FORMAT = 4
 
@@ -441,6 +442,14 @@ class OnlineAllocator:
             scored rollout are left out.
         """
         return self._scheduler.batch(step)
+
+    def reward_scale(self, step: int) -> RewardScale:
+        """Return the typical gap between successes and failures, and the tolerance up to which rewards are equal.
+
+        Args:
+            step: Number of a complete batch. It counts together with the recent committed ones.
+        """
+        return self._scheduler.reward_scale(self.batch(step) or ())
 
     def prompts_in(self, step: int) -> int:
         """Return the number of prompts in a batch.

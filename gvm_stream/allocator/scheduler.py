@@ -14,12 +14,13 @@ from typing import Any
 import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
-from gvm_stream.allocator.closing import close_group, learn
+from gvm_stream.allocator.closing import close_group, learn, real_rewards
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
@@ -32,6 +33,7 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
+from gvm_stream.rewards import GroupRewards, RewardScale
 
 DISPOSITION_OF: dict[type[Outcome], Disposition] = {
     Scored: Disposition.PENDING,
@@ -69,6 +71,7 @@ class GroupScheduler:
         self.groups: dict[int, OpenGroup] = {}
         """Groups that are not committed or have rollouts running, by number."""
         self._closed: dict[int, ClosedGroup] = {}
+        self._recent = RecentRewards()
         self._next_group = 0
         self._busy: Counter[int] = Counter()
         """Number of entries in `groups` for each prompt."""
@@ -153,11 +156,16 @@ class GroupScheduler:
         closed = (self._closed[number] for number in self.batches[step].groups)
         return tuple(group for group in closed if group.members)
 
+    def reward_scale(self, groups: Iterable[ClosedGroup]) -> RewardScale:
+        batch = [*map(_rewards_of, groups)]
+        return self._recent.after(batch).scale(batch)
+
     def commit(
         self, step: int, version: int, dispositions: dict[Disposition, list[int]], tokens: dict[int, int]
     ) -> None:
         """`dispositions` names every rollout of the batch once, and `tokens` has the tokens of each."""
         self._measure(self.batches[step])
+        self._remember_rewards(self.batch(step) or ())
         for disposition, rollout_ids in dispositions.items():
             for rollout_id in rollout_ids:
                 del self._pending[rollout_id]
@@ -177,6 +185,7 @@ class GroupScheduler:
             "steps": msgspec.to_builtins(list(self.batches.values())),
             "visits": [group.state_dict() for group in self.groups.values()],
             "closed": msgspec.to_builtins(list(self._closed.values())),
+            "recent_rewards": msgspec.to_builtins([self._recent, self._planner.reward_floor]),
             "next_visit": self._next_group,
             # `next_to_launch` removes outdated entries. They are left out here, because reading the queue must not
             # change the state.
@@ -189,6 +198,8 @@ class GroupScheduler:
         self.batches = {batch.number: batch for batch in msgspec.convert(state["steps"], list[OpenBatch])}
         self.groups = {group.number: group for group in map(OpenGroup.from_state, state["visits"])}
         self._closed = {group.group: group for group in msgspec.convert(state["closed"], list[ClosedGroup])}
+        recent = state.get("recent_rewards", [{}, {}])
+        self._recent, self._planner.reward_floor = msgspec.convert(recent, tuple[RecentRewards, RewardFloor])
         self._next_group = state["next_visit"]
         self._launch = [(step, number) for step, number in state["launch"]]
         self._pending = {rollout_id: (number, grad_sq_norm) for rollout_id, number, grad_sq_norm in state["pending"]}
@@ -320,8 +331,18 @@ class GroupScheduler:
     def _lacks_signal(self, batch: OpenBatch) -> bool:
         """Return whether a batch whose groups have ended has verdicts, but too few groups with signal."""
         scored = self.batch(batch.number) or ()
-        signal = sum(any(member.coefficient for member in group.members) for group in scored)
+        if self._settings.coefficient == "rloo" and self._planner.uses_reward_scale:
+            scale, threshold = self.reward_scale(scored), self._planner.signal_threshold
+            signal = sum(scale.has_signal(_rewards_of(group), group.prior, threshold) for group in scored)
+        else:
+            signal = sum(any(member.coefficient for member in group.members) for group in scored)
         return bool(scored) and signal < self._capabilities.min_signal_groups
+
+    def _remember_rewards(self, groups: tuple[ClosedGroup, ...]) -> None:
+        self._recent = self._recent.after([*map(_rewards_of, groups)])
+        if self._planner.uses_reward_scale:
+            outcomes = ([outcome for _, _, outcome in self.groups[one.group].counted()] for one in groups)
+            self._planner.reward_floor.add(real_rewards(scored, self._planner) for scored in outcomes)
 
     def _draw_again(self, batch: OpenBatch) -> None:
         """Add groups of further prompts. Those without signal stay, so that rewards and gains are measured on all."""
@@ -362,3 +383,7 @@ class GroupScheduler:
         self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))
+
+
+def _rewards_of(group: ClosedGroup) -> GroupRewards:
+    return GroupRewards([member.reward for member in group.members], [member.accepted for member in group.members])

@@ -103,6 +103,8 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
         entropy: Mean of -log pi over its tokens, in nats, an estimate of the policy's entropy there; None if it is
             unknown.
         success: Whether the response is right. None leaves it to `Settings.success_threshold`.
+        stand_in: Whether `reward` only stands in for a missing one, as in an episode that a mistake of the model has
+            ended. It is lowered to the lowest real reward.
     """
 
     reward: float
@@ -115,6 +117,7 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
     extra_cost: float = 0.0
     entropy: float | None = None
     success: bool | None = None
+    stand_in: bool = False
 
     _stored_as: ClassVar = {"grad_sq_norm": "energy"}
     if TYPE_CHECKING:
@@ -124,6 +127,14 @@ class Scored(Struct, tag="scored", frozen=True, kw_only=True, gc=False, metaclas
     @property
     def accepted(self) -> bool:
         return self.reward >= SUCCESS_REWARD if self.success is None else self.success  # `is_success`, without a call
+
+    def ranks_last(self, truncated_last: bool) -> bool:
+        """Return whether the reward is a stand-in.
+
+        Args:
+            truncated_last: As in `Settings`.
+        """
+        return self.stand_in or (truncated_last and self.truncated and self.success is False)
 
 
 class Unscorable(Struct, tag="unscorable", frozen=True, kw_only=True, gc=False):

@@ -104,6 +104,8 @@ class Translated:
     """The fields of a call that has TRL's defaults."""
     earlier: dict[str, object] = field(default_factory=dict)
     """`keys` as earlier releases have made them, with which their runs go on."""
+    of_trl: set[str] = field(default_factory=set)
+    """The keys that arguments or defaults of TRL have set."""
 
 
 def translate(call: Arguments, staging: Path) -> Translated:
@@ -147,7 +149,8 @@ def translate(call: Arguments, staging: Path) -> Translated:
     images = sees and (processor or complete) and (own.get("data.images") or has_images(str(keys["data.train"])))
     keys |= processor_keys(call.tokenizer, source) if images and processor else {}
     rows = None if isinstance(call.data, str | PathLike) else len(call.data)
-    keys |= grpo.keys(rows, max_positions(text_settings(source)) if complete else None)
+    translated = grpo.keys(rows, max_positions(text_settings(source)) if complete else None)
+    keys, found.of_trl = keys | translated, translated.keys() - own.keys()
     row = first_row(call.data) if complete or of_trainer else {}
     parts = [] if call.reward is None else weighted_parts(call.reward)
     parts = [(naming_completions(part, row) if row else part, weight) for part, weight in parts]

@@ -13,7 +13,7 @@ import msgspec
 import xxhash
 
 from gvm_stream.api.staging import STAGING
-from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config
+from gvm_stream.broker.resuming import FIXED, SPOOL, changes, passed_over, read_config
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import values_of
@@ -23,7 +23,7 @@ from gvm_stream.config.printing import toml_value
 from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
-from gvm_stream.files import INPUTS
+from gvm_stream.files import INPUTS, numbered_folders
 from gvm_stream.wording import PYTHON_CALL
 
 CALL = Path(INPUTS) / "call.json"
@@ -96,10 +96,14 @@ def kept_evaluation(stored: Mapping[str, object], before: Mapping[str, object]) 
     return {key: stored[key] for key in ("eval.prompts", *chosen)}
 
 
-def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> Match | None:
+def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkpoint: str = "") -> Match | None:
     """Return the run in `wanted`, or in a numbered folder beside it, that `call` has made; None if there is no run. If
-    the call has changed, return the only run that is nearest to it. Raise GvmStreamError if there is no such run."""
-    runs = [match for folder in _folders(wanted) if (match := _match(call, keys, folder, wanted))]
+    the call has changed, return the only run that is nearest to it. Raise GvmStreamError if there is no such run.
+    A path in `checkpoint` chooses among the runs."""
+    runs = [match for folder in numbered_folders(wanted) if (match := _match(call, keys, folder, wanted))]
+    runs = [
+        run for run in runs if checkpoint and Path(checkpoint).resolve().is_relative_to(run.folder.resolve())
+    ] or runs
     if not runs:
         return None
     own = [run for run in runs if not run.foreign]
@@ -119,6 +123,16 @@ def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> Matc
     return nearest_runs[-1]
 
 
+def unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> str:
+    """Return a notice about the newest unfinished run that `call` could resume, or an empty text."""
+    for folder in reversed(numbered_folders(wanted)):
+        with suppress(GvmStreamError, OSError):  # it does not keep a new run from starting
+            way = f"resume={str(folder)!r} in the same call; resume=True always takes the newest run, or begins one"
+            if (notice := passed_over(folder, way)) and (run := _match(call, keys, folder, wanted)) and not run.foreign:
+                return notice
+    return ""
+
+
 def _require_files(call: CallRecord, run: Match) -> None:
     """Raise DataError if the run has read a data file, and the call names none that exists."""
     for key, old in run.before.keys.items() if run.before else ():
@@ -129,13 +143,6 @@ def _require_files(call: CallRecord, run: Match) -> None:
                 f"resume=True, but there is no file {new!r} for {key}; expected the one that the run in "
                 f"{run.folder} began with, or the command `gvm-stream run` with --resume, which needs none"
             )
-
-
-def _folders(wanted: Path) -> list[Path]:
-    """Return `wanted` and the folders that were made because it was taken, oldest first."""
-    beside = os.listdir(wanted.parent) if wanted.parent.is_dir() else []
-    numbers = [name.removeprefix(f"{wanted.name}-") for name in beside if name.startswith(f"{wanted.name}-")]
-    return [wanted, *(wanted.with_name(f"{wanted.name}-{n}") for n in sorted(filter(str.isdecimal, numbers), key=int))]
 
 
 def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: Path) -> Match | None:

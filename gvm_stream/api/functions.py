@@ -2,7 +2,8 @@
 
 cloudpickle saves what the script defines by value, and everything else by its import path. This module adds what makes
 a function behave there as in the script: caches, locks and log files of its own, names that it looks up at run time,
-and the values that the script has set in its own modules. The file needs nothing of gvm-stream.
+the values that the script has set in its own modules, and its settings of libraries. The file needs nothing of
+gvm-stream.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import io
 import operator
 import os
 import sys
+import textwrap
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -29,6 +31,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 import xxhash
 
+from gvm_stream.api.library_settings import patches, settings_code
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import write_atomically
 from gvm_stream.user_code import SAVED, is_local
@@ -62,6 +65,8 @@ if _of_script:
     _of_script.__globals__.update(_looked_up)
     for _name, _value in _of_script.__globals__.items():  # so that multiprocessing finds them
         vars(sys.modules["__main__"]).setdefault(_name, _value)
+if "gvm_stream.api.functions" not in sys.modules:  # the script itself has its settings
+{settings}
 globals().update(_functions)
 """
 SMALL_BYTES = 1 << 20
@@ -112,7 +117,13 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
         saved = f"pathlib.Path(__file__).with_name({name!r}).read_bytes()"
     else:
         saved = f"base64.b64decode({base64.b64encode(content.getvalue())!r})"
-    source = SOURCE.format(header=SAVED, first=first, last=last, content=saved)
+    if patched := sorted(patches(pickler.libraries)):
+        sys.stderr.write(
+            f"warning: the script has replaced {', '.join(patched)}, and patches of libraries do not reach the "
+            f"processes that run {', '.join(functions)}; apply them inside the function\n"
+        )
+    settings = textwrap.indent(settings_code(pickler.packages), "    ")
+    source = SOURCE.format(header=SAVED, first=first, last=last, content=saved, settings=settings)
     return SavedFunctions(source.encode(), xxhash.xxh3_64_hexdigest(repr(sorted(facts)).encode()))
 
 
@@ -135,6 +146,7 @@ class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.functions: list[FunctionType] = []
         self.modules: set[ModuleType] = set()
         """The user's modules that are imported at loading."""
+        self.libraries: set[ModuleType] = set()
         self.packages: set[str] = set()
         self.facts: list[str] = []
         self.looks_up = False
@@ -173,7 +185,7 @@ class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
         reduced = super().reducer_override(obj)
         if reduced is NotImplemented:  # it is saved by its name
             self.packages.add(module.__name__.partition(".")[0])
-            self.modules |= {module} if own else set()
+            (self.modules if own else self.libraries).add(module)
         return reduced
 
     def _note(self, function: FunctionType) -> None:

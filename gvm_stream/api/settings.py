@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 
 import msgspec
 
@@ -20,8 +21,10 @@ from gvm_stream.api.staging import InputFiles
 from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested, values_of
-from gvm_stream.config.file import load_config, parse_config, written
+from gvm_stream.config.file import load_config, parse_config, resolve_config, written
+from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
+from gvm_stream.config.resolve import follow, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError, plain
 from gvm_stream.program import importing
 from gvm_stream.runner.run import check_address
@@ -31,7 +34,7 @@ from gvm_stream.wording import PYTHON_CALL
 
 METHOD = (
     *("allocation.", "sampling.", "learner.advantage", "learner.loss", "learner.aggregate", "learner.kl_"),
-    *("learner.lr", "learner.schedule", "learner.warmup_steps", "learner.mini_batches"),
+    *("learner.lr", "learner.schedule", "learner.warmup_steps", "learner.mini_batches", "eval.greedy"),
 )
 """Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
 
@@ -58,8 +61,7 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles)
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
         new_config({**kept, **kept_evaluation(stored, before), **keys}, inputs)
         config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
-        method = {key: value for key, value in stored.items() if key.startswith(METHOD) and key not in named}
-        return _keeping(method, config, kept | _last_keys(keys, before, match.changed), inputs)
+        return _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed), inputs)
     usual = {**defaults(), **implied_keys(keys)}
     reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
     return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
@@ -79,21 +81,43 @@ def _last_keys(keys: Mapping[str, object], before: Mapping[str, object], changed
     return same | {key: value for key, value in before.items() if not f"{key}.".startswith(covered)}
 
 
-def _keeping(stored: Mapping[str, object], config: Config, last: Mapping[str, object], inputs: InputFiles) -> Config:
-    """Return `config` with the `stored` values of the keys that do not follow from the changes of the call.
-
-    A key follows from them if today's decision differs from that for the keys of the `last` call. Other differences
-    from `stored` come from a new release or another length of the run.
-    """
-    values = dotted(msgspec.json.decode(written(config, for_all_hosts=True)))
-    if not (differing := [key for key, value in stored.items() if values[key] != value]):
+def _keeping_method(
+    stored: Mapping[str, object],
+    config: Config,
+    keys: Mapping[str, object],
+    last: Mapping[str, object],
+    inputs: InputFiles,
+) -> Config:
+    """Return `config`, which is decided for `keys`, with the `stored` method as far as it does not follow from the
+    changes since the keys of the `last` call."""
+    values = with_options(dotted(msgspec.json.decode(written(config, for_all_hosts=True))))
+    old, after = _method(stored), _method(values)
+    if old == after:
         return config
     try:
-        unchanged = values_of(_draft(last, inputs).config())
+        before = _method(values_of(_draft(last, inputs).config()))
     except GvmStreamError:  # the changes are needed to go on at all
         return config
-    values |= {key: stored[key] for key in differing if unchanged[key] == values[key]}
+    given = {key: after[key] for key in _method(dotted(nested(keys)))}
+    values = {key: value for key, value in values.items() if key not in after} | follow(old, before, after) | given
     return parse_config(nested(values), "the keys of the run and the call", with_recipe=False)
+
+
+def _method(values: Mapping[str, object]) -> dict[str, object]:
+    return {key: value for key, value in with_options(values).items() if key.startswith(METHOD)}
+
+
+def call_origins(config: Config, keys: Mapping[str, object], of_trl: Collection[str], inputs: InputFiles) -> Origins:
+    """Return where the keys of a call's configuration come from. `of_trl` are those that TRL's arguments have set."""
+    values, origins = with_options(values_of(config)), Origins()
+    with suppress(ConfigError):  # a command has begun the run, or an earlier release
+        decided = resolve_config(inputs.folder / "run.toml")
+        same = [key for key, value in with_options(values_of(decided.config)).items() if values.get(key) == value]
+        found = {key: decided.origins.get(key, KeyOrigin.DEFAULT) for key in same}
+        origins = {key: KeyOrigin.INIT if origin is KeyOrigin.FILE else origin for key, origin in found.items()}
+    for origin, names in ((KeyOrigin.CALL, keys), (KeyOrigin.TRL, keys.keys() & of_trl)):
+        origins |= dict.fromkeys(with_options(dotted(nested({name: keys[name] for name in names}))), origin)
+    return read_origins(inputs.folder.parent, values) | origins
 
 
 def on_free_port(config: Config) -> Config:

@@ -7,7 +7,7 @@ import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,9 +24,11 @@ from gvm_stream.api.calls import (
     call_of,
     find_run,
     in_folder,
+    unfinished_run,
 )
 from gvm_stream.api.inputs import Data, Reward
-from gvm_stream.api.settings import new_config, on_free_port, resumed_config
+from gvm_stream.api.script_check import script_check
+from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.api.trl_notes import differences
 from gvm_stream.attempts import note_releases
@@ -43,7 +45,8 @@ from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
 from gvm_stream.unmatched import hidden_meanwhile
 from gvm_stream.verify.reward_function import forget_functions
-from gvm_stream.wire.report import rows_by_reason
+from gvm_stream.wire.measure import heldout_changes, measure_of, only_sampled_rose
+from gvm_stream.wire.report import HeldoutChange, rows_by_reason
 from gvm_stream.wording import PYTHON_CALL
 
 if TYPE_CHECKING:
@@ -75,6 +78,12 @@ class TrainResult:
         left_out: The number of rows that were left out or changed, by reason. `report["left_out"]` has the details.
         reward_before: The mean held-out reward before training, or None without a valid evaluation.
         reward_after: The same after training.
+        greedy_accuracy_before: The held-out accuracy before training with greedy decoding. It is None if
+            `eval.temperature` was set.
+        greedy_accuracy_after: The same after training.
+        changes: The change of `accuracy`, `reward`, `greedy_accuracy` and `greedy_reward`, paired by prompt: its
+            `mean`, and the `low` and `high` end of its 95 % interval.
+        only_sampled_rose: Whether the sampled score rose by more than its error and the greedy one did not.
     """
 
     run_dir: Path
@@ -86,6 +95,10 @@ class TrainResult:
     left_out: dict[str, int] = field(default_factory=dict)
     reward_before: float | None = None
     reward_after: float | None = None
+    greedy_accuracy_before: float | None = None
+    greedy_accuracy_after: float | None = None
+    changes: dict[str, HeldoutChange] = field(default_factory=dict)
+    only_sampled_rose: bool = False
 
     def save_model(self, output_dir: str | PathLike[str] | None = None, dtype: str | torch.dtype | None = None) -> Path:
         """Export the last model with its tokenizer, or its adapter if it was trained with LoRA.
@@ -132,7 +145,7 @@ def train(
     recipe: str | None = None,
     eval_data: Data | None = None,
     output_dir: str | PathLike[str] = OUTPUT_DIR,
-    resume: bool = False,
+    resume: bool | str | PathLike[str] = False,
     config: Mapping[str, object] | None = None,
     args: object = None,
     peft_config: object = None,
@@ -179,7 +192,7 @@ def train(
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
         resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
             Budgets and settings such as `lr` may change; the model, the rows, the recipe, the seed, the list of rewards
-            and some other keys may not (docs/operating.md#resuming).
+            and some other keys may not (docs/operating.md#resuming). The path of a run chooses among several.
         config: Any keys of the configuration by their whole names, such as `{"eval.temperature": 0}`.
         args: A `GRPOConfig` of TRL. A field without a counterpart is refused, or reported as ignored.
         peft_config: A `LoraConfig` of peft, to train an adapter.
@@ -226,8 +239,8 @@ def train(
             inputs.take(staging)
         given.keys = in_folder(given.keys, folder)
         extra = extra if show_completions else ExtraOutput(show_prints, given.show_completions)
-        with _fork_server(given.keys):  # it imports during the checks
-            interrupted = _run(given, call, match, inputs, extra)
+        with script_check(given.keys) as check, _fork_server(given.keys):
+            interrupted = _run(given, call, match, inputs, replace(extra, check=check))
         if interrupted:
             raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True goes on with it")
         result = _result(folder)
@@ -244,22 +257,25 @@ def _own_run(given: Translated, wanted: Path, staging: Path) -> tuple[CallRecord
     which that release has made of the call."""
     call = call_of(given.keys, given.code, wanted)
     if not given.resume:
+        given.notes += unfinished_run(call, given.keys, wanted).splitlines()
         return call, None
     if given.earlier != given.keys:
         earlier = msgspec.structs.replace(call_of(given.earlier, given.code, wanted), version=0)
         with suppress(GvmStreamError):
-            match = find_run(call, given.keys, wanted)
+            match = find_run(call, given.keys, wanted, given.checkpoint)
             if not match or (match.before and match.before.version):
                 return call, match
         with suppress(GvmStreamError):
-            if (match := find_run(earlier, given.earlier, wanted)) and not (match.before and match.before.version):
+            if (match := find_run(earlier, given.earlier, wanted, given.checkpoint)) and not (
+                match.before and match.before.version
+            ):
                 kept = ", ".join(key for key, value in given.keys.items() if given.earlier.get(key) != value)
                 given.notes.append(f"An earlier release has begun this run, which therefore keeps its own {kept}.")
                 given.keys = given.earlier
                 for unused in staging.glob("model-*-*"):
                     shutil.rmtree(unused)
                 return earlier, match
-    return call, find_run(call, given.keys, wanted)
+    return call, find_run(call, given.keys, wanted, given.checkpoint)
 
 
 def _check_output_dir(output_dir: object) -> None:
@@ -288,9 +304,18 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
         if match:  # a new run does this when it prepares its prompts
             move_staged_images(folder)
         kept = True
-        lines = not sys.stdout.isatty()
+        lines, origins = not sys.stdout.isatty(), call_origins(settings, given.keys, given.of_trl, inputs)
         return bool(
-            supervise(settings, start, resume=resume, plain=lines, embedded=True, extra=extra, wording=PYTHON_CALL)
+            supervise(
+                settings,
+                start,
+                resume=resume,
+                plain=lines,
+                embedded=True,
+                extra=extra,
+                wording=PYTHON_CALL,
+                origins=origins,
+            )
         )
     except DataError:
         kept = kept and (folder / SPOOL).exists()
@@ -315,10 +340,25 @@ def _given_threads(keys: Mapping[str, object]) -> int:
 def _result(folder: Path) -> TrainResult:
     report = json.loads((folder / "report.json").read_bytes())
     last, best = checkpoint_folders(folder / "checkpoints")[-1][1], folder / "checkpoints" / "best"
-    accuracies = report["heldout_before"], report["heldout_after"]
+    accuracies: tuple[float | None, float | None] = report["heldout_before"], report["heldout_after"]
     before, after = report.get("heldout_reward", accuracies)  # the accuracy of older reports is the mean reward
     best = best if best.is_dir() else last
-    return TrainResult(folder, last, best, *accuracies, report, rows_by_reason(report), before, after)
+    greedy = report.get("heldout_greedy", (None, None))
+    changes = {} if None in accuracies else heldout_changes(report)
+    return TrainResult(
+        folder,
+        last,
+        best,
+        *accuracies,
+        report,
+        rows_by_reason(report),
+        before,
+        after,
+        greedy[0],
+        greedy[1],
+        changes,
+        only_sampled_rose(changes, measure_of(report)),
+    )
 
 
 def _require_result(match: Match, done: str) -> None:

@@ -22,7 +22,7 @@ def evaluation_settings(config: Config) -> tuple[object, ...]:
     """Return the settings that change what an evaluation measures. A service that has moved to another host is taken
     for the same, and the number of samples changes only the precision."""
     verifier, environment = config.verifier, config.environment
-    rewards = verifier.code, verifier.judge.options, urlsplit(verifier.http.url).path
+    rewards = verifier.overlong, verifier.code, verifier.judge.options, urlsplit(verifier.http.url).path
     return config.eval_sampling, *rewards, environment.options, environment.max_tool_calling_iterations
 
 

@@ -247,9 +247,10 @@ class Dispatcher:
             groups = self.state.allocator.batch(step)
             if groups is None:
                 return None
+            scale = self.state.allocator.reward_scale(step)
             self._batch = m.Batch(
                 step=step,
-                groups=tuple(map(self._outgoing.train_group, groups)),
+                groups=tuple(self._outgoing.train_group(group, scale) for group in groups),
                 evaluated=self.state.record.best(),
                 steps=self.state.expected_steps,
             )

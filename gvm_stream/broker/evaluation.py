@@ -14,11 +14,15 @@ import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.ledger import Ledger, Reception, has_attempts_left
+from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Cancelled, Disposition, Expired, Failed, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.data.prompts import set_of
 from gvm_stream.rewards import SUCCESS_REWARD
 from gvm_stream.verify.reward.history import PartMeans
 from gvm_stream.wire.measure import is_complete
+
+SAMPLED, GREEDY = -1, -2
+"""The values of `WorkItem.group` in evaluations."""
 
 
 def pass_at_k(counts: Iterable[tuple[int, int]]) -> dict[str, float]:
@@ -68,8 +72,43 @@ class EvalRound(msgspec.Struct):
     parts: PartMeans = msgspec.field(default_factory=PartMeans)
     tokens: list[int] = []
     """Response lengths of the last entries of `rewards`."""
+    stand_ins: list[int] = []
+    """Positions in `rewards` of those that rank last."""
+    greedy: EvalRound | None = None
+    """The greedy responses to the same prompts. They count in `left`, and in no other figure of this round."""
 
-    def add(self, prompt: PromptId, reward: float, *, success: bool) -> None:
+    def lower_stand_ins(self, floor: RewardFloor) -> None:
+        """Give stand-ins the reward that they would have in training. `floor` learns from the real rewards."""
+        if len(self.prompts) < len(self.rewards):
+            return
+        real, stand_ins = {prompt: list[float]() for prompt in self.prompts}, set(self.stand_ins)
+        for position, (prompt, reward) in enumerate(zip(self.prompts, self.rewards, strict=True)):
+            real[prompt] += [reward] * (position not in stand_ins)
+        floor.add(real.values())
+        for position in stand_ins:
+            self.rewards[position] = floor.lowered(self.rewards[position], real[self.prompts[position]])
+        if self.greedy:
+            self.greedy.lower_stand_ins(floor)
+
+    def by_prompt(self) -> dict[str, dict[PromptId, float]]:
+        """Return the `accuracy` and the mean `reward` of each prompt, and both with `greedy_` before their names."""
+        found = {f"greedy_{name}": one for name, one in self.greedy.by_prompt().items()} if self.greedy else {}
+        if self.complete and len(self.prompts) == len(self.rewards):
+            samples = Counter(self.prompts)
+            for name, values in (("accuracy", self.accepted), ("reward", self.rewards)):
+                found[name] = dict.fromkeys(samples, 0.0)
+                for prompt, value in zip(self.prompts, values, strict=True):
+                    found[name][prompt] += value / samples[prompt]
+        return found
+
+    @property
+    def next_part(self) -> EvalRound:
+        """This round or its greedy part. A prompt's greedy response follows its samples, while the prompt is cached."""
+        greedy = self.greedy
+        return greedy if greedy and greedy.queue and greedy.queue[-1:] != self.queue[-1:] else self
+
+    def add(self, prompt: PromptId, reward: float, *, success: bool, stand_in: bool = False) -> None:
+        self.stand_ins += [len(self.rewards)] * stand_in
         self.prompts.append(prompt)
         self.rewards.append(reward)
         self.successes.append(success)
@@ -159,10 +198,11 @@ class Evaluation:
         self._rounds: deque[EvalRound] = deque()
         self._retry: deque[WorkItem] = deque()
 
-    def schedule(self, step: int, version: int, samples: int) -> None:
-        """Add a round with `samples` rollouts of every prompt."""
-        queue = [prompt for prompt in reversed(self.prompts) for _ in range(samples)]
-        self._rounds.append(EvalRound(step, version, len(queue), len(queue), queue))
+    def schedule(self, step: int, version: int, samples: int, greedy: int = 0) -> None:
+        """Add a round with `samples` sampled and `greedy` greedy rollouts of every prompt."""
+        queue, others = ([prompt for prompt in reversed(self.prompts) for _ in range(n)] for n in (samples, greedy))
+        part = EvalRound(step, version, len(others), 0, others) if greedy else None
+        self._rounds.append(EvalRound(step, version, len(queue), len(queue) + len(others), queue, greedy=part))
 
     def abandon(self) -> list[int]:
         """Drop the unfinished rounds. Return the ids of their running rollouts, whose results will be ignored."""
@@ -177,7 +217,7 @@ class Evaluation:
     def can_issue(self, version: int) -> bool:
         """Return False if `ask` would find no work for a producer with policy `version`."""
         current = self.current
-        return current is not None and version >= current.version and bool(self._retry or current.queue)
+        return current is not None and version >= current.version and bool(self._retry or current.next_part.queue)
 
     @property
     def current(self) -> EvalRound | None:
@@ -189,14 +229,15 @@ class Evaluation:
         if current is None or not self.can_issue(version):
             return []
         items: list[WorkItem] = []
-        while len(items) < slots and (self._retry or current.queue):
+        while len(items) < slots and (self._retry or current.next_part.queue):
             if self._retry:
                 items.append(self.ledger.reissue(self._retry.popleft()))
                 continue
+            part = current.next_part
             items.append(
                 self.ledger.issue(
-                    group=-1,
-                    prompt=current.queue.pop(),
+                    group=SAMPLED if part is current else GREEDY,
+                    prompt=part.queue.pop(),
                     index=0,
                     step=current.step,
                     min_version=current.version,
@@ -207,10 +248,13 @@ class Evaluation:
 
     def rest_of_group(self, item: WorkItem) -> list[WorkItem]:
         """Return the other samples of the prompt of `item`, which must be the last one that `ask` has returned."""
-        waiting = [other.prompt for other in self._retry] if item.attempt else reversed(self._rounds[0].queue)
+        retries = takewhile(lambda other: other.group == item.group, self._retry)
+        waiting = [other.prompt for other in retries] if item.attempt else reversed(self._part_of(item).queue)
         return self.ask(len(list(takewhile(item.prompt.__eq__, waiting))), item.min_version)
 
-    def tell(self, rollout_id: int, attempt: int, outcome: Outcome) -> tuple[Reception, EvalRound | None]:
+    def tell(
+        self, rollout_id: int, attempt: int, outcome: Outcome, *, truncated_last: bool = False
+    ) -> tuple[Reception, EvalRound | None]:
         """Take the outcome of an attempt. Return how it was received, and the round if this outcome completes it."""
         receipt = self.ledger.finish(rollout_id, attempt, outcome)
         reception, item, tokens = receipt.reception, receipt.item, receipt.tokens
@@ -221,9 +265,10 @@ class Evaluation:
         assert current is not None, "rollouts of a round are issued and ended while the round is current"
         match outcome:
             case Scored(reward=reward):
-                current.add(item.prompt, reward, success=outcome.accepted)
-                current.tokens.append(outcome.tokens)
-                current.truncated += outcome.tokens >= self._max_tokens
+                part = self._part_of(item)
+                part.add(item.prompt, reward, success=outcome.accepted, stand_in=outcome.ranks_last(truncated_last))
+                part.tokens.append(outcome.tokens)
+                part.truncated += outcome.tokens >= self._max_tokens
                 self._account.add(Disposition.EVALUATION, tokens)
             case Cancelled():
                 self._account.add(Disposition.CANCELLED, tokens)
@@ -236,6 +281,10 @@ class Evaluation:
                 self._account.add(Disposition.UNSCORABLE, tokens)
         current.left -= 1
         return reception, None if current.left else self._rounds.popleft()
+
+    def _part_of(self, item: WorkItem) -> EvalRound:
+        current = self._rounds[0]
+        return current.greedy if current.greedy and item.group == GREEDY else current
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +24,8 @@ from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
 from gvm_stream.config import Config
 from gvm_stream.config.checks.before_start import check_user_classes
-from gvm_stream.config.file import written
+from gvm_stream.config.file import Resolved, written
+from gvm_stream.config.origins import Origins
 from gvm_stream.config.shared import shared_config_of
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
@@ -36,6 +36,7 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.process import run_process, set_on_signal
+from gvm_stream.program import module_command
 from gvm_stream.system import PARENT
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
@@ -43,13 +44,13 @@ from gvm_stream.wire.zmq_trio import ZmqSocket
 log = logging.getLogger(__name__)
 
 
-def main(config: Config, *, resume: bool, supervised: bool) -> None:
+def main(config: Config, *, resume: bool, supervised: bool, origins: Origins | None = None) -> None:
     """Run the allocator process. If it is `supervised`, it also stops when its standard input is closed."""
     tune()
-    run_process(partial(allocate, config, resume=resume, supervised=supervised))
+    run_process(partial(allocate, config, resume=resume, supervised=supervised, origins=origins))
 
 
-async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
+async def allocate(config: Config, *, resume: bool, supervised: bool, origins: Origins | None = None) -> None:
     """Run the allocator until the run ends, then write report.json. Raise StreamError if the run failed."""
     folder = Path(config.run.dir)
     check_user_classes(config)
@@ -94,6 +95,8 @@ async def allocate(config: Config, *, resume: bool, supervised: bool) -> None:
                 if (changes := broker.dispatcher.take_changes()) is not None:
                     await trio.to_thread.run_sync(spool.write, spool.prepare([changes]))
                 write_atomically(folder / "config.json", written(config, for_all_hosts=True))
+                if origins:
+                    Resolved(config, origins).record(folder)
                 health.waiting_for = ""
                 report_working()
                 log.info("allocator listens on %s; run directory %s", config.stream.address, folder)
@@ -209,9 +212,7 @@ def _run_preparation(settings: Path, out: Path) -> None:
         with open(writing, "wb"):
             fork = fork_module(module, arguments, (0, 1, writing), os.environ)
             variables = os.environ | {PARENT: str(os.getpid())}
-            process = fork or subprocess.Popen(
-                [sys.executable, "-m", module, *arguments], stderr=writing, env=variables
-            )
+            process = fork or subprocess.Popen([*module_command(module), *arguments], stderr=writing, env=variables)
         said = errors.read()
     if status := process.wait():
         lines = said.strip().splitlines() or [f"preparing the prompts ended with status {status}"]

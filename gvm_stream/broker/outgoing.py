@@ -10,9 +10,11 @@ from gvm_stream.allocator.types import (
     ClosedGroup,
     WorkItem,
 )
+from gvm_stream.broker.evaluation import GREEDY
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.data.prompts import Prompt, PromptSet
+from gvm_stream.rewards import RewardScale
 from gvm_stream.sample import Int32, is_evaluation
 from gvm_stream.wire import messages as m
 
@@ -40,10 +42,11 @@ class OutgoingMessages:
             steps=max(self._state.expected_steps, step + training),
             rounds=training and self._state.allocator.planner.capabilities.design != "planned",
             group=self._state.group_of(item.rollout_id) if self._state.comparing else "",
-            epoch=step * self._config.allocation.prompts_per_step / len(self._state.allocator.prompts.ids),
+            epoch=self._state.epochs_before(step),
+            greedy=item.group == GREEDY,
         )
 
-    def train_group(self, group: ClosedGroup) -> m.TrainGroup:
+    def train_group(self, group: ClosedGroup, scale: RewardScale | None = None) -> m.TrainGroup:
         lags = {v: self._state.lag(v, group.step) for v in {member.oldest_version for member in group.members}}
         prompt = self._prompts[group.prompt]
         prepared = self._prepared(prompt, group.step, group.group)
@@ -55,6 +58,7 @@ class OutgoingMessages:
             weight=group.weight,
             prior=group.prior,
             shadow=group.shadow,
+            scale=scale,
             rollouts=tuple(
                 m.TrainRollout(
                     work=member.rollout_id,

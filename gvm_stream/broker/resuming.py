@@ -46,7 +46,7 @@ FIXED = (
     "verifier.numeric.",
     "verifier.math.",
     "verifier.patterns.",
-    "verifier.overlong.",
+    *("verifier.overlong.mode", "verifier.overlong.penalty"),
     "verifier.bad_golds",
     "verifier.group",
     *("verifier.judge.model", "verifier.judge.rubric", "verifier.judge.mode"),
@@ -94,6 +94,15 @@ def nothing_left(config: Config, folder: Path) -> str:
     if committed < steps or (before is not None and before.run.steps == steps and not report):
         return ""
     return f"already done: the run in {folder} has trained on {committed} batches, and run.steps = {steps}"
+
+
+def passed_over(folder: Path, way: str) -> str:
+    """Return a notice for a new run if the run in `folder` has trained and not finished, or else an empty text."""
+    committed = (batches_in(folder / SPOOL) or (0, 0))[0]
+    if not committed or _finished(folder, committed):
+        return ""
+    unfinished = f"{folder} has an unfinished one, at batch {committed}"
+    return f"warning: a new run begins, although {unfinished}; resume that with {way}\n"
 
 
 def require_same_run(config: Config, folder: Path) -> None:

@@ -19,6 +19,7 @@ import msgspec
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import JUDGED
+from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import (
     ClosedGroup,
     Disposition,
@@ -180,9 +181,10 @@ class RunState:
             case TrendsBegan():
                 self._set_trends(True)
             case Upgraded():
+                if not self.revision:
+                    self.record.doubt_best()
+                    replay.end_permanent_quarantine(self.allocator)
                 self._set_revision(entry.revision)
-                self.record.doubt_best()
-                replay.end_permanent_quarantine(self.allocator)
             case GroupsBegan():
                 self.comparing = entry.comparing
                 self.record.rewards.compared_late = self.record.judged > 0
@@ -190,6 +192,7 @@ class RunState:
                     self._change_measure()
             case RewardCodeRead():
                 if self.reward_code:
+                    self.allocator.planner.reward_floor = RewardFloor()
                     self._change_measure()
                 self.reward_code = entry.checksum
             case Restarted():
@@ -315,6 +318,11 @@ class RunState:
         tokens = account.generated - account.tokens[Disposition.EVALUATION]
         epochs = groups / max(1, len(self.allocator.prompts.ids))
         return Spent(tokens, seconds, epochs, accuracy, self.record.judge_calls, self.record.judge_tokens)
+
+    def epochs_before(self, step: int) -> float:
+        """Return the number of groups in the batches before a planned one, divided by that of training prompts."""
+        planned = sum(map(self.allocator.prompts_in, range(self.allocator.committed_steps, step)))
+        return (self.record.groups + planned) / len(self.allocator.prompts.ids)
 
     def lag(self, version: int, step: int) -> int:
         """Return the number of training batches between policy `version` and the policy that is trained on batch
@@ -469,8 +477,10 @@ class RunState:
             replay.pause_rewards_if_unstated(self.allocator, outcome)
             watch_reward(self, item, outcome, result)
         if held_out:
-            reception, finished = self.evaluation.tell(rollout_id, attempt, outcome)
+            truncated_last = self.allocator.settings.truncated_last and self._rules.reward_scale
+            reception, finished = self.evaluation.tell(rollout_id, attempt, outcome, truncated_last=truncated_last)
             if finished is not None:
+                finished.lower_stand_ins(self.record.heldout_floor)
                 if finished.step == 0 and self._takes_prior and (finished.complete or self._rules.prior_from_part):
                     take_prior(self.allocator, finished, self._prompts)
                 self.categories.evaluated(finished)
@@ -529,6 +539,8 @@ class RunState:
     def _evaluate_if_due(self, step: int, version: int) -> None:
         evaluate, least = self._config.eval, MIN_GROUP if self.comparing else 1
         if step in (0, self.steps):
-            self.evaluation.schedule(step, version, max(least, self._config.eval_samples()))
+            samples = max(least, self._config.eval_samples())
+            greedy = samples if self.comparing else 1  # a function of groups may depend on their size
+            self.evaluation.schedule(step, version, samples, greedy if self._config.evaluates_greedily_too else 0)
         elif evaluate.every_steps and step % evaluate.every_steps == 0:
             self.evaluation.schedule(step, version, max(least, self._config.eval_samples(curve=True)))

@@ -81,7 +81,8 @@ def waits(broker: Broker) -> list[Waiting]:
             run("owed", f"{peer.label} to return {len(peer.owed)} rollouts that are not its own any more", peer.label)
     current = state.evaluation.current
     if current is not None and published:
-        run("evaluation", f"evaluation after batch {current.step}: {current.left} of {current.planned} rollouts left")
+        planned = current.planned + (current.greedy.planned if current.greedy else 0)
+        run("evaluation", f"evaluation after batch {current.step}: {current.left} of {planned} rollouts left")
     if broker.wanted is not None and published:
         if current is None or state.allocator.batch(broker.wanted) is None:
             run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))

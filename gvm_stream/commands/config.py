@@ -27,27 +27,30 @@ def _config(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
     from gvm_stream.config import derived
-    from gvm_stream.config.dotted_keys import nested
-    from gvm_stream.config.file import load_config
+    from gvm_stream.config.dotted_keys import nested, values_of
+    from gvm_stream.config.file import resolve_config
+    from gvm_stream.config.origins import KeyOrigin
     from gvm_stream.config.printing import documented
+    from gvm_stream.config.resolve import with_options
     from gvm_stream.runner.preflight import preflight
 
     path = options.file or options.config
     if path is None:
         raise ConfigError("give a configuration file or the directory of a run")
-    config = load_config(path, overrides)
+    config, origins = resolve_config(path, overrides)
     preflight(config)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")  # TOML and JSON are, whatever the locale is
     implied = msgspec.to_builtins(derived(config))
     changed, from_recipe = _differences(config)
+    origins = {key: origins.get(key, KeyOrigin.DEFAULT) for key in with_options(values_of(config))}
     if options.json:
         shown = {"config": nested(changed), "from_recipe": from_recipe} if options.diff else {"config": config}
-        sys.stdout.write(plain(msgspec.json.encode({**shown, "derived": implied}).decode()) + "\n")
+        sys.stdout.write(plain(msgspec.json.encode({**shown, "derived": implied, "origins": origins}).decode()) + "\n")
     elif options.diff:
         sys.stdout.write(_as_toml(changed, from_recipe))
     else:
-        sys.stdout.write(documented(config))
+        sys.stdout.write(documented(config, origins))
         sys.stdout.write("\n# What follows from it\n")
         sys.stdout.writelines(f"# {key.replace('_', ' ')}: {value}\n" for key, value in implied.items())
     return 0

@@ -23,6 +23,7 @@ import numpy as np
 import trio
 from msgspec.structs import replace
 
+from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import set_row
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
@@ -37,7 +38,7 @@ from gvm_stream.diagnosis import lost_rewards
 from gvm_stream.display.report.file import report_file
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.environments.tools.functions import data_with_tools
-from gvm_stream.errors import ModelError, plain
+from gvm_stream.errors import ModelError, StreamError, plain
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
 from gvm_stream.process import run_process
@@ -48,7 +49,9 @@ from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
 from gvm_stream.sample import SampleKind
 from gvm_stream.verify.outages import scoring
+from gvm_stream.verify.outages.watch import OutageWatch
 from gvm_stream.verify.reward.history import GUESSED, warns_of_guess
+from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 from gvm_stream.wire.images import with_local_images
 
@@ -109,10 +112,13 @@ def _evaluate(
     asked = [prompt for prompt in heldout for _ in range(max(config.eval_samples(), MIN_GROUP * bool(comparing)))]
     completions, verdicts = _scored(config, run, make, decode, asked, comparing)
     found = EvalRound(0, 0, planned=len(asked), left=0, queue=[])
-    for prompt, verdict in zip(asked, verdicts, strict=True):
+    for prompt, completion, verdict in zip(asked, completions, verdicts, strict=True):
         if isinstance(verdict, VerdictScored):
-            found.add(prompt.id, verdict.reward, success=verdict.accepted)
+            cut = completion.finish == "length" and config.verifier.overlong.mode != "score" and not verdict.accepted
+            stand_in = completion.stand_in or cut
+            found.add(prompt.id, verdict.reward, success=verdict.accepted and not stand_in, stand_in=stand_in)
             found.parts.add(verdict.parts)
+    found.lower_stand_ins(RewardFloor())
     if warns_of_guess(config.verifier) and any(isinstance(one, VerdictScored) and one.guessed for one in verdicts):
         sys.stderr.write(f"warning: {GUESSED}\n")
     truncated = sum(completion.finish == "length" for completion in completions)
@@ -216,7 +222,17 @@ async def play(config: Config, make: Callable[[], Engine], prompts: Sequence[Pro
     """Return one rollout in the environment for each prompt, in the order of the prompts."""
     send, events = trio.open_memory_channel[Event](math.inf)
     done: dict[int, Completion] = {}
-    async with run_engine(make, send) as engine, run_episodes(config, engine, events) as episodes:
+    outages = OutageWatch(config.verifier.outage_s, PoolStats())
+
+    async def fail_if_given_up() -> None:
+        raise StreamError(await outages.given_up())
+
+    async with (
+        run_engine(make, send) as engine,
+        run_episodes(config, engine, events, outages) as episodes,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(fail_if_given_up)
         waiting = deque(enumerate(prompts))
         while len(done) < len(prompts):
             while waiting and len(episodes.progress) < config.producer.slots:
@@ -227,6 +243,7 @@ async def play(config: Config, make: Callable[[], Engine], prompts: Sequence[Pro
                 raise event.error
             if isinstance(event, Completed):
                 done.update((completion.id, completion) for completion in event.completions)
+        nursery.cancel_scope.cancel()
     return [done[i] for i in range(len(prompts))]
 
 
@@ -240,7 +257,7 @@ def request(config: Config, number: int, prompt: Prompt) -> Request:
         top_k=config.eval_sampling.top_k,
         min_p=config.eval_sampling.min_p,
         kind=SampleKind.EVALUATION,
-        judged=VerifyItem(answer="", response="", columns=prompt.columns, kind=prompt.verifier),
+        judged=VerifyItem(answer="", response="", columns=prompt.columns, kind=prompt.verifier, prompt=prompt.id),
     )
 
 

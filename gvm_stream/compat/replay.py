@@ -6,6 +6,7 @@ broker switches to the present rules with the entries `TrendsBegan` and `Upgrade
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from gvm_stream.allocator.policies.selection import Dapo
 from gvm_stream.allocator.types import (
     Scored,
 )
+from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.methods import Methods
 
 
@@ -31,22 +33,29 @@ class JournalRules(NamedTuple):
     """Held-out scores start anew if a reward turns out to compare responses after some were judged alone."""
     prior_from_part: bool = False
     """The first evaluation gives the prior even if it is incomplete."""
+    reward_scale: bool = True
+    """The allocator counts signal as the learner does, and stand-in rewards have a floor."""
 
     def configure(self, allocator: OnlineAllocator, methods: Methods) -> None:
         allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
         allocator.prompts.readmission.temporary = self.temporary_quarantine
+        planner, advantage = allocator.planner, methods.advantage
+        planner.uses_reward_scale, planner.signal_threshold = self.reward_scale, math.inf
+        if self.reward_scale and isinstance(advantage, PosteriorBaseline):
+            planner.signal_threshold = advantage.threshold
 
 
 def rules_of(revision: int) -> JournalRules:
-    """Return the rules of a revision. Journals up to 14a68be have revision 0."""
+    """Return the rules of a revision. Journals up to 14a68be have revision 0, and those of 079d087b 1."""
     if revision >= 1:
-        return JournalRules()
+        return JournalRules(reward_scale=revision >= 2)
     return JournalRules(
         counts_judge_cost=False,
         temporary_quarantine=False,
         flaky_reserves_places=False,
         groups_change_measure=False,
         prior_from_part=True,
+        reward_scale=False,
     )
 
 

@@ -94,6 +94,10 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return training.effective._replace(temperature=temperature, max_tokens=max_tokens)
 
     @property
+    def evaluates_greedily_too(self) -> bool:
+        return self.eval.greedy and self.eval.temperature != 0
+
+    @property
     def sends_adapters(self) -> bool:
         """Whether the learner publishes its LoRA adapter in place of merged weights."""
         return self.producer.weights == "adapter" or bool(self.model.quantized)

@@ -11,6 +11,9 @@ import msgspec
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
 from gvm_stream.config.recipes import recipe_keys
 
+REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
+"""Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""
+
 
 def dotted(raw: Mapping[str, Any], section: type[msgspec.Struct] = Config) -> dict[str, Any]:
     """Return the values of a parsed file by their dotted keys. A table that is no section is one value."""
@@ -58,9 +61,15 @@ def merged(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
 
 
 def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values that keys have in place of their defaults, because of the recipe or a budget in `given`."""
-    budget = any(given.get(f"run.{key}") for key in BUDGETS)
-    return recipe_keys(given) | ({"run.steps": UNLIMITED_STEPS} if budget else {})
+    """Return the values that keys have in place of their defaults, because of the recipe or other keys in `given`."""
+    keys = recipe_keys(given)
+    if any(given.get(f"run.{key}") for key in BUDGETS):
+        keys["run.steps"] = UNLIMITED_STEPS
+    if given.get("eval.temperature", "auto") == "auto":
+        keys["eval.greedy"] = True
+    if given.get("environment.agent") and not any(key.startswith(REWARD_KEYS) for key in given):
+        keys["verifier.kind"] = "agent"
+    return keys
 
 
 def own_keys(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -26,6 +26,13 @@ class EvalSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
         Annotated[float, Meta(ge=0)] | Literal["auto"],
         Meta(description="Temperature of evaluations. 0: greedy, one sample a prompt. auto: sampling.temperature."),
     ] = "auto"
+    greedy: Annotated[
+        bool,
+        Meta(
+            description="Whether the evaluations before and after training also decode each prompt greedily. A new run "
+            "has true unless eval.temperature is set."
+        ),
+    ] = False
     top_p: Annotated[
         float, Meta(gt=0, le=1, description="Evaluations sample from the likeliest tokens with this total probability.")
     ] = 1.0

@@ -12,17 +12,20 @@ from collections.abc import Mapping
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from gvm_stream.config import Config
-from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, own_keys
+from gvm_stream.config.dotted_keys import REWARD_KEYS as REWARD_KEYS
+from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, values_of
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
+from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
-from gvm_stream.config.recipes import BELONGS_TO, RECIPES, check_recipe, recipe_keys
+from gvm_stream.config.recipes import check_recipe, recipe_keys
+from gvm_stream.config.resolve import origins_of, resume, with_options
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import read_limited
@@ -32,8 +35,15 @@ log = logging.getLogger(__name__)
 S = TypeVar("S", bound=msgspec.Struct)
 
 LEARNER_CLASSES = ("advantage", "loss", "demonstrations", "optimizer")
-REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
-"""Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""
+
+
+class Resolved(NamedTuple):
+    config: Config
+    origins: Origins
+
+    def record(self, folder: Path) -> None:
+        """Write the origins to the directory of a run."""
+        write_origins(folder, self.origins, with_options(values_of(self.config)))
 
 
 def load_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -> Config:
@@ -60,33 +70,30 @@ def load_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -> C
     Raises:
         ConfigError: The file cannot be read, a key is unknown, or values are wrong or do not go together.
     """
+    return resolve_config(path, overrides).config
+
+
+def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -> Resolved:
+    """Return the result of `load_config`, and where each of its keys comes from."""
     path, given = Path(path), Overrides.of(overrides)
     if os.path.isdir(path):
         if os.access(path, os.X_OK) and not os.path.exists(path / "config.json"):
             raise ConfigError(f"{path} is a folder without config.json; expected a TOML file or the directory of a run")
-        return load_config(path / "config.json", Overrides({"run.dir": str(path), **given.values}, given.wording))
-    raw, typed = _read(path), given.apply({})
-    recipe = dotted(typed).get("run.recipe")
-    switched = recipe not in (None, dotted(raw).get("run.recipe"))
-    if switched and path.suffix == ".json":  # it has every key, so that another recipe would set none
-        raw = nested(own_keys(dotted(raw)))
-    complete = not switched and path.suffix == ".json" and len(dotted(raw)) > len(defaults()) / 2  # a run wrote it
-    if complete:
-        raw = nested(_still_fitting(dotted(raw), dotted(typed)))
-    given.apply(raw)
-    config = _resolve_paths(parse_config(raw, str(path), given, with_recipe=not complete), path.parent)
+        return resolve_config(path / "config.json", Overrides({"run.dir": str(path), **given.values}, given.wording))
+    raw, typed = _read(path), dotted(given.apply({}))
+    values = with_options(dotted(raw))
+    if of_run := path.suffix == ".json" and len(values) > len(defaults()) / 2:  # a run writes every key
+        raw, origins = resume(values, read_origins(path.parent, values), given)
+    else:
+        origins = origins_of(with_options(dotted(given.apply(raw))), KeyOrigin.FILE)
+        origins |= dict.fromkeys(with_options(typed), KeyOrigin.OVERRIDE)
+    config = _resolve_paths(parse_config(raw, str(path), given, with_recipe=not of_run), path.parent)
     if len(written(config)) > MAX_BYTES:
         raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
-    if switched:
-        _warn_of_hidden_keys(dotted(raw), dotted(typed), path)
-    return config
-
-
-def _still_fitting(stored: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys of a run, less those that its recipe has set for a replaced policy, advantage or loss."""
-    replaced = {key for key, value in typed.items() if stored.get(key, value) != value}
-    recipe = RECIPES[name].keys if (name := stored.get("run.recipe")) in list(RECIPES) else {}
-    return {key: value for key, value in stored.items() if not (key in recipe and BELONGS_TO.get(key) in replaced)}
+    if typed.get("run.recipe") not in (None, values.get("run.recipe")):
+        own = {key: value for key, value in with_options(dotted(raw)).items() if origins[key].is_given}
+        _warn_of_hidden_keys(dotted(nested(own)), typed, path)
+    return Resolved(config, origins)
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -141,9 +148,8 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
     check_recipe(explicit.get("run.recipe"), place("run.recipe"))
     implying = explicit if with_recipe else explicit | {"run.recipe": ""}
     recipe = recipe_keys(implying)
-    if explicit.get("environment.agent") and not any(key.startswith(REWARD_KEYS) for key in explicit):
-        raw = merged({"verifier": {"kind": "agent"}}, raw)
-    raw = merged(copy.deepcopy(nested(implied_keys(implying))), raw)
+    implied = implied_keys(implying) | ({} if with_recipe else {"eval.greedy": False})
+    raw = merged(copy.deepcopy(nested(implied)), raw)
     try:
         return msgspec.convert(raw, Config)
     except msgspec.ValidationError as error:

@@ -283,7 +283,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Meta(
             gt=0,
             description="Largest mean difference, in nats per token, between the learner's log-probs of a batch and "
-            "those at sampling. A batch above it is skipped.",
+            "those at sampling. A batch above it is skipped. Off-policy rollouts get it once more for each batch of "
+            "lag, plus twice the measured drift of the policy.",
         ),
     ] = 1.0
     energies: Annotated[

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any, get_type_hints
 
 import msgspec
@@ -19,14 +20,15 @@ def shortened(text: str) -> str:
     return text if len(text) <= MAX_QUOTED else f"{text[: MAX_QUOTED // 2]} ... {text[-MAX_QUOTED // 2 :]}"
 
 
-def documented(config: Config) -> str:
-    """Return the configuration as TOML, with the meaning of every key in a comment."""
+def documented(config: Config, origins: Mapping[str, str] | None = None) -> str:
+    """Return the configuration as TOML, with the meaning of every key in a comment, and its origin unless that is
+    the default."""
     lines: list[str] = []
-    _document(config, "", lines)
+    _document(config, "", lines, origins or {})
     return "\n".join(lines).lstrip("\n") + "\n"
 
 
-def _document(section: Any, name: str, lines: list[str]) -> None:  # noqa: ANN401
+def _document(section: Any, name: str, lines: list[str], origins: Mapping[str, str]) -> None:  # noqa: ANN401
     hints = get_type_hints(type(section), include_extras=True)
     inside: list[tuple[str, Any]] = []
     if name:
@@ -40,9 +42,13 @@ def _document(section: Any, name: str, lines: list[str]) -> None:  # noqa: ANN40
             continue
         (meta,) = getattr(hints[field.name], "__metadata__", (None,))
         lines.append(f"# {meta.description}" if meta is not None and meta.description else "#")
+        key = f"{name}.{field.name}"
+        for one in [key, *(f"{key}.{option}" for option in value)] if isinstance(value, dict) else [key]:
+            if (origin := origins.get(one, "default")) != "default":
+                lines.append(f"# {plain(one.removeprefix(name)[1:])} is from the {origin}")
         lines.append(f"{field.name} = {toml_value(value)}")
     for key, value in inside:
-        _document(value, key, lines)
+        _document(value, key, lines, origins)
 
 
 def toml_value(value: Any, *, short: bool = False) -> str:  # noqa: ANN401

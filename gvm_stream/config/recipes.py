@@ -46,7 +46,7 @@ RECIPES = {
             "allocation.coefficient": "rloo",
             "allocation.rollouts_per_prompt": 4,
             "learner.advantage": "posterior",
-            "learner.advantage_options": {"failed": 0.5, "threshold": 0.05},
+            "learner.advantage_options": {"failed": 0.5, "threshold": 0.05, "graded": True},
             "learner.loss": "pg",
             "learner.aggregate": "token_mean",
             "learner.mini_batches": 2,
@@ -222,13 +222,18 @@ def _by_size(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any
 
 
 def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the advantage `allocated` in place of `posterior`, unless whole groups of a planned size are compared."""
+    """Return the advantage `allocated` in place of `posterior`, unless whole groups of a planned size are compared.
+    A factor `failed` of the user's own applies to all rewards."""
     planned = _has_planned_groups(given) and given.get("allocation.policy", "uniform") in ("elimination", "uniform")
     fitting = "posterior" if planned and not given.get("allocation.keep") else "allocated"
+    options, own = dict(keys["learner.advantage_options"]), given.get("learner.advantage_options")
+    own_factor = isinstance(own, dict) and own.get("failed", 1) not in (1, options["failed"])
+    if own_factor or given.get("allocation.coefficient", "rloo") != "rloo":
+        del options["graded"]
     if given.get("learner.advantage", fitting) != "allocated":
-        return {}
-    failed = keys["learner.advantage_options"]["failed"]
-    return {"learner.advantage": "allocated", "learner.advantage_options": {"failed": failed}}
+        return {"learner.advantage_options": options}
+    del options["threshold"]
+    return {"learner.advantage": "allocated", "learner.advantage_options": options}
 
 
 def _has_planned_groups(given: Mapping[str, Any]) -> bool:

@@ -4,7 +4,7 @@ lines."""
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -24,7 +24,16 @@ from gvm_stream.display.completions import RecentCompletions, completions_table,
 from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
-from gvm_stream.wire.measure import Measure, estimate, measure_of, valid_evaluations
+from gvm_stream.wire.measure import (
+    SHARPENING,
+    Measure,
+    change_in_words,
+    estimate,
+    heldout_changes,
+    measure_of,
+    only_sampled_rose,
+    valid_evaluations,
+)
 from gvm_stream.wire.messages import Status
 from gvm_stream.wire.report import BatchReport, CostsReport, EvaluationReport, RunReport
 
@@ -34,6 +43,8 @@ MAX_ROWS = 8
 """Largest number of processes shown, and of waits. `gvm-stream top` shows all of them."""
 FOLLOW_INTERVAL_S = 1.0
 """Seconds between two looks at the prints of reward functions, and at the kept rollouts."""
+CHECK_STEP = 4
+"""Number of batches after which enough rollouts are kept for `ExtraOutput.check`."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +55,8 @@ class ExtraOutput:
     """Whether to show what reward functions print."""
     completions: int = 0
     """Number of rollouts of the newest batch to print whole, at most every `PLAIN_INTERVAL_S`."""
+    check: Callable[[Config], str] | None = None
+    """Returns a warning about the kept rollouts. It is called once, after the first batches or at an earlier end."""
 
     def __post_init__(self) -> None:
         if type(self.completions) is not int or self.completions < 0:
@@ -65,6 +78,7 @@ class Progress:
         self._told: set[str] = set()
         """The notes from the status that have been printed."""
         self._paused = False
+        self._check, self._checkable = extra.check, trio.Event()
         budgets = "".join(f"  {key} {limit:.12g}" for key in BUDGETS if (limit := getattr(config.run, key)))
         steps = "" if config.run.steps == UNLIMITED_STEPS else f"{config.run.steps} "
         self._console.print(
@@ -85,6 +99,15 @@ class Progress:
             self._live.stop()
         if self._prints:
             self._note_all(self._prints.take(last=True))
+
+    def check(self) -> None:
+        check, self._check = self._check, None
+        if check and (warning := check(self._config)):
+            self.note(warning)
+
+    async def check_when_due(self) -> None:
+        await self._checkable.wait()
+        await trio.to_thread.run_sync(self.check)
 
     async def follow_prints(self) -> None:
         while self._prints:
@@ -119,6 +142,8 @@ class Progress:
     def show(self, status: Status) -> None:
         now = time.monotonic()
         self._view.saw(status, now)
+        if status.step >= CHECK_STEP:
+            self._checkable.set()
         notes = [*status.left_out, *[terminal.SELECTED_REWARD] * status.selects_prompts]
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
         if status.last_step and (tokens := status.last_step.lowered_tokens):
@@ -182,6 +207,7 @@ def _heldout(report: RunReport) -> Iterator[tuple[str, str]]:
     measure, rewards = measure_of(report), report.get("heldout_reward", [])
     values = rewards if measure == "reward" else [report["heldout_before"], report["heldout_after"]]
     yield f"held-out {measure}", "{} before, {} after".format(*map(_mean_of, values, report["heldout_samples"]))
+    yield from _changes(report, measure)
     if measure == "accuracy":
         yield _pass_at_k(report["heldout_pass_at_k"])
     elif errors := report.get("heldout_reward_standard_error"):
@@ -192,6 +218,25 @@ def _heldout(report: RunReport) -> Iterator[tuple[str, str]]:
         yield "not counted", "; ".join(map(_why_not_counted, void[:1] + void[1:][-1:])) + f" ({len(void)} in all)"
     if rewards and rewards != values:
         yield "mean reward", "{} before, {} after".format(*map(terminal.share, rewards))
+
+
+def _changes(report: RunReport, measure: Measure) -> Iterator[tuple[str, str]]:
+    """Yield the change of the sampled measure, and the greedy measure with its change."""
+    rows, whole = valid_evaluations(report), None not in (report["heldout_before"], report["heldout_after"])
+    changes = heldout_changes(report) if whole else {}
+    if measure in changes:
+        yield "  change", change_in_words(changes[measure])
+    ends = [
+        next((row.get("greedy") for row in reversed(rows) if row["step"] == step), None)
+        for step in (0, report["steps_planned"])
+    ]
+    if any(ends):
+        values = (terminal.share(estimate(end, measure)[0]) if end else "not measured" for end in ends)
+        yield f"greedy {measure}", "{} before, {} after".format(*values)
+    if greedy := changes.get(f"greedy_{measure}"):
+        yield "  change", change_in_words(greedy)
+    if only_sampled_rose(changes, measure):
+        yield "", SHARPENING.format(measure)
 
 
 def _why_not_counted(row: EvaluationReport) -> str:

@@ -6,6 +6,7 @@ from traceback import extract_tb, format_exception
 
 from gvm_stream.environments.messages import EpisodeEnded, encodable
 from gvm_stream.environments.tools.results import UnsupportedResult
+from gvm_stream.verify.faults import causes, fault_of_error
 
 MAX_PROBLEM, MAX_TRACEBACK = 1000, 20_000
 """Largest numbers of characters."""
@@ -23,13 +24,15 @@ def failed(error: BaseException) -> EpisodeEnded:
     while isinstance(inner, BaseExceptionGroup):
         inner = inner.exceptions[0]
     name, last = type(inner).__name__, extract_tb(inner.__traceback__ or error.__traceback__)[-1]
-    classes = {one.__name__ for one in type(inner).__mro__}
+    fault = fault_of_error(error)  # a framework may blame the model for a service that is down
+    classes = set() if fault else {one.__name__ for cause in causes(error) for one in type(cause).__mro__}
     return EpisodeEnded(
         rollout=0,
         problem=encodable(f"{name}: {describe(inner)}"[:MAX_PROBLEM]),
         traceback=encodable("".join(format_exception(error))[-MAX_TRACEBACK:]),
         origin=encodable(f"{name} {last.filename}:{last.lineno}"),
         blame="limit" if classes & LIMITS else "mistake" if classes & MISTAKES else "",
+        fault=fault,
     )
 
 

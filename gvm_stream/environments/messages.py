@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from gvm_stream.verify.faults import Fault
 from gvm_stream.verify.verdict import VerdictScored
 
 Split = Literal["train", "heldout"]
@@ -150,6 +151,7 @@ class ToolResult(EnvironmentMessage, tag="result", frozen=True, kw_only=True):
     text: str
     failed: bool
     """True if the text is that of an exception."""
+    fault: Fault = ""
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -223,6 +225,7 @@ class EpisodeEnded(EnvironmentMessage, tag="ended", frozen=True, kw_only=True):
     blame: Literal["", "limit", "mistake"] = ""
     """Whether the exception says that the model has reached a limit of the agent, or has made a mistake."""
     result: AgentResult | None = None
+    fault: Fault = ""
 
 
 ToEnvironment = Setup | ListTasks | Begin | TurnCompletion | ChatResponse | EndEpisode | ToolCall | Ping

@@ -22,6 +22,7 @@ from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.request import VARIABLE, off
 from gvm_stream.models.files import base_of, holder_of, small_files, split_revision
 from gvm_stream.models.tokens import TOKENIZER, named_end_tokens, read_template
+from gvm_stream.program import module_command
 from gvm_stream.verify.frames import frame, read_frame
 
 WORKER = "gvm_stream.environments.worker"
@@ -65,7 +66,8 @@ def command_of(config: Config) -> tuple[list[str], dict[str, str]]:
     proxies = getproxies()
     if proxies.keys() & {"http", "all"} and proxies.get("no") != "*":  # the clients of frameworks would use them
         variables["no_proxy"] = variables["NO_PROXY"] = f"{proxies.get('no', '')},127.0.0.1".lstrip(",")
-    return [config.environment.python or sys.executable, "-m", WORKER], variables
+    python = config.environment.python
+    return [python, "-m", WORKER] if python else module_command(WORKER, variables), variables
 
 
 class StartedWorker(NamedTuple):

@@ -30,7 +30,8 @@ from gvm_stream.estimators.base import Advantage as Advantage
 from gvm_stream.estimators.base import ExtraAnswers as ExtraAnswers
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
-from gvm_stream.estimators.base import in_unit_range, same
+from gvm_stream.estimators.base import in_unit_range, same, scales_of
+from gvm_stream.rewards import RewardScale
 
 MIN_GRAD_SQ_NORM = 1e-200
 """Lower bound on squared gradient norms. That of a response with probability 1 is 0, up to rounding."""
@@ -45,10 +46,16 @@ class Allocated(Advantage, frozen=True, kw_only=True):
     failed: Annotated[float, Meta(ge=0)] = 1.0
     """Factor on negative advantages. With 0, the learner spends no time on such rollouts. For rewards of 0 and 1 and
     `rloo`, the gradient of a prompt's acceptance rate p is scaled by 1 - p + `failed` p."""
+    graded: bool = False
+    """Keep the optimum of graded rewards, as in `posterior`, and skip groups without signal. This is for `rloo`."""
 
     def of_group(self, group: Group) -> Floats:
         advantages = group.size * group.coefficients
-        return np.where(advantages < 0, self.failed * advantages, advantages)
+        scale = group.scale or RewardScale()
+        if self.graded and len(advantages) == group.size and not scale.has_signal(group.outcomes, group.prior):
+            return np.zeros_like(advantages)
+        failed = 1.0 if self.graded and not scale.binary else self.failed
+        return np.where(advantages < 0, failed * advantages, advantages)
 
 
 @ADVANTAGES.register("raft")
@@ -193,30 +200,36 @@ class PosteriorBaseline(Advantage, frozen=True, kw_only=True):
     """r_j minus the allocator's posterior mean of the pass rate without rollout j, as in `shrunken`, for rewards of 0
     and 1. A group of equal outcomes thus has a signal if they were not expected.
 
-    Other rewards are split in two. The gap between the batch's worst success and its best failure has that baseline,
+    Other rewards are split in two. The typical gap between a success and a failure in recent groups has that baseline,
     and the rest the mean of the group's other rollouts. So graded rewards without a gap get `rloo`, as does a batch
     with only successes or only failures.
     """
 
     failed: Annotated[float, Meta(ge=0)] = 1.0
-    """Factor on negative advantages. It scales the gradient of a pass rate p by about 1 - p + `failed` p."""
+    """Factor on negative advantages. It scales the gradient of a pass rate p by about 1 - p + `failed` p. With more
+    than two values of the reward, a factor below 1 favours answers whose reward varies, unless `graded` is set."""
     threshold: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """A group of equal rewards is not trained on if its advantages are below this share of the batch's range of
-    rewards. That saves the learner's time, at a small bias."""
+    """A group of equal rewards is not trained on if its advantages are below this share of the gap. Rewards within a
+    hundredth of the gap count as equal. That saves the learner's time; 0 trains on all groups."""
+    graded: bool = False
+    """Keep the optimum of graded rewards. Once the run's rewards have had more than two values, `failed` is 1, and a
+    baseline within `threshold` of the mean of the other rollouts is that mean, so that skipping adds no bias."""
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
-        rewards, won = np.concatenate([g.rewards for g in groups]), np.concatenate([g.accepted for g in groups])
-        gap = max(rewards[won].min() - rewards[~won].max(), 0) if 0 < won.mean() < 1 else 0
-        found = []
-        for group in groups:
-            s, n, (a, b) = group.accepted.astype(float), len(group.rewards), group.prior
-            advantages = gap * (s - (a + s.sum() - s) / (a + b + n - 1))
-            if not same(group.rewards):
-                advantages += Rloo().of_group(replace(group, rewards=group.rewards - gap * s))
-            elif np.abs(advantages).max() < self.threshold * np.ptp(rewards):
-                advantages = np.zeros(n)
-            found.append(np.where(advantages < 0, self.failed * advantages, advantages))
-        return found
+        return [*map(self._of_scaled, groups, scales_of(groups))]
+
+    def _of_scaled(self, group: Group, scale: RewardScale) -> Floats:
+        s, n, (a, b) = group.accepted.astype(float), len(group.rewards), group.prior
+        if self.threshold and not scale.has_signal(group.outcomes, group.prior, self.threshold):
+            return np.zeros(n)
+        baseline, exact = (a + s.sum() - s) / (a + b + n - 1), self.graded and not scale.binary
+        if exact and n > 1:
+            of_others = (s.sum() - s) / (n - 1)
+            baseline = np.where(np.abs(baseline - of_others) < self.threshold, of_others, baseline)
+        advantages: Floats = scale.gap * (s - baseline)
+        if not same(rest := group.rewards - scale.gap * s):
+            advantages += Rloo().of_group(replace(group, rewards=rest))
+        return advantages if exact else np.where(advantages < 0, self.failed * advantages, advantages)
 
 
 @ADVANTAGES.register("order_stat")

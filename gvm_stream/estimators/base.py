@@ -11,8 +11,13 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import SAME_REWARD, success_mask
+from gvm_stream.allocator.statistics.reward_scale import RecentRewards
 from gvm_stream.estimators.registry import Registry
+from gvm_stream.rewards import GroupRewards, RewardScale
 from gvm_stream.sample import SampleGroup
+
+SCALE_GROUPS = 64
+"""Number of groups of a batch that give the scale if the allocator has given none."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -36,6 +41,12 @@ class Group:
     max_tokens: int = 0
     """Maximum response length, `sampling.max_tokens`."""
     successes: Bools | None = None
+    scale: RewardScale | None = None
+    """Scale of the run's rewards, from the allocator."""
+
+    @property
+    def outcomes(self) -> GroupRewards:
+        return GroupRewards(self.rewards.tolist(), self.accepted.tolist())
 
     @property
     def accepted(self) -> Bools:
@@ -59,6 +70,7 @@ def group_of(group: SampleGroup, max_tokens: int, num_extra_rewards: int = 0) ->
         answers=answers,
         successes=np.array([sample.success for sample in samples]),
         max_tokens=max_tokens,
+        scale=group.scale,
     )
 
 
@@ -146,6 +158,20 @@ def same(r: Floats) -> bool:
     """Return True if the rewards do not differ: there is only one, or they are equal up to rounding, because the
     floating-point mean of equal numbers may differ from them."""
     return bool(np.ptp(r) <= SAME_REWARD * np.abs(r).max())
+
+
+def scales_of(groups: Sequence[Group]) -> list[RewardScale]:
+    """Return the scale of each group. One that has none gets that of other groups of the batch, which cannot tell
+    whether the rewards of the run are binary."""
+    batch = [group.outcomes for group in groups[:SCALE_GROUPS]]
+    whole = RecentRewards().after(batch).scale(batch)
+
+    def of_others(number: int) -> RewardScale:
+        others = batch[:number] + batch[number + 1 :]
+        scale = whole if whole.binary and others else RecentRewards().after(others).scale(others, min_mixed=1)
+        return RewardScale(scale.gap, scale.tolerance)
+
+    return [group.scale or of_others(number) for number, group in enumerate(groups)]
 
 
 def reward_scale(groups: Sequence[Group]) -> tuple[float, float]:

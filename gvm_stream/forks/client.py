@@ -14,7 +14,6 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -35,6 +34,7 @@ from gvm_stream.forks.request import (
     why_off,
 )
 from gvm_stream.logs import NOT_FORKED
+from gvm_stream.program import module_command
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +101,7 @@ def start_module(
     except CannotFork as reason:
         environment = {**environment, NOT_FORKED: str(reason)}
     return subprocess.Popen(
-        [sys.executable, "-m", module, *arguments],
+        [*module_command(module, environment, folder), *arguments],
         stdin=streams[0],
         stdout=streams[1],
         stderr=streams[2],

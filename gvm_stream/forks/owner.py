@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 
 from gvm_stream.forks.import_path import python_path, start_up_hook
 from gvm_stream.forks.request import SOCKET, VARIABLE, off, why_off
+from gvm_stream.program import module_command
 
 MODULES = (
     *("gvm_stream.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight", "gvm_stream.data.prepare"),
@@ -65,7 +66,7 @@ def _running(variables: Mapping[str, str], modules: Sequence[str]) -> Iterator[s
             listener.listen()
             arguments = [folder, str(listener.fileno()), " " * COMMAND_BYTES, *modules]
             process = subprocess.Popen(
-                [sys.executable, "-m", "gvm_stream.forks.server", *arguments],
+                [*module_command("gvm_stream.forks.server"), *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,  # an import that fails does so again in a process with a log

@@ -183,6 +183,20 @@ class ForwardBackward:
             observer.part(part.share, part.tokens, part.shadow)
         return StepMetrics.joined(self._ranks.gather(_metrics(samples, columns)))
 
+    def mismatch(self, rows: Sequence[Sample]) -> float:
+        """Return `StepMetrics.mismatch` of samples, from forward passes alone."""
+        sampled, distance = [row for row in rows if row.kind is SampleKind.TRAINING], 0.0
+        if not sampled:
+            return 0.0
+        step = self._pack([Part(sampled, 1.0, 0, shadow=False)])
+        for batch in step.micro_batches:
+            with torch.no_grad(), self._autocast():
+                logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
+            distance += 0.0 if batch is step.idle else float((logprobs - batch.logprobs)[batch.mask].abs().sum())
+        if isinstance(self.model, FSDPModule):
+            self.model.reshard()
+        return sum(self._ranks.gather(distance)) / sum(row.num_loss_tokens for row in sampled)
+
     def _has_room_for_gradients(self) -> bool:
         on_gpu = self._device.type == "cuda"
         capacity = torch.cuda.get_device_properties(self._device).total_memory if on_gpu else 0

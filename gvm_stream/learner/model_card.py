@@ -32,7 +32,8 @@ README = "README.md"
 PROCESSOR, IMAGE_PROCESSOR = "processor_config.json", "preprocessor_config.json"
 ADAPTER_NOTE = (
     "An unmerged adapter is served with the generation config of its base model: pass the end tokens to generate() as "
-    "eos_token_id, or to vLLM as stop_token_ids."
+    "eos_token_id, or to vLLM as stop_token_ids. To merge it, use `gvm-stream export` or save_model with a dtype: "
+    "merge_and_unload() in bfloat16 loses most of a small update."
 )
 
 _BEGIN, _END = b"<!-- gvm-stream -->\n", b"<!-- end of gvm-stream -->\n\n"

@@ -88,7 +88,8 @@ class StepMetrics:
             return Skip(
                 "mismatch",
                 f"the log-probs are {self.mismatch:.3g} nats from those at sampling, more than "
-                f"learner.max_logprob_mismatch = {max_mismatch:g}, because of {named(beyond)}",
+                f"the {max_mismatch:.3g} that learner.max_logprob_mismatch allows at their lag, because of "
+                f"{named(beyond)}",
             )
         return None
 

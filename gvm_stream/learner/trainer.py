@@ -21,6 +21,7 @@ from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.mini_batches import deal, deal_rollouts, parts_of, parts_to_measure
+from gvm_stream.learner.mismatch import MismatchLimit
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
@@ -91,6 +92,7 @@ class Trainer:
         self._ranks = ranks or Ranks()
         self._gradient = ForwardBackward(self._objective, self._methods, model, self._ranks)
         self._guard = MemoryGuard(self._gradient, self._ranks, folder)
+        self._mismatch = MismatchLimit(config, self._gradient.mismatch)
         self._device = compute_device(model)
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
@@ -246,7 +248,10 @@ class Trainer:
             packed, noise, chosen, metrics = self._guard.run(gradient)
             pass_seconds = time.monotonic() - started
             chosen.finish()
-            skipped = metrics.problem(learner.max_logprob_mismatch if first else math.inf)
+            rows, trained = [row for part in parts for row in part.rows], self.trained_steps > 0
+            skipped = metrics.problem(
+                self._mismatch.limit(rows, metrics.mismatch, trained=trained) if first else math.inf
+            )
             if not skipped:
                 norm, lr, skipped = self._step(metrics)
         finally:

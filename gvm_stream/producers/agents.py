@@ -22,13 +22,21 @@ from gvm_stream.producers.engines.base import Completion
 from gvm_stream.producers.environment import EpisodeWorkers
 from gvm_stream.producers.episode import Episode
 from gvm_stream.producers.episodes import NO_REWARD, Episodes
+from gvm_stream.verify.outages.watch import OutageWatch
 
 
 class AgentEpisodes(Episodes):
     NAME = "agent"
 
-    def __init__(self, config: Config, engine: EngineThread, workers: EpisodeWorkers, syntax: ToolSyntax) -> None:
-        super().__init__(config, engine, workers)
+    def __init__(
+        self,
+        config: Config,
+        engine: EngineThread,
+        workers: EpisodeWorkers,
+        syntax: ToolSyntax,
+        outages: OutageWatch | None = None,
+    ) -> None:
+        super().__init__(config, engine, workers, outages)
         self._syntax = syntax
 
     async def _play(self, episode: Episode) -> Completion:
@@ -47,13 +55,17 @@ class AgentEpisodes(Episodes):
                 'the reward that the agent returns has no effect, since "agent" is not among the rewards; add it to '
                 "them, or return the response as a text",
             )
-        messages = history.completion()
+        messages, stand_in = history.completion(), bool(ended.problem) or (takes_reward and not result.verdict)
         if result.response is not None:
             messages[-1] = {**messages[-1], "content": result.response}
         result = replace(result, verdict=result.verdict or NO_REWARD, response=m.encodable(messages[-1]["content"]))
         episode.truncated = episode.exhausted  # a turn that ends at the agent's own limit is as it was asked for
         return replace(
-            episode.completion(), messages=result.messages or json.dumps(messages), result=result, used=episode.used
+            episode.completion(),
+            messages=result.messages or json.dumps(messages),
+            result=result,
+            used=episode.used,
+            stand_in=stand_in,
         )
 
     async def _chat(self, episode: Episode, history: ChatHistory, asked: m.ChatRequest) -> m.ChatResponse:

@@ -42,6 +42,8 @@ from gvm_stream.verify.verdict import Cause, Verdict, VerdictScored, VerdictUnsc
 
 NO_REWARD = VerdictScored(0.0, rule="ended without a reward")
 """The verdict on an episode that has ended without a reward, for lack of tokens or by a mistake of the model."""
+CONTROL_TRIES = 4
+"""Number of times that a control is played if it fails in a way that the model may have caused."""
 MAX_REFUSALS = 32
 """Number of requests without room after which an episode is ended, since it may retry for ever."""
 Inbox = trio.MemoryReceiveChannel[EnvironmentEvent]
@@ -57,7 +59,7 @@ class Episodes(Relay):
     def __init__(
         self, config: Config, engine: EngineThread, workers: EpisodeWorkers, outages: OutageWatch | None = None
     ) -> None:
-        """With `outages`, episodes that fail because the environment is down are played again when it is back."""
+        """With `outages`, episodes that fail because a service is down are played again when it is back."""
         super().__init__(engine, workers.nursery)
         self._processes, self._config = workers.processes, config
         self.timer, self._notices = EpisodeTimer(), Notices()
@@ -100,24 +102,23 @@ class Episodes(Relay):
 
     async def _run(self, episode: Episode) -> None:
         watched = self._outages if not episode.aborted.is_set() else None
-        completion = await (self._outlast(episode.request, watched) if watched else self._complete(episode))
+        completion = await (self._retry_after_outage(episode.request, watched) if watched else self._complete(episode))
         del self._episodes[episode.request.id]
         self._out.send_nowait(Completed([completion]))
 
-    async def _outlast(self, request: Request, outages: OutageWatch) -> Completion:
+    async def _retry_after_outage(self, request: Request, outages: OutageWatch) -> Completion:
         """Return an episode from a time at which the environment worked."""
         played: list[Completion] = []
 
         async def attempt(*, control: bool) -> list[Verdict]:
             if control:
-                other = msgspec.structs.replace(request, id=FIRST_ID + next(self._numbers))
-                completion = await self._complete_or_abort(Episode(other))
-                self._discarded += completion.sampled.size + completion.extra_tokens
+                completion = await self._control(request)
             else:
                 self._episodes[request.id] = Episode(request)
                 played.append(completion := await self._complete_or_abort(self._episodes[request.id]))
             await trio.lowlevel.checkpoint_if_cancelled()
-            return [completion.verdict] if completion.verdict else []
+            verdict = completion.verdict or (completion.result and completion.result.verdict)
+            return [verdict] if verdict else []
 
         with self._holds.hold([request.id]) as held:
             await outages.score(attempt, kind="environment", prompt=request.judged.prompt, tries=1)
@@ -126,6 +127,18 @@ class Episodes(Relay):
             last = msgspec.structs.replace(last, finish="abort", verdict=None)
         discarded, self._discarded = self._discarded + sum(one.sampled.size + one.extra_tokens for one in played), 0
         return msgspec.structs.replace(last, extra_tokens=last.extra_tokens + discarded)
+
+    async def _control(self, request: Request) -> Completion:
+        """Play an episode that only shows whether the environment works."""
+        for _ in range(CONTROL_TRIES):
+            other = msgspec.structs.replace(request, id=FIRST_ID + next(self._numbers))
+            completion = await self._complete_or_abort(Episode(other))
+            self._discarded += completion.sampled.size + completion.extra_tokens
+            verdict = completion.verdict
+            raised = isinstance(verdict, VerdictUnscorable) and verdict.cause != "timeout" and not verdict.fault
+            if not (raised or completion.stand_in):
+                break
+        return completion
 
     async def _complete_or_abort(self, episode: Episode) -> Completion:
         """Play an episode. If the caller is cancelled, abort it and still return it, for its tokens."""
@@ -163,7 +176,8 @@ class Episodes(Relay):
         begin = m.Begin(rollout=next(self._numbers), **json.loads(episode.request.judged.columns))
         ended = await self._serve(episode, begin, partial(self._answer, episode))
         if ended.problem:
-            return episode.completion("length" if episode.exhausted else "stop", verdict=NO_REWARD)
+            completion = episode.completion("length" if episode.exhausted else "stop", verdict=NO_REWARD)
+            return msgspec.structs.replace(completion, stand_in=True)
         rule = ", ".join(f"{name} {value:g}" for name, value in ended.parts.items())
         verdict = with_success(self._config.verifier, VerdictScored(ended.reward, rule=rule, parts=ended.scores))
         return episode.completion(verdict=verdict, speakers=ended.speakers)
@@ -247,10 +261,10 @@ class Episodes(Relay):
     def _failure(self, reason: str, ended: m.EpisodeEnded | None = None, cause: Cause = "environment") -> EpisodeOver:
         """Return the end of an unscorable episode. The user is told of the first of each kind."""
         origin, traceback = (ended.origin, ended.traceback) if ended else ("", "")
-        if traceback and cause != "timeout":
+        if ended and traceback and cause != "timeout" and not ended.fault:
             traceback += "If this is the model's mistake, catch it and return a low reward."
         self._notices.tell(origin or kind_of(reason), f"a rollout has no reward: {reason}\n{traceback}".strip())
-        return EpisodeOver(verdict=VerdictUnscorable(reason, cause))
+        return EpisodeOver(verdict=VerdictUnscorable(reason, cause, ended.fault if ended else ""))
 
     def _crash(self, reason: str) -> EpisodeOver:
         self._notices.tell(reason, f"{reason}, and is started again; its output is in the producer's log")

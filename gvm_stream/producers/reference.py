@@ -22,6 +22,7 @@ from gvm_stream.models.loading import load_base, load_skeleton
 from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.vision.hooks import hook_images, layout_argument
 from gvm_stream.models.vision.processor import PromptImages
+from gvm_stream.program import module_command
 from gvm_stream.system import cpu_count
 from gvm_stream.weights.adapter_file import AdapterLoader, is_adapter_file
 
@@ -49,9 +50,7 @@ def reference_logits(
     with TemporaryDirectory(prefix="gvm-stream-") as folder:
         out = f"{folder}/logits"
         command = [
-            sys.executable,
-            "-m",
-            __name__,
+            *module_command(__name__),
             source,
             str(weights),
             dtype,

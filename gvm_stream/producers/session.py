@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator.types import Cancelled, Failed
 from gvm_stream.config import Config
+from gvm_stream.config.sampling import Sampling
 from gvm_stream.errors import ModelError
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S, Health
@@ -219,6 +220,7 @@ class Session:
         for order in orders:
             kind = SampleKind.EVALUATION if is_evaluation(order.rollout_id) else SampleKind.TRAINING
             sampling = evaluation if kind is SampleKind.EVALUATION else training
+            sampling = Sampling(0.0, sampling.max_tokens) if order.greedy else sampling
             judged = VerifyItem(
                 answer=order.answer,
                 response="",

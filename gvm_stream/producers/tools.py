@@ -31,13 +31,23 @@ from gvm_stream.producers.episode import AbortSignal, Episode, EpisodeOver
 from gvm_stream.producers.episodes import Episodes
 from gvm_stream.producers.transcript import Transcript
 from gvm_stream.verify.outages.watch import OutageWatch
+from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 SPEAKER = "assistant"
 
 
 class ToolEpisodes(Episodes):
-    def __init__(self, config: Config, engine: EngineThread, workers: EpisodeWorkers, syntax: ToolSyntax) -> None:
+    def __init__(
+        self,
+        config: Config,
+        engine: EngineThread,
+        workers: EpisodeWorkers,
+        syntax: ToolSyntax,
+        outages: OutageWatch | None = None,
+    ) -> None:
+        """With `outages`, a call that fails because its service is down is repeated when that is back."""
         super().__init__(config, engine, workers)
+        self._tool_outages = outages
         processes = workers.processes
         self._syntax, self._max_iterations = syntax, config.environment.max_tool_calling_iterations
         self._names = {schema["function"]["name"] for schema in processes[0].loaded.schemas}
@@ -68,10 +78,7 @@ class ToolEpisodes(Episodes):
 
     async def _result(self, episode: Episode, name: str, arguments: dict[str, Any]) -> str:
         """Return what the model is told about a call. Raise EpisodeOver if there is nothing to tell."""
-        reply, inbox = trio.open_memory_channel[EnvironmentEvent](1)
-        call = m.ToolCall(rollout=next(self._numbers), name=name, arguments=json.dumps(arguments))
-        self._nursery.start_soon(self._call, episode, call, reply)
-        match event := await episode.aborted.receive(inbox):
+        match event := await self._call_when_up(episode, name, arguments):
             case m.ToolResult():
                 if event.failed:
                     self._notices.tell_tool_error(name, event.text)
@@ -83,6 +90,34 @@ class ToolEpisodes(Episodes):
             case ProcessEnded():
                 raise self._crash(f"the process of tool {name} has ended")
         raise EpisodeOver("abort")
+
+    async def _call_when_up(self, episode: Episode, name: str, arguments: dict[str, Any]) -> EnvironmentEvent | None:
+        """Return the end of a call from a time at which the tool worked, or None if the episode is aborted. Only
+        time-outs and errors of servers can be outages: the model must see those that its arguments have caused."""
+        ended: EnvironmentEvent | None = None
+
+        async def attempt(*, control: bool) -> list[Verdict]:
+            nonlocal ended
+            caller = Episode(episode.request) if control else episode
+            reply, inbox = trio.open_memory_channel[EnvironmentEvent](1)
+            call = m.ToolCall(rollout=next(self._numbers), name=name, arguments=json.dumps(arguments))
+            self._nursery.start_soon(self._call, caller, call, reply)
+            event = await caller.aborted.receive(inbox)
+            ended = ended if control else event
+            if isinstance(event, m.ToolResult) and event.fault:
+                return [VerdictUnscorable(f"tool {name}: {event.text[:200]}", "environment", event.fault)]
+            if isinstance(event, m.EpisodeEnded) and caller.waited >= self._timeout_s:
+                return [VerdictUnscorable(event.problem, "timeout")]
+            return [VerdictScored(1.0)] if isinstance(event, m.ToolResult) and not event.failed else []
+
+        with self._holds.hold([episode.request.id]) as held:
+            if self._tool_outages and not episode.aborted.is_set():
+                await self._tool_outages.score(
+                    attempt, kind=f"tool {name}", prompt=episode.request.judged.prompt, tries=1
+                )
+            else:
+                await attempt(control=False)
+        return None if held.cancelled_caught else ended
 
     async def _call(self, episode: Episode, call: m.ToolCall, reply: trio.MemorySendChannel[EnvironmentEvent]) -> None:
         """Make a call. A plain function cannot be cancelled, so it keeps its process even if its rollout is aborted."""
@@ -123,6 +158,8 @@ async def run_episodes(
             episodes = Episodes(config, engine, workers, outages)
         else:
             syntax = await trio.to_thread.run_sync(ToolSyntax, config, workers.processes[0].loaded.schemas)
-            episodes = (ToolEpisodes if config.environment.tools else AgentEpisodes)(config, engine, workers, syntax)
+            episodes = (ToolEpisodes if config.environment.tools else AgentEpisodes)(
+                config, engine, workers, syntax, outages
+            )
         workers.nursery.start_soon(episodes.pass_on, events)
         yield episodes

@@ -147,16 +147,18 @@ class Verdicts:
                 extra_tokens=extra,
                 judge_usage=usage,
             )
+        success = verdict.accepted and not completion.stand_in
         versions = [version for version, _, _ in sampled_spans(completion.spans)] or [self._version()]
         self._metrics.observe("gvm_response_tokens", tokens)
         self._metrics.count("gvm_rollouts_truncated", truncated)
-        self._metrics.count("gvm_verdicts", label="right" if verdict.accepted else "wrong")
+        self._metrics.count("gvm_verdicts", label="right" if success else "wrong")
         return m.Rollout(
             work=request.id,
             attempt=request.attempt,
             outcome=Scored(
                 reward=verdict.reward,
-                success=verdict.accepted,
+                success=success,
+                stand_in=completion.stand_in,
                 tokens=tokens,
                 seconds=seconds,
                 oldest_version=min(versions),
@@ -171,6 +173,7 @@ class Verdicts:
             extra_tokens=extra,
             parts=verdict.parts,
             guessed=verdict.guessed,
+            greedy=request.temperature == 0,
             explanation=verdict.explanation,
             judge_usage=usage,
             rejected="" if verdict.accepted else verdict.extracted[: m.MAX_ANSWER_CHARACTERS],

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from gvm_stream.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.program import module_command
 from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,9 @@ def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Atte
         here = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
         settings = LaunchConfig(1, 1, ranks, run_id=uuid.uuid4().hex, max_restarts=0, **here)  # type: ignore[arg-type]
         try:
-            elastic_launch(settings, sys.executable)("-m", "gvm_stream", *words, *["--resume"] * bool(restart))
+            elastic_launch(settings, sys.executable)(
+                *module_command("gvm_stream")[1:], *words, *["--resume"] * bool(restart)
+            )
         except SignalException:
             return 0
         except ChildFailedError as error:
@@ -95,7 +98,7 @@ def keep_running(arguments: Sequence[str], restarts: int) -> int:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
-    command = [sys.executable, "-m", "gvm_stream", *arguments]
+    command = [*module_command("gvm_stream"), *arguments]
     with watch_attempts() as attempts:
         while True:  # in a session of its own, Ctrl-C reaches the child once
             child = subprocess.Popen(command, start_new_session=True, env=os.environ | attempts.environment)

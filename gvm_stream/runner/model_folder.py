@@ -58,4 +58,5 @@ def _names(folder: Path) -> set[str]:
 
 def _describes_model(file: Path) -> bool:
     """Return whether a file beside a model's weights is its code or its model card."""
-    return file.suffix == ".py" or (file.name == "README.md" and file.read_bytes().startswith(b"---"))
+    card = file.name == "README.md" and file.read_bytes().startswith((b"---", b"<!-- gvm-stream"))
+    return card or file.suffix == ".py"

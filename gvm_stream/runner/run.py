@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,14 +16,24 @@ import msgspec
 import trio
 import zmq
 
-from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left, require_same_run, way_on
+from gvm_stream.broker.resuming import (
+    SPOOL,
+    check_resume,
+    fixed_changes,
+    nothing_left,
+    passed_over,
+    read_config,
+    require_same_run,
+    way_on,
+)
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.config.checks.before_start import runs_programs
-from gvm_stream.config.file import written
+from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
+from gvm_stream.config.origins import Origins
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError
-from gvm_stream.files import INPUTS, require_access, write_atomically
+from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
 from gvm_stream.runner.gpus.placement import (
@@ -51,7 +61,13 @@ class Start(NamedTuple):
 
 
 def run(
-    config: Config, *, resume: Path | None, plain: bool, embedded: bool = False, extra: ExtraOutput = NO_EXTRA
+    config: Config,
+    *,
+    resume: Path | None,
+    plain: bool,
+    embedded: bool = False,
+    extra: ExtraOutput = NO_EXTRA,
+    origins: Origins | None = None,
 ) -> int:
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
     130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot go on as `config` says; nothing has
@@ -61,7 +77,19 @@ def run(
         return 0
     with _fork_server(config):  # it imports while the run is checked
         start = check_run(config, resume)
-        return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra)
+        sys.stdout.write("" if resume else _unfinished_run(config))
+        return supervise(config, start, resume=resume, plain=plain, embedded=embedded, extra=extra, origins=origins)
+
+
+def _unfinished_run(config: Config) -> str:
+    """Return a notice about the newest unfinished run that could go on with `config`, or an empty text."""
+    for folder in reversed(numbered_folders(Path(config.run.dir))):
+        before = read_config(folder / "config.json")
+        same = before and before.run.recipe == config.run.recipe and not fixed_changes(before, config)
+        with suppress(StreamError, OSError):
+            if same and (notice := passed_over(folder, f"`{COMMAND_LINE.resume(folder)}`")):
+                return notice
+    return ""
 
 
 def _fork_server(config: Config) -> AbstractContextManager[str]:
@@ -107,6 +135,7 @@ def supervise(
     embedded: bool,
     extra: ExtraOutput = NO_EXTRA,
     wording: Wording = COMMAND_LINE,
+    origins: Origins | None = None,
 ) -> int:
     """Do the work of `run`, after `check_run`."""
     changes, placements = start
@@ -116,6 +145,8 @@ def supervise(
     # On a resume, this file becomes config.json only after the allocator has checked that the run can continue with it.
     settings = folder / ("resumed.json" if resume else "config.json")
     write_atomically(settings, written(config))
+    if origins:
+        Resolved(config, origins).record(folder)
     with (
         _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
@@ -128,6 +159,8 @@ def supervise(
             config, settings, placements, resume=resume is not None, progress=progress, server=server
         )
         trio.run(supervisor.run, embedded)
+    if not supervisor.interrupted:
+        progress.check()
     report_path = folder / "report.json"
     if supervisor.interrupted and supervisor.exit_status == -signal.SIGTERM:
         progress.note("interrupted before the run began")

@@ -99,6 +99,7 @@ class Supervisor:
                     nursery.start_soon(self._watch_producer, child)
                 nursery.start_soon(self._show_progress)
                 nursery.start_soon(self._progress.follow_prints)
+                nursery.start_soon(self._progress.check_when_due)
                 nursery.start_soon(self._progress.follow_completions)
                 self.exit_status = await self._watch_allocator()
                 self._stopping = True

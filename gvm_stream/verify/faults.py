@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Literal
 
 Fault = Literal["", "error", "unavailable", "overloaded", "account", "declined"]
@@ -33,13 +34,21 @@ def fault_of_reply(status: int, body: str) -> Fault:
 
 def fault_of_error(error: BaseException | None) -> Fault:
     """Return the fault behind an exception of a user's HTTP client, such as requests, httpx, aiohttp or openai."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        status = getattr(getattr(error, "response", error), "status_code", None) or getattr(error, "status", None)
+    for one in causes(error):
+        status = getattr(getattr(one, "response", one), "status_code", None) or getattr(one, "status", None)
         if isinstance(status, int):
-            return fault_of_reply(status, str(error))
-        if isinstance(error, ConnectionError):
+            return fault_of_reply(status, str(one))
+        if isinstance(one, ConnectionError):
             return "error"
-        error = error.__cause__ or error.__context__
     return ""
+
+
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, its members, and those from which they were raised."""
+    waiting, seen = [error], set()
+    for one in waiting:
+        if one is not None and id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            waiting += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+            waiting.append(one.__cause__ or one.__context__)

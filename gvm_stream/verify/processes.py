@@ -20,6 +20,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.program import module_command
 from gvm_stream.verify.code.protection import require_sandbox
 from gvm_stream.verify.frames import READY, frame, split_frames
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service
@@ -178,11 +179,11 @@ class Template:
     async def _start(self) -> None:
         short = len(os.fsencode(tempfile.gettempdir())) <= MAX_FOLDER_BYTES
         self._folder = tempfile.TemporaryDirectory(prefix="gvm-stream-verify-", dir=None if short else "/tmp")
-        command = [sys.executable, "-m", "gvm_stream.verify.worker", self._address, self._log]
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
             "TMPDIR": self._folder.name,  # files that killed workers leave are removed with the pool
         }
+        command = [*module_command("gvm_stream.verify.worker", environment), self._address, self._log]
         process = await anyio.open_process(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=None, env=environment, start_new_session=True
         )

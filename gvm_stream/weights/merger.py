@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.program import run_program
+from gvm_stream.program import module_command, run_program
 from gvm_stream.system import keep_freed_memory
 from gvm_stream.weights.adapter_file import CONFIG as CONFIG
 from gvm_stream.weights.adapter_file import AdapterLoader
@@ -30,7 +30,7 @@ class Merger:
     """Merges adapters into the base weights in a separate process, which starts when it is first needed."""
 
     def __init__(self, source: str, dtype: str) -> None:
-        self._command = [sys.executable, "-m", __name__, source, dtype]
+        self._command = [*module_command(__name__), source, dtype]
         self._process: subprocess.Popen[str] | None = None
 
     @property

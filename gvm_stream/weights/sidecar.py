@@ -21,6 +21,7 @@ from gvm_stream.config import StreamSection
 from gvm_stream.errors import GvmStreamError, StreamError
 from gvm_stream.logs import set_up_logging
 from gvm_stream.process import run_process
+from gvm_stream.program import module_command
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
@@ -35,7 +36,7 @@ RESTART_S = 1.0
 def sidecar(module: str, *arguments: str) -> Iterator[None]:
     """Run `python -m MODULE ARGUMENTS` for as long as the `with` block runs, and start it again if it ends. Raise
     `StreamError` with the error message of the process if it cannot start the first time."""
-    command, closed = [sys.executable, "-m", module, *arguments], threading.Event()
+    command, closed = [*module_command(module), *arguments], threading.Event()
     lifeline, held = os.pipe()
 
     def start() -> subprocess.Popen[str]:

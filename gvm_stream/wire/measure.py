@@ -1,14 +1,21 @@
-"""Whether the progress of a run is measured by held-out accuracy or by held-out reward."""
+"""Whether the progress of a run is measured by held-out accuracy or by held-out reward, and how it has changed."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
+from statistics import fmean
 from typing import Any, Literal
 
 from gvm_stream.verify.reward.history import GUESSED
-from gvm_stream.wire.report import EvaluationReport, HeldoutResult, RunReport
+from gvm_stream.wire.report import EvaluationReport, HeldoutChange, HeldoutResult, RunReport
 
 Measure = Literal["accuracy", "reward"]
+Z95 = 1.96
+SHARPENING = (
+    "Only the sampled {0} rose by more than its error, and the greedy {0} did not. That is what sharpening gives: the "
+    "model samples its likeliest answers more often, but these are not shown to be better."
+)
 MIN_SCORED = 0.8
 """Share of its samples that an evaluation needs verdicts for to decide anything."""
 
@@ -55,3 +62,33 @@ def heldout_curve(report: RunReport, measure: Measure) -> list[tuple[int, float]
     """Return (step, value) of the evaluations that have the measure."""
     rows = valid_evaluations(report)
     return [(row["step"], value) for row in rows if (value := estimate(row, measure)[0]) is not None]
+
+
+def paired_change(before: Mapping[str, float], after: Mapping[str, float]) -> HeldoutChange | None:
+    """Return the change of the scores by prompt; None with fewer than two common prompts.
+
+    The variance counts two further prompts with the largest change, one each way, as Bonett and Price (2012) do for
+    paired proportions. Otherwise a few prompts that happen to change alike would give an interval without width.
+    """
+    changes = [after[prompt] - score for prompt, score in before.items() if prompt in after]
+    if (n := len(changes)) < 2:
+        return None
+    scores = {*before.values(), *after.values()}
+    mean, largest = fmean(changes), 1.0 if scores <= {0, 1} else max(map(abs, changes))
+    half = Z95 * math.hypot(largest, largest, *(change - mean for change in changes)) / math.sqrt(n * (n - 1))
+    return {"mean": mean, "low": mean - half, "high": mean + half}
+
+
+def heldout_changes(report: Mapping[str, Any]) -> dict[str, HeldoutChange]:
+    """Return the changes from the first evaluation that counts to the last."""
+    rows = valid_evaluations(report)
+    return rows[-1].get("changes", {}) if rows else {}
+
+
+def only_sampled_rose(changes: Mapping[str, HeldoutChange], measure: Measure) -> bool:
+    sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
+    return bool(sampled and greedy and greedy["low"] <= 0 < sampled["low"])
+
+
+def change_in_words(change: HeldoutChange) -> str:
+    return "{mean:+.3f} (95 % interval {low:+.3f} to {high:+.3f}, paired by prompt)".format_map(change)

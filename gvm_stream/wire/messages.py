@@ -14,7 +14,7 @@ import msgspec
 
 from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.types import Cancelled, Failed, HasRolloutId, Scored, Unscorable
-from gvm_stream.rewards import is_success
+from gvm_stream.rewards import RewardScale, is_success
 
 PROTOCOL = 4
 MAX_ANSWER_CHARACTERS = 80
@@ -176,6 +176,8 @@ class Rollout(Message, HasRolloutId, tag="rollout", frozen=True, kw_only=True):
     explanation: str = ""
     judge_usage: tuple[int, int] = (0, 0)
     """Number of calls to a judge, and of its tokens, since the producer's last rollout."""
+    greedy: bool = False
+    """True if it was decoded greedily. Producers of earlier releases ignore `WorkOrder.greedy`."""
 
 
 class RolloutReport(Message, tag="rollouts", frozen=True, kw_only=True):
@@ -437,6 +439,8 @@ class WorkOrder(Message, HasRolloutId, frozen=True, kw_only=True):
     """True if the group is sampled in rounds, so that more of its rollouts may be ordered after these have ended."""
     group: str = ""
     """Name of its group, if that is judged as a whole. All its orders come in one message, and so must its rollouts."""
+    greedy: bool = False
+    """True if this rollout of an evaluation is decoded greedily, whatever `eval.temperature` is."""
 
 
 class Work(Message, tag="work", frozen=True, kw_only=True):
@@ -501,6 +505,8 @@ class TrainGroup(Message, frozen=True, kw_only=True):
     rollouts: tuple[TrainRollout, ...]
     solution: bytes = b""
     """Token ids of a worked solution, with the end token, int32 [S]; empty if `learner.demonstrations` takes none."""
+    scale: RewardScale | None = None
+    """Scale of the run's rewards; None in batches of earlier releases."""
 
 
 class Evaluated(Message, frozen=True, kw_only=True):

@@ -29,6 +29,17 @@ class HeldoutResult(TypedDict):
     """Standard error of `reward`, clustered by prompt; null with a single prompt."""
 
 
+class HeldoutChange(TypedDict):
+    """The change of a held-out figure between two evaluations, paired by prompt."""
+
+    mean: float
+    """Mean change of the prompts that both evaluations have scored."""
+    low: float
+    """Lower end of its 95 % interval."""
+    high: float
+    """Upper end of that interval."""
+
+
 class EvaluationReport(HeldoutResult):
     """One evaluation, over all held-out sets."""
 
@@ -50,6 +61,10 @@ class EvaluationReport(HeldoutResult):
     """Result of each held-out set by its name, if there are several."""
     parts: NotRequired[dict[str, float]]
     """Mean of each reward component, before its weight."""
+    greedy: NotRequired[HeldoutResult | None]
+    """Result of greedy decoding; null unless `eval.greedy` has asked for it and it has enough verdicts."""
+    changes: NotRequired[dict[str, HeldoutChange]]
+    """Change of `accuracy`, `reward`, `greedy_accuracy` and `greedy_reward` since the first evaluation that counts."""
 
 
 class NoiseReport(TypedDict):
@@ -272,6 +287,8 @@ class RunReport(TypedDict):
     """Held-out accuracy before training; null if it [does not count](operating.md#evaluations-that-do-not-count)."""
     heldout_after: float | None
     """Held-out accuracy after the last batch; null if the run did not get there."""
+    heldout_greedy: NotRequired[list[float | None]]
+    """Pair of held-out accuracies with greedy decoding, if `eval.greedy` has asked for them."""
     heldout_reward: NotRequired[list[float | None]]
     """Pair of mean held-out rewards."""
     heldout_reward_standard_error: NotRequired[list[float | None]]

@@ -35,6 +35,7 @@ def decode_group(group: TrainGroup) -> SampleGroup:
         solution_ids=np.frombuffer(group.solution, "<i4"),
         rollouts=samples,
         samples=samples,
+        scale=group.scale,
     )
 
 

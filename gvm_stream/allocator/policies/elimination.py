@@ -71,8 +71,8 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     batch keeps its number of rollouts, and so gets more or fewer prompts."""
     min_signal_groups: int = 0
     """A batch that ends with fewer groups with signal draws as many prompts again, up to four times its budget in all.
-    A group has signal if the allocator's coefficients are not all zero: with `rloo`, if its rewards differ, whatever
-    advantage the learner uses. The relative variance of the gradient falls like one over their number.
+    A group has signal if its rewards differ by more than a tolerance or, with the advantage `posterior`, are
+    unexpected. The relative variance of the gradient falls like one over their number.
     `choose_size` then takes no size that leaves too few prompts for this number."""
 
     def __post_init__(self) -> None:

@@ -69,7 +69,7 @@ class RolloutReader:
 
     @cached_property
     def _decode(self) -> Callable[[list[int]], str]:
-        return _decoder(self._model)
+        return decoder(self._model)
 
     def read(self, kept: LoggedRound, sample: LoggedRollout) -> ShownRollout:
         """Raise ModelError if there is no tokenizer, and DataError if the prompt is unknown."""
@@ -112,20 +112,22 @@ def _tokenizer_file(model: str) -> Path | None:
     return None
 
 
-def _decoder(model_path: str) -> Callable[[list[int]], str]:
-    """Return a function that decodes token ids, special tokens included. Raise ModelError if there is no tokenizer."""
+def decoder(model_path: str, *, special_tokens: bool = True) -> Callable[[list[int]], str]:
+    """Return a function that decodes token ids. Raise ModelError if there is no tokenizer."""
     if file := _tokenizer_file(model_path):  # without transformers, whose import takes longer than all else here
         from tokenizers import Tokenizer
 
         fast = Tokenizer.from_file(str(file))
-        return lambda ids: str(fast.decode(ids, skip_special_tokens=False))
+        return lambda ids: str(fast.decode(ids, skip_special_tokens=not special_tokens))
     from gvm_stream.data.prepare import load_tokenizer, without_torch
 
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "critical")  # it would mention that there is no torch
     with without_torch():
         tokenizer = load_tokenizer(model_path)
         tokenizer.decode([])  # what it imports for this, it must import here
-    return lambda ids: str(tokenizer.decode(ids, clean_up_tokenization_spaces=False))
+    return lambda ids: str(
+        tokenizer.decode(ids, skip_special_tokens=not special_tokens, clean_up_tokenization_spaces=False)
+    )
 
 
 def as_text(rollout: ShownRollout) -> str:

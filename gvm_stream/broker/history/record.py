@@ -15,6 +15,7 @@ import zmq
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.monitoring.census import Census
+from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.entropy import EntropyTrend, entropy_trend
@@ -31,9 +32,9 @@ from gvm_stream.diagnosis import (
 )
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.verify.verdict import TIMEOUT
-from gvm_stream.wire.measure import Measure, choose_measure, is_complete
+from gvm_stream.wire.measure import Measure, choose_measure, is_complete, paired_change
 from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
-from gvm_stream.wire.report import AllocationReport, CostsReport, RunReport
+from gvm_stream.wire.report import AllocationReport, CostsReport, HeldoutChange, RunReport
 
 MAX_REASONS = 20
 OTHER_REASONS = "other reasons"
@@ -68,7 +69,7 @@ class StepRow(msgspec.Struct, frozen=True):
 
 
 class SetRow(msgspec.Struct, frozen=True):
-    """The result of one of several held-out sets in an evaluation."""
+    """The result of one of several held-out sets in an evaluation, or of its greedy responses."""
 
     accuracy: float
     standard_error: float
@@ -119,6 +120,9 @@ class EvalRow(msgspec.Struct, frozen=True):
     reward_standard_error: float | None = None
     superseded: bool = False
     """True if the reward or the settings of evaluations have changed since."""
+    greedy: SetRow | None = None
+    changes: dict[str, HeldoutChange] = {}
+    """Change of each figure of `EvalRound.by_prompt` since the first valid evaluation."""
 
     @property
     def valid(self) -> bool:
@@ -156,6 +160,9 @@ class Record(msgspec.Struct):
     """Number of groups in all committed batches."""
     best_after: int = 0
     """Only weights that were trained on more batches than this can be the best."""
+    first_scores: dict[str, dict[str, float]] = {}
+    """`EvalRound.by_prompt` of the first valid evaluation."""
+    heldout_floor: RewardFloor = msgspec.field(default_factory=RewardFloor)
 
     def __post_init__(self) -> None:
         self.groups = sum(row.stats.groups for row in self.steps)
@@ -167,6 +174,7 @@ class Record(msgspec.Struct):
     def supersede(self) -> None:
         """Note that the evaluations so far cannot be compared with later ones."""
         self.evaluations = [msgspec.structs.replace(row, superseded=True) for row in self.evaluations]
+        self.first_scores, self.heldout_floor = {}, RewardFloor()
 
     def doubt_best(self) -> None:
         """Choose the best weights anew if the learner has trained on during their evaluation, as it did in journals of
@@ -250,7 +258,11 @@ class Record(msgspec.Struct):
             )
         elif self.rewards.compared_late:
             self.diagnosis = of_rewards
-        elif (first := self.accuracy_at(0)) and DIVERGED not in self.diagnosis:
+        elif (
+            (first := self.accuracy_at(0))
+            and DIVERGED not in self.diagnosis
+            and result.reward < first.mean_reward - (first.reward_standard_error or 0)
+        ):
             prompts = result.num_prompts
             if has_collapsed(first.accuracy * prompts, prompts, result.accuracy * prompts, prompts):
                 self.diagnosis = _both(of_rewards, DIVERGED)
@@ -267,6 +279,9 @@ class Record(msgspec.Struct):
 
     def evaluated(self, result: EvalRound, seconds: float, account: TokenAccount) -> EvalRow:
         """Add a finished evaluation to the history, and return its row."""
+        scores, first = result.by_prompt(), not self.valid
+        self.first_scores = scores if first else self.first_scores
+        changes = {name: paired_change(self.first_scores.get(name, {}), one) for name, one in scores.items()}
         row = EvalRow(
             result.step,
             result.version,
@@ -283,6 +298,8 @@ class Record(msgspec.Struct):
             result.reward,
             result.parts.means(),
             result.reward_standard_error,
+            greedy=set_row(result.greedy) if result.greedy and result.greedy.complete else None,
+            changes={name: change for name, change in changes.items() if change and not first},
         )
         self.evaluations.append(row)
         return row
@@ -354,6 +371,7 @@ def build_report(
         "reason": reason,
         "heldout_before": before.accuracy if before else None,
         "heldout_after": after.accuracy if after else None,
+        "heldout_greedy": [row.greedy.accuracy if row and row.greedy else None for row in (before, after)],
         "heldout_reward": [row.reward if row else None for row in (before, after)],
         "heldout_reward_standard_error": [row.reward_standard_error if row else None for row in (before, after)],
         "success_guessed": record.success_guessed,

@@ -10,6 +10,7 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
+from gvm_stream.broker.evaluation import GREEDY
 from gvm_stream.broker.journal import (
     AttemptResult,
 )
@@ -26,9 +27,9 @@ def watch_reward(state: RunState, item: WorkItem, outcome: Scored, result: Attem
     """Add a reward and its components to the history."""
     rewards = state.record.rewards
     rewards.unstated |= outcome.success is None
-    if not (outcome.truncated and state.allocator.settings.truncated_last):
+    if not (outcome.stand_in or (outcome.truncated and state.allocator.settings.truncated_last)):
         rewards.observe(outcome.reward, success=outcome.accepted, guessed=result.guessed)
-    if not result.parts:
+    if not result.parts or item.group == GREEDY:
         return
     if is_evaluation(item.rollout_id) and state.evaluation.current:
         state.evaluation.current.parts.add(result.parts)

@@ -16,7 +16,8 @@ from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, m
 from gvm_stream.commands.compare.keys import differing, experiment, other_measures
 from gvm_stream.commands.compare.runs import ComparedRun, Cost
 from gvm_stream.display.report.verdicts import Z95
-from gvm_stream.wire.measure import Measure, choose_measure
+from gvm_stream.wire.measure import SHARPENING, Measure, choose_measure, only_sampled_rose
+from gvm_stream.wire.report import HeldoutChange
 
 TARGET_SHARE = 0.9
 """Share of the gain that all runs have in common, at which the target lies unless it is given. At the very top, where
@@ -45,6 +46,10 @@ class RunCurves(msgspec.Struct, frozen=True):
     tokens: Sequence[float]
     seconds: Sequence[float]
     accuracy: Sequence[float]
+    greedy: tuple[float, float] | None = None
+    """The measure with greedy decoding, at the first and the last evaluation."""
+    changes: dict[str, HeldoutChange] = {}
+    """Changes from the first evaluation to the last, paired by prompt."""
 
 
 class ArmResult(msgspec.Struct, frozen=True):
@@ -105,10 +110,12 @@ def compare(
     arms = _arms(runs)
     target = _default_target(runs) if target is None else target
     equal_tokens = min(run.evaluations[-1].tokens for run in runs)
-    results = [_result(arm, arms[0], target, equal_tokens) for arm in arms]
+    results = [_result(arm, arms[0], target, equal_tokens, measure) for arm in arms]
     configs = [experiment(arm[0].config) for arm in arms]
     keys = {key: [config.get(key) for config in configs] for key in differing(configs)}
     notes = [*left_out, *_about_runs(runs)]
+    if sharpened := [run.name for run in runs if only_sampled_rose(run.evaluations[-1].changes, measure)]:
+        notes.append(f"{', '.join(sharpened)}: {SHARPENING.format(measure)}")
     if target is None:
         notes.append(f"There is no target: no {measure} rose by more than its error. Choose one with --{measure}.")
     for number, result in enumerate(results, 1):
@@ -145,7 +152,11 @@ def _default_target(runs: Sequence[ComparedRun]) -> float | None:
 
 
 def _result(
-    arm: Sequence[ComparedRun], baseline: Sequence[ComparedRun], target: float | None, equal_tokens: float
+    arm: Sequence[ComparedRun],
+    baseline: Sequence[ComparedRun],
+    target: float | None,
+    equal_tokens: float,
+    measure: Measure,
 ) -> ArmResult:
     not_comparable = other_measures(baseline[0].config, arm[0].config)
     against = () if arm is baseline or not_comparable else baseline
@@ -153,10 +164,7 @@ def _result(
     last = [{k: value for k, value in run.evaluations[-1].pass_at_k.items() if value is not None} for run in arm]
     return ArmResult(
         name=_name([run.name for run in arm]),
-        runs=[
-            RunCurves(run.name, run.config["run.seed"], run.outcome, of.cost, run.curve("seconds").cost, of.accuracy)
-            for run, of in zip(arm, curves, strict=True)
-        ],
+        runs=[_curves(run, measure) for run in arm],
         not_comparable=not_comparable,
         tokens_to_target=None if target is None else _cost(arm, against, "tokens", target),
         seconds_to_target=None if target is None else _cost(arm, against, "seconds", target),
@@ -170,6 +178,13 @@ def _result(
             if all(k in row for row in last)
         },
     )
+
+
+def _curves(run: ComparedRun, measure: Measure) -> RunCurves:
+    first, last, curve = run.evaluations[0], run.evaluations[-1], run.curve("tokens")
+    greedy = (getattr(first.greedy, measure), getattr(last.greedy, measure)) if first.greedy and last.greedy else None
+    costs = curve.cost, run.curve("seconds").cost
+    return RunCurves(run.name, run.config["run.seed"], run.outcome, *costs, curve.accuracy, greedy, last.changes)
 
 
 def _name(names: Sequence[str]) -> str:

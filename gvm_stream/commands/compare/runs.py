@@ -18,11 +18,16 @@ from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, rep
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
 from gvm_stream.wire.measure import is_complete, success_guessed
-from gvm_stream.wire.report import RunReport, rows_by_reason
+from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
 
 Cost = Literal["tokens", "seconds"]
 Amount = Annotated[float, Meta(ge=0, le=1e18)]
 Score = Annotated[float, Meta(ge=-1e18, le=1e18)]
+
+
+class GreedyScores(msgspec.Struct, frozen=True):
+    accuracy: Score
+    reward: Score
 
 
 class CurvePoint(msgspec.Struct, frozen=True):
@@ -41,6 +46,8 @@ class CurvePoint(msgspec.Struct, frozen=True):
     step: Amount = 0
     planned: Amount = 0
     superseded: bool = False
+    greedy: GreedyScores | None = None
+    changes: dict[str, HeldoutChange] = {}
 
     def by_reward(self) -> CurvePoint:
         if self.reward is None:

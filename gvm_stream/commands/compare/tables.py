@@ -16,8 +16,9 @@ MAX_CHARACTERS = 200
 """Length of a key's value above which its middle is left out."""
 CURVE_POINTS = 6
 LEGEND = (
-    "Intervals are 95 %, over seeds. Tokens are those generated for training; time includes the start and the "
-    "evaluations. A ratio is the cost of arm 1 divided by that of the arm, so above 1 is better."
+    "Intervals are 95 %, over seeds unless paired by prompt. Tokens are those generated for training; time includes "
+    "the start and the evaluations. "
+    "A ratio is the cost of arm 1 divided by that of the arm, so above 1 is better."
 )
 
 
@@ -60,7 +61,7 @@ def results(comparison: RunComparison) -> list[TextTable]:
         ],
     )
     if comparison.target_accuracy is None:
-        return [end]
+        return [end, *_changes(comparison)]
     costs = TextTable(
         f"To a held-out {comparison.measure} of {comparison.target_accuracy:.3g}",
         ["arm", "tokens", "times fewer", "time", "times faster"],
@@ -69,7 +70,19 @@ def results(comparison: RunComparison) -> list[TextTable]:
             for label, arm in arms
         ],
     )
-    return [costs, end]
+    return [costs, end, *_changes(comparison)]
+
+
+def _changes(comparison: RunComparison) -> list[TextTable]:
+    """Return the table of each run's change with and without greedy decoding, if any run has the former."""
+    measure, rows = comparison.measure, []
+    for run in (run for arm in comparison.arms for run in arm.runs if run.greedy):
+        for decoding, ends, name in (("sampled", run.accuracy, measure), ("greedy", run.greedy, f"greedy_{measure}")):
+            if ends and (change := run.changes.get(name)):
+                interval = "{mean:+.3f} ({low:+.3f} to {high:+.3f})".format_map(change)
+                rows.append([run.name, decoding, share(ends[0]), share(ends[-1]), interval])
+    header = ["run", "decoding", "before", "final", "change, paired by prompt"]
+    return [TextTable(f"Sampled and greedy {measure}", header, rows)] if rows else []
 
 
 def curve(comparison: RunComparison, cost: Cost) -> TextTable:

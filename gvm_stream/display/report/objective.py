@@ -55,6 +55,9 @@ def implied(config: Config, design: str) -> Implied:
         if allocation.coefficient == "rloo" and (failed := config.learner.advantage_options.get("failed", 1)) != 1:
             curve = curve * (1 - POINTS + failed * POINTS)
             text = f"Failed rollouts have the weight {failed:g}, which scales a gradient by 1 - p + {failed:g} p."
+            text += " That holds only while the rewards have two values." * bool(
+                config.learner.advantage_options.get("graded")
+            )
         if design == "sequential" and config.learner.aggregate == "token_mean":
             text += " With token_mean, a group also counts by its size, which its rewards have decided."
     else:

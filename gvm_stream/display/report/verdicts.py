@@ -11,10 +11,17 @@ from typing import Literal, NamedTuple
 
 from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.display.terminal import count, share, without_verdict
-from gvm_stream.wire.measure import estimate, measure_of, valid_evaluations
+from gvm_stream.wire.measure import (
+    SHARPENING,
+    change_in_words,
+    estimate,
+    measure_of,
+    only_sampled_rose,
+    valid_evaluations,
+)
+from gvm_stream.wire.measure import Z95 as Z95
 from gvm_stream.wire.report import RunReport
 
-Z95 = 1.96
 TRAINER_BOUND, GENERATION_BOUND = 0.15, 0.4
 """Bounds on the share of the time that the learner waited for rollouts. Below the first, the trainer is the bottleneck;
 above the second, generation is."""
@@ -47,8 +54,7 @@ def verdicts(report: RunReport) -> list[Conclusion]:
 
 
 def learned(report: RunReport) -> Conclusion:
-    """Compare the first and the last evaluation. Their errors are treated as independent, which makes the interval
-    wider than necessary, because both use the same prompts."""
+    """Compare the first and the last evaluation. Greedy decoding decides, if it was measured."""
     question, measure, evaluations = "Did it learn?", measure_of(report), valid_evaluations(report)
     rows = [(row, value) for row in evaluations if (value := estimate(row, measure)[0]) is not None]
     if len(rows) < 2:
@@ -67,15 +73,34 @@ def learned(report: RunReport) -> Conclusion:
         )  # fmt: skip
     change, errors = after - before, [estimate(row, measure)[1] for row in (first, last)]
     batches = last["step"] - first["step"]
-    text = f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: {change:+.3f}"
-    if measure == "reward" and None in errors:
+    text, changes = (
+        f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: ",
+        last.get("changes", {}),
+    )
+    if sampled := changes.get(measure):
+        text, low, high = f"{text}{change_in_words(sampled)}.", sampled["low"], sampled["high"]
+    elif measure == "reward" and None in errors:
         advice = "There is no interval with a single held-out prompt, or for an evaluation by an earlier version."
-        return Conclusion(question, "Cannot be told", "unclear", f"{text}.", advice)
-    half = Z95 * math.hypot(*(error or 0.0 for error in errors))
-    text += f" (95 % interval {change - half:+.3f} to {change + half:+.3f}, clustered by prompt)."
-    if change > half:
+        return Conclusion(question, "Cannot be told", "unclear", f"{text}{change:+.3f}.", advice)
+    else:  # earlier releases kept no scores by prompt, so the errors are taken for independent
+        half = Z95 * math.hypot(*(error or 0.0 for error in errors))
+        low, high = change - half, change + half
+        text += f"{change:+.3f} (95 % interval {low:+.3f} to {high:+.3f}, clustered by prompt)."
+    if greedy := changes.get(f"greedy_{measure}"):
+        ends = " to ".join(share(estimate(row.get("greedy"), measure)[0]) for row in (first, last))
+        text += f" With greedy decoding, it went from {ends}: {change_in_words(greedy)}."
+        low, high = greedy["low"], min(high, greedy["high"])
+    if only_sampled_rose(changes, measure):
+        tone: Tone = "bad" if high < 0 else "unclear"
+        return Conclusion(question, "Only when sampled", tone, text, SHARPENING.format(measure))
+    if low > 0:
         return Conclusion(question, "Yes", "good", text)
-    if change < -half:
+    if (reward := changes.get("reward")) and reward["low"] > 0:
+        return Conclusion(
+            question, "Only the reward rose", "unclear", f"{text} The reward changed by {change_in_words(reward)}.",
+            "Training follows the reward. `gvm-stream rollouts` shows what earns it without being a success.",
+        )  # fmt: skip
+    if high < 0:
         return Conclusion(
             question, "It got worse", "bad", text, "Look at loss, gradient norm and mismatch; try a lower learner.lr."
         )

@@ -49,6 +49,8 @@ class ChatHistory:
     def add(self, request: ChatBody, prompt: list[int], tokens: list[int]) -> ChatMessage:
         """Return the message of a turn. It has tool calls only if the request allows them."""
         reply = self._syntax.parse(prompt, tokens, [] if request.tool_choice == "none" else request.tools)
+        if "tool_calls" in reply and not request.parallel_tool_calls:
+            reply = {**reply, "tool_calls": reply["tool_calls"][:1]}
         self._exchanges.append(Exchange(request, prompt, reply, tokens))
         return reply
 

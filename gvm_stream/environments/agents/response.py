@@ -34,7 +34,6 @@ def response_body(body: ChatBody, prompt: Sequence[int], turns: Sequence[tuple[C
 
 def _choice(body: ChatBody, message: ChatMessage, turn: TurnCompletion) -> dict[str, Any]:
     if calls := [_call(**call["function"]) for call in message.get("tool_calls", ())]:
-        calls = calls if body.parallel_tool_calls else calls[:1]
         message = {**message, "content": message["content"] or None, "tool_calls": calls}
     finish = "length" if turn.truncated else "tool_calls" if calls else "stop"
     ids = {"token_ids": turn.sampled} if body.return_token_ids else {}

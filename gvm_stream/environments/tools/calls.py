@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.tools.functions import load_tools, tool_schemas
 from gvm_stream.environments.tools.results import UnsupportedResult, error_text, result_text
+from gvm_stream.verify.faults import fault_of_error
 
 CHARACTERS_PER_TOKEN = 16
 """Bound by which a result that cannot fit the context is truncated, so that the producer need not tokenise it all."""
@@ -55,7 +56,7 @@ class ToolCalls:
         except asyncio.CancelledError:
             raise
         except BaseException as error:
-            return self._reply(call, error_text(error), failed=True)
+            return self._reply(call, error_text(error), error)
 
     def _start(self, call: m.ToolCall) -> object:
         """Return the reply, or what has to be awaited for it. A decorator may hide that a function is `async`."""
@@ -63,13 +64,13 @@ class ToolCalls:
             result = self._tools[call.name](**json.loads(call.arguments))
             return result if inspect.isawaitable(result) else self._reply(call, result)
         except BaseException as error:  # code that the model has written may even call exit()
-            return self._reply(call, error_text(error), failed=True)
+            return self._reply(call, error_text(error), error)
 
-    def _reply(self, call: m.ToolCall, result: object, *, failed: bool = False) -> m.FromEnvironment:
+    def _reply(self, call: m.ToolCall, result: object, error: BaseException | None = None) -> m.FromEnvironment:
         try:
             text = result_text(call.name, result)
-        except UnsupportedResult as error:
-            return m.EpisodeEnded(rollout=call.rollout, problem=str(error))
+        except UnsupportedResult as unsupported:
+            return m.EpisodeEnded(rollout=call.rollout, problem=str(unsupported))
         if len(text) > self._limit:
             text = f"{text[: self._limit]} [truncated]"
-        return m.ToolResult(rollout=call.rollout, text=text, failed=failed)
+        return m.ToolResult(rollout=call.rollout, text=text, failed=error is not None, fault=fault_of_error(error))

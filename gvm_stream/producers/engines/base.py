@@ -88,6 +88,8 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     """What the agent has returned."""
     used: int = 0
     """Number of tokens of an agent's episode that count against `max_tokens`."""
+    stand_in: bool = False
+    """True if the episode has ended without a result, so that it is a failure with the lowest reward."""
 
     def item(self, judged: VerifyItem, decode: Callable[[Sequence[int]], str]) -> VerifyItem:
         """Return what the verifier gets for this response to a request with `judged`."""

@@ -32,6 +32,14 @@ class EvaluationPlan:
     samples: int
     curve_samples: int
     every_steps: int
+    greedy: bool = False
+    compared: bool = False
+    """Whether the reward compares responses, so that the greedy ones form groups, too."""
+
+    @property
+    def end_samples(self) -> int:
+        """Number of responses to each prompt in the first evaluation, and in the last."""
+        return self.samples + self.greedy * (self.samples if self.compared else 1)
 
     @property
     def evaluated(self) -> int:
@@ -52,7 +60,7 @@ class EvaluationPlan:
 
     @property
     def total(self) -> float:
-        return 2 * self.cost(self.samples) + self.points * self.cost(self.curve_samples)
+        return 2 * self.cost(self.end_samples) + self.points * self.cost(self.curve_samples)
 
     def cost(self, samples: int) -> float:
         """Return the cost of one evaluation."""
@@ -71,6 +79,8 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
         max(least, config.eval_samples() if "eval.samples" in draft else 1),
         max(least, config.eval_samples(curve=True)),
         config.eval.every_steps if spaced else 0,
+        config.evaluates_greedily_too,
+        least > 1,
     )
     if "eval.prompts" not in draft:
         plan = replace(plan, prompts=_prompts(plan, spaced=spaced))
@@ -107,7 +117,7 @@ def _prompts(plan: EvaluationPlan, *, spaced: bool) -> int:
 
     def fits(size: int) -> bool:
         sized = replace(plan, prompts=size)
-        samples = sized.evaluated * (2 * plan.samples + points * plan.curve_samples)
+        samples = sized.evaluated * (2 * plan.end_samples + points * plan.curve_samples)
         return max(sized.total, samples) <= 1.25 * plan.budget  # sizes double, so a strict limit would fall short
 
     return max((size for size in SIZES if size < 2 * max(plan.sets) and fits(size)), default=SIZES[0])
@@ -118,7 +128,7 @@ def _interval(plan: EvaluationPlan, *, needed: bool, target: bool) -> int:
     it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A `target`
     may be reached long before the end, so it is tested as often as the tenth allows."""
     steps, each = plan.work.steps, plan.cost(plan.curve_samples)
-    points = min(round((plan.budget - 2 * plan.cost(plan.samples)) / each), steps if target else MAX_POINTS - 1)
+    points = min(round((plan.budget - 2 * plan.cost(plan.end_samples)) / each), steps if target else MAX_POINTS - 1)
     interval = steps / (points + 1) if points > 0 else steps * max(1, each / plan.budget)
     interval = max(interval, MIN_INTERVAL)
     return math.ceil(min(interval, steps / 2) if needed else interval)

@@ -69,4 +69,11 @@ class RewardHistory(msgspec.Struct):
                 f"{key} trains on all successes alike and ignores the size of graded rewards: to learn from it, use "
                 '"rloo" with groups (allocation.rollouts_per_prompt = 4, allocation.min_rollouts = 2)'
             )
+        options = config.learner.advantage_options
+        with_baseline = advantage == "posterior" or (advantage, coefficient) == ("allocated", "rloo")
+        if self.graded and with_baseline and options.get("failed", 1) != 1 and not options.get("graded"):
+            problems.append(
+                f"learner.advantage_options.failed = {options['failed']:g} can favour answers with a lower mean "
+                "reward, since the rewards are graded: set learner.advantage_options.graded = true"
+            )
         return "; ".join(problems)

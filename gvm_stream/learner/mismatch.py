@@ -1,0 +1,37 @@
+"""Tells the log-probs of a broken engine from those of an older policy."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from gvm_stream.config import Config
+from gvm_stream.sample import Sample
+
+DRIFT_FACTOR = 2.0
+"""Margin on the measured drift, which comes from other rollouts than those that are judged."""
+
+
+class MismatchLimit:
+    """The largest mean difference between the learner's log-probs and those at sampling, in nats per token.
+
+    `learner.max_logprob_mismatch` is the limit on policy, and is granted again for each batch of lag. Training can move
+    short responses further than that. So a lagging batch above the limit gets a control: the batches that have been
+    accepted since it was sampled are scored again, and their mismatch now is how far the policy has drifted.
+    """
+
+    def __init__(self, config: Config, measure: Callable[[Sequence[Sample]], float]) -> None:
+        """`measure` returns the mismatch of samples under the current weights."""
+        self._limit, self._measure = config.learner.max_logprob_mismatch, measure
+        self._accepted: deque[Sequence[Sample]] = deque(maxlen=config.allocation.max_lag)
+
+    def limit(self, rows: Sequence[Sample], mismatch: float, *, trained: bool) -> float:
+        """Return the limit for rows with this mismatch. `trained` says whether the run has changed the weights."""
+        lag, tokens = max(row.lag for row in rows), sum(row.num_loss_tokens for row in rows)
+        limit = self._limit * (1 + sum(row.lag * row.num_loss_tokens for row in rows) / tokens)
+        if mismatch > limit and lag and trained:
+            controls = [*self._accepted][-lag:]  # the first batch after a resume has none, and is accepted
+            limit += DRIFT_FACTOR * max(map(self._measure, controls), default=mismatch)
+        if mismatch <= limit:
+            self._accepted.append(rows)
+        return limit
