@@ -21,12 +21,11 @@ def module_command(module: str, environment: Mapping[str, str] = os.environ, fol
     """Return the command that runs a module with this process's gvm_stream, in a child with this environment and
     working directory. These may lead to another checkout, as may the import path that a stored reward brings."""
     package = Path(__file__).resolve().parent
-    searched = (Path(folder or "", entry) for entry in ["", *environment.get("PYTHONPATH", "").split(os.pathsep)])
-    if first := next((path for path in searched if os.path.isfile(path / package.name / "__init__.py")), None):
-        finds_it = (first / package.name).resolve() == package
-    else:  # the installed one, which this is unless the program has put a checkout on its path
-        added = {*map(os.path.realpath, sys.path)} - {*map(os.path.realpath, site.getsitepackages())}
-        finds_it = str(package.parent) not in added
+    entries = ["", *environment.get("PYTHONPATH", "").split(os.pathsep), *site.getsitepackages()]
+    files = [Path(folder or "", entry, package.name, "__init__.py") for entry in entries]
+    editable = (finder for finder in sys.meta_path if "__editable__" in getattr(finder, "__module__", ""))
+    files += [Path(spec.origin or "") for finder in editable if (spec := finder.find_spec(package.name, None))]
+    finds_it = next((file.resolve().parent for file in files if os.path.isfile(file)), None) == package
     return [sys.executable, *[str(package / "children" / "same_package.py")] * (not finds_it), "-m", module]
 
 

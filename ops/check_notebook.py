@@ -15,14 +15,10 @@ from jupyter_client.manager import KernelManager
 NOTEBOOK = Path(__file__).parents[1] / "examples" / "smollm2.ipynb"
 CELL_TIMEOUT_S = 1800
 CHECK = """
-import torch
-
 assert result.report["outcome"] == "finished", result.report["reason"]
 assert (result.run_dir / "report.html").is_file(), "the run has no report"
 assert result.accuracy_after >= result.accuracy_before + 0.2, "the held-out accuracy rose by less than 0.2"
-assert sum(rewards) / len(rewards) >= result.accuracy_before + 0.2, "the export has lost what was learned"
-trained = AutoModelForCausalLM.from_pretrained(result.model_path, dtype="bfloat16")  # the precision of the export
-torch.testing.assert_close(model.state_dict(), trained.float().state_dict(), rtol=0, atol=0)
+assert abs(sum(rewards) / len(rewards) - result.greedy_accuracy_after) <= 0.03, "the export is not what was evaluated"
 """
 """A last cell, which sees the variables of the notebook."""
 

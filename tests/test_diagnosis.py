@@ -155,3 +155,9 @@ def test_the_log_and_the_status_of_a_run_name_a_fault_of_the_first_evaluation(ca
     stage, _, _ = ready(msgspec.structs.replace(config(steps=5), eval=one_easy_prompt), p=4)
     stage.play()
     assert any("likely wrong: every response is accepted" in record.message for record in caplog.records)
+
+
+@pytest.mark.parametrize(("reward_at_first", "diverged"), [(0.4, True), (-0.4, False)])
+def test_a_model_that_stops_guessing_has_diverged_only_if_its_reward_has_fallen(reward_at_first, diverged):
+    batches = [msgspec.structs.replace(HEALTHY, reward_mean=reward_at_first)] * SEVERAL + [WRONG] * SEVERAL
+    assert (diagnosis(batches, 512) == DIVERGED) == diverged

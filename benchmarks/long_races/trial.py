@@ -19,6 +19,7 @@ COMMON = {
     "learner.kl_coefficient": 0.0,
     "eval.prompts": 1,
     "eval.samples": 1,
+    "eval.greedy": False,
     "eval.every_steps": 0,
     "metrics.port": 0,
 }

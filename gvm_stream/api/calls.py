@@ -127,7 +127,7 @@ def unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -
     """Return a notice about the newest unfinished run that `call` could resume, or an empty text."""
     for folder in reversed(numbered_folders(wanted)):
         with suppress(GvmStreamError, OSError):  # it does not keep a new run from starting
-            way = f"resume={str(folder)!r} in the same call; resume=True always takes the newest run, or begins one"
+            way = f"resume={str(folder / 'checkpoints')!r} in the same call (resume=True takes the newest run)"
             if (notice := passed_over(folder, way)) and (run := _match(call, keys, folder, wanted)) and not run.foreign:
                 return notice
     return ""

@@ -9,15 +9,16 @@ from __future__ import annotations
 import math
 import os
 import signal
+import socket
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from unittest.mock import patch
 
+import msgspec
 import numpy as np
 from msgspec.structs import replace
 
@@ -29,6 +30,7 @@ from gvm_stream.config.verifier import functions_of
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import GvmStreamError, plain
 from gvm_stream.verify.blocking import BlockingVerifier
+from gvm_stream.verify.frames import frame, read_frame
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerifyItem
 from gvm_stream.wire.images import with_local_images
@@ -44,13 +46,14 @@ def script_check(keys: Mapping[str, object]) -> Iterator[Callable[[Config], str]
     if sys.platform != "linux" or not (keys.get("verifier.function") or keys.get("verifier.functions")):
         yield None
         return
-    (ours, theirs), pid = Pipe(), -1
+    (ours, theirs), pid = socket.socketpair(), -1
     quiet = {"TOKENIZERS_PARALLELISM": "false"}
     with suppress(OSError), patch.dict(os.environ, quiet), warnings.catch_warnings(action="ignore"):
         if not (pid := os.fork()):
             ours.close()
             _serve(theirs)
     theirs.close()
+    ours.settimeout(TIMEOUT_S)
     try:
         yield partial(_check, ours)
     finally:
@@ -63,21 +66,23 @@ def script_check(keys: Mapping[str, object]) -> Iterator[Callable[[Config], str]
                 os.waitpid(pid, 0)
 
 
-def _serve(script: Connection) -> None:
+def _serve(script: socket.socket) -> None:
     """Judge responses until the connection is closed, and end the process."""
     try:
         os.setsid()
         sys.stdout = sys.stderr = open(os.devnull, "w")  # noqa: SIM115
         for descriptor in (1, 2):
             os.dup2(sys.stdout.fileno(), descriptor)
-        while True:
-            script.send(_reward(judge(*script.recv())))
+        requests = script.makefile("rb")
+        while content := read_frame(requests):
+            settings, item = msgspec.msgpack.decode(content, type=tuple[VerifierSection, VerifyItem])
+            script.sendall(frame(_reward(judge(settings, item))))
     finally:
         os._exit(0)
 
 
-def _check(fork: Connection, config: Config) -> str:
-    with fork, suppress(GvmStreamError, OSError, EOFError):
+def _check(fork: socket.socket, config: Config) -> str:
+    with fork, suppress(GvmStreamError, OSError, msgspec.DecodeError):
         logged = [*_logged(config)][-RESPONSES:]
         for name, (path, _) in functions_of(config.verifier).items():
             settings = replace(
@@ -91,16 +96,17 @@ def _check(fork: Connection, config: Config) -> str:
     return ""
 
 
-def _difference(fork: Connection, settings: VerifierSection, logged: Sequence[tuple[VerifyItem, float | None]]) -> str:
+def _difference(
+    fork: socket.socket, settings: VerifierSection, logged: Sequence[tuple[VerifyItem, float | None]]
+) -> str:
     """Return an example of a difference. A logged reward is only a hint, since it may depend on chance, on its group or
     on the time. A difference counts if the script and a new worker each give the same values twice."""
     items = [item for item, _ in logged]
 
     def in_script(item: VerifyItem) -> float | None:
-        fork.send((settings, item))
-        if not fork.poll(TIMEOUT_S):
-            raise TimeoutError
-        reward: float | None = fork.recv()
+        fork.sendall(frame((settings, item)))
+        with fork.makefile("rb") as replies:
+            reward: float | None = msgspec.msgpack.decode(read_frame(replies) or b"")
         return reward
 
     expected = [*map(in_script, items)]

@@ -192,7 +192,7 @@ def train(
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
         resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
             Budgets and settings such as `lr` may change; the model, the rows, the recipe, the seed, the list of rewards
-            and some other keys may not (docs/operating.md#resuming). The path of a run chooses among several.
+            and some other keys may not (docs/operating.md#resuming). A path inside a run chooses that one.
         config: Any keys of the configuration by their whole names, such as `{"eval.temperature": 0}`.
         args: A `GRPOConfig` of TRL. A field without a counterpart is refused, or reported as ignored.
         peft_config: A `LoraConfig` of peft, to train an adapter.

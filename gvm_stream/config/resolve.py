@@ -53,11 +53,10 @@ def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[
     origins = stored_origins(stored, recorded)
     last = {key: value for key, value in stored.items() if origins[key].is_given}
     typed = with_options(dotted(overrides.apply({})))
-    before, owners = resolve(last), resolve(last | typed)
-    replaced = {table for table, owner in BELONGS_TO.items() if owners[owner] not in (before[owner], stored.get(owner))}
+    replaced = {table for table, owner in BELONGS_TO.items() if typed.get(owner) not in (None, stored.get(owner))}
     raw = overrides.apply(nested({key: value for key, value in last.items() if _table(key) not in replaced}))
     given = with_options(dotted(raw))
-    values = follow(stored, before, resolve(given))
+    values = follow(stored, resolve(last), resolve(given))
     kept = {key: origins[key] for key, value in stored.items() if values.get(key) == value and key not in typed}
     left_open = {key: value for key, value in values.items() if key not in given}
     return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE) | kept

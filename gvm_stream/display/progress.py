@@ -207,13 +207,13 @@ def _heldout(report: RunReport) -> Iterator[tuple[str, str]]:
     measure, rewards = measure_of(report), report.get("heldout_reward", [])
     values = rewards if measure == "reward" else [report["heldout_before"], report["heldout_after"]]
     yield f"held-out {measure}", "{} before, {} after".format(*map(_mean_of, values, report["heldout_samples"]))
-    yield from _changes(report, measure)
     if measure == "accuracy":
         yield _pass_at_k(report["heldout_pass_at_k"])
     elif errors := report.get("heldout_reward_standard_error"):
         yield "standard error", "{} before, {} after".format(*map(terminal.share, errors))
     for name, text in _by_set(valid := valid_evaluations(report), measure):
         yield f"  {name}", text
+    yield from _changes(report, measure)
     if void := [row for row in report["history"]["evaluations"] if row not in valid]:
         yield "not counted", "; ".join(map(_why_not_counted, void[:1] + void[1:][-1:])) + f" ({len(void)} in all)"
     if rewards and rewards != values:
@@ -225,7 +225,7 @@ def _changes(report: RunReport, measure: Measure) -> Iterator[tuple[str, str]]:
     rows, whole = valid_evaluations(report), None not in (report["heldout_before"], report["heldout_after"])
     changes = heldout_changes(report) if whole else {}
     if measure in changes:
-        yield "  change", change_in_words(changes[measure])
+        yield "change", change_in_words(changes[measure])
     ends = [
         next((row.get("greedy") for row in reversed(rows) if row["step"] == step), None)
         for step in (0, report["steps_planned"])
@@ -234,7 +234,7 @@ def _changes(report: RunReport, measure: Measure) -> Iterator[tuple[str, str]]:
         values = (terminal.share(estimate(end, measure)[0]) if end else "not measured" for end in ends)
         yield f"greedy {measure}", "{} before, {} after".format(*values)
     if greedy := changes.get(f"greedy_{measure}"):
-        yield "  change", change_in_words(greedy)
+        yield "greedy change", change_in_words(greedy)
     if only_sampled_rose(changes, measure):
         yield "", SHARPENING.format(measure)
 

@@ -15,6 +15,7 @@ from verifiers.types import ClientConfig
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.catalog import TaskSample, sample_tasks
 from gvm_stream.environments.endpoint import SPEAKER
+from gvm_stream.environments.failures import reported
 from gvm_stream.environments.renderers import make_renderer, renderer_of
 
 MODEL_ERRORS = ("EmptyModelResponseError", "OverlongPromptError")
@@ -56,7 +57,7 @@ class ClassicEnvironment:
         error = done.get("error")
         if error and error.get("error") not in MODEL_ERRORS:
             problem = f"{error.get('error')}: {error.get('error_chain_repr')}"
-            return m.EpisodeEnded(rollout=0, problem=" ".join(problem.split()))
+            return reported(problem)
         parts = {name: float(value) for name, value in (done.get("metrics") or {}).items()}
         return m.EpisodeEnded(rollout=0, reward=float(done["reward"]), parts=parts, scores=parts, speakers=(speaker,))
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from traceback import extract_tb, format_exception
+from typing import Literal
 
 from gvm_stream.environments.messages import EpisodeEnded, encodable
 from gvm_stream.environments.tools.results import UnsupportedResult
@@ -31,9 +33,20 @@ def failed(error: BaseException) -> EpisodeEnded:
         problem=encodable(f"{name}: {describe(inner)}"[:MAX_PROBLEM]),
         traceback=encodable("".join(format_exception(error))[-MAX_TRACEBACK:]),
         origin=encodable(f"{name} {last.filename}:{last.lineno}"),
-        blame="limit" if classes & LIMITS else "mistake" if classes & MISTAKES else "",
+        blame=_blame(classes),
         fault=fault,
     )
+
+
+def reported(problem: str) -> EpisodeEnded:
+    """Return the end of a rollout whose error an environment has caught, and names only in a text."""
+    down = re.search(r"Connect(ion)?\w*Error", problem)
+    blame = _blame(set() if down else {*re.findall(r"\w+", problem)})
+    return EpisodeEnded(rollout=0, problem=" ".join(problem.split()), blame=blame, fault="error" if down else "")
+
+
+def _blame(classes: set[str]) -> Literal["", "limit", "mistake"]:
+    return "limit" if classes & LIMITS else "mistake" if classes & MISTAKES else ""
 
 
 def describe(error: BaseException) -> str:

@@ -25,6 +25,7 @@ from verifiers.v1.utils.loaders import (
 from gvm_stream.environments import messages as m
 from gvm_stream.environments.catalog import TaskSample, sample_tasks
 from gvm_stream.environments.endpoint import FIELDS
+from gvm_stream.environments.failures import reported
 from gvm_stream.environments.renderers import renderer_of, renderer_settings
 
 CHAT = "gvm_stream_chat"
@@ -93,7 +94,7 @@ class TasksetEnvironment:
         errors = [error for trace in episode.traces if not trace.ok for error in trace.errors] + episode.errors
         if not episode.ok:
             reason = f"{errors[-1].type}: {errors[-1].message}" if errors else "it did not complete"
-            return m.EpisodeEnded(rollout=0, problem=" ".join(reason.split()))
+            return reported(reason)
         if len(trained) != 1:
             return m.EpisodeEnded(rollout=0, problem=f"{len(trained)} agents are to be trained at once, expected one")
         (trace,) = trained

@@ -51,11 +51,10 @@ class Allocated(Advantage, frozen=True, kw_only=True):
 
     def of_group(self, group: Group) -> Floats:
         advantages = group.size * group.coefficients
-        scale = group.scale or RewardScale()
-        if self.graded and len(advantages) == group.size and not scale.has_signal(group.outcomes, group.prior):
-            return np.zeros_like(advantages)
-        failed = 1.0 if self.graded and not scale.binary else self.failed
-        return np.where(advantages < 0, failed * advantages, advantages)
+        if self.graded and not (scale := group.scale or RewardScale()).binary:
+            whole = len(advantages) == group.size  # the coefficients also depend on stale rollouts
+            return advantages * (not whole or scale.has_signal(group.outcomes, group.prior))
+        return np.where(advantages < 0, self.failed * advantages, advantages)
 
 
 @ADVANTAGES.register("raft")
@@ -216,7 +215,12 @@ class PosteriorBaseline(Advantage, frozen=True, kw_only=True):
     baseline within `threshold` of the mean of the other rollouts is that mean, so that skipping adds no bias."""
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
-        return [*map(self._of_scaled, groups, scales_of(groups))]
+        if self.graded or all(group.scale for group in groups):
+            return [*map(self._of_scaled, groups, scales_of(groups))]
+        # A batch that an earlier release has stored is trained on again as it was then.
+        rewards, won = np.concatenate([g.rewards for g in groups]), np.concatenate([g.accepted for g in groups])
+        gap = max(rewards[won].min() - rewards[~won].max(), 0) if 0 < won.mean() < 1 else 0
+        return [self._of_scaled(group, RewardScale(gap)) for group in groups]
 
     def _of_scaled(self, group: Group, scale: RewardScale) -> Floats:
         s, n, (a, b) = group.accepted.astype(float), len(group.rewards), group.prior

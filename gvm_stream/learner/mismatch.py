@@ -25,8 +25,8 @@ class MismatchLimit:
         self._limit, self._measure = config.learner.max_logprob_mismatch, measure
         self._accepted: deque[Sequence[Sample]] = deque(maxlen=config.allocation.max_lag)
 
-    def limit(self, rows: Sequence[Sample], mismatch: float, *, trained: bool) -> float:
-        """Return the limit for rows with this mismatch. `trained` says whether the run has changed the weights."""
+    def for_lag(self, rows: Sequence[Sample], mismatch: float, *, trained: bool) -> float:
+        """Return what is added to the limit for rows with this mismatch. `trained` is false before the first update."""
         lag, tokens = max(row.lag for row in rows), sum(row.num_loss_tokens for row in rows)
         limit = self._limit * (1 + sum(row.lag * row.num_loss_tokens for row in rows) / tokens)
         if mismatch > limit and lag and trained:
@@ -34,4 +34,4 @@ class MismatchLimit:
             limit += DRIFT_FACTOR * max(map(self._measure, controls), default=mismatch)
         if mismatch <= limit:
             self._accepted.append(rows)
-        return limit
+        return limit - self._limit if lag else 0.0

@@ -78,18 +78,18 @@ class StepMetrics:
     def _by_token(self, sums: Floats) -> float:
         return float(sums.sum() / self.tokens.sum()) if self.tokens.size else 0.0
 
-    def problem(self, max_mismatch: float) -> Skip | None:
-        """Return why the step must not be used, or None if it may be."""
+    def problem(self, max_mismatch: float, for_lag: float = 0.0) -> Skip | None:
+        """Return why the step must not be used, or None if it may be. `for_lag` is added to the limit."""
         if not math.isfinite(self.total_loss):
             groups = named(self.group_ids[~np.isfinite(self.loss)])
             return Skip("not_finite", f"the loss is {self.total_loss} because of {groups}")
-        if self.mismatch > max_mismatch:
+        if self.mismatch > max_mismatch + for_lag:
+            lag = f" and {for_lag:.3g} for their lag" if for_lag else ""
             beyond = self.group_ids[self.distance > max_mismatch * self.tokens]
             return Skip(
                 "mismatch",
                 f"the log-probs are {self.mismatch:.3g} nats from those at sampling, more than "
-                f"the {max_mismatch:.3g} that learner.max_logprob_mismatch allows at their lag, because of "
-                f"{named(beyond)}",
+                f"learner.max_logprob_mismatch = {max_mismatch:g}{lag}, because of {named(beyond)}",
             )
         return None
 

@@ -249,9 +249,8 @@ class Trainer:
             pass_seconds = time.monotonic() - started
             chosen.finish()
             rows, trained = [row for part in parts for row in part.rows], self.trained_steps > 0
-            skipped = metrics.problem(
-                self._mismatch.limit(rows, metrics.mismatch, trained=trained) if first else math.inf
-            )
+            for_lag = self._mismatch.for_lag(rows, metrics.mismatch, trained=trained) if first else math.inf
+            skipped = metrics.problem(learner.max_logprob_mismatch, for_lag)
             if not skipped:
                 norm, lr, skipped = self._step(metrics)
         finally:

@@ -71,6 +71,7 @@ def test_an_endless_source_is_visited_in_its_order_and_held_by_the_window() -> N
     batches = prompts_of(run_steps(a, 50))
     assert [prompt for batch in batches for prompt in batch] == [f"s{i}" for i in range(100)]
     assert len(a.prompts.ids) == len(a.prompts.position) == 6
+    run_steps(a, 80)  # which fills the window of recent rewards
     sizes = []
     for _ in range(2):
         run_steps(a, 20)

@@ -116,7 +116,7 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "following"),
     [
-        ({"eval.temperature": 0.7}, {}),
+        ({"eval.temperature": 0.7}, {"eval.greedy": False}),
         ({"learner.lr": 1e-6}, {}),
         ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}, "learner.lr": 1.4e-4}),
         ({"learner.mini_batches": 16}, {"learner.lr": 7e-5}),

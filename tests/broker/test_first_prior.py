@@ -27,7 +27,7 @@ def prepared(folder, *keys, heldout_column="topic"):
         rows = [{"prompt": f"{i}+1=", "answer": i + 1, column: list(TOPICS)[i % 3]} for i in numbers]
         (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
     files = [f"data.{name}={folder / name}.jsonl" for name in ("train", "heldout")]
-    config = load_config(ROOT / "examples" / "arithmetic.toml", [*files, "eval.samples=1", *keys])
+    config = load_config(ROOT / "examples" / "arithmetic.toml", [*files, "eval.samples=1", "eval.greedy=false", *keys])
     return config, prepare_prompts(config.data, load_tokenizer(config.model.source), end_tokens=(1,))
 
 

@@ -59,6 +59,7 @@ def test_the_best_score_of_an_earlier_release_stands_only_if_no_batch_overlapped
     state = stage.broker.dispatcher.state
     row = state.record.evaluations.pop()
     state.record.evaluations.append(replace(row, accuracy=1.0, reward=1.0, seconds=row.seconds + late_s))
+    state.revision = 0
     state.apply(Upgraded(1))
     stage.play()
     assert learner.last(m.Stop).evaluated.best == best

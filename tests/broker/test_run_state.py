@@ -107,7 +107,7 @@ def test_a_state_of_before_pass_at_k_and_entropy_were_kept_goes_on() -> None:
     expected = stage.broker.dispatcher.state.record
     assert [row.pass_at_k for row in expected.evaluations] == [{"1": 0.25}, {"1": 0.5}]
     assert state.record.evaluations == [
-        msgspec.structs.replace(row, pass_at_k={}, pass_at_k_errors={}, reward_standard_error=None)
+        msgspec.structs.replace(row, pass_at_k={}, pass_at_k_errors={}, reward_standard_error=None, changes={})
         for row in expected.evaluations
     ]
     assert state.record.steps == expected.steps

@@ -15,7 +15,12 @@ from tests.support.scripted_peers import prompt_set, rollout_of
 
 def config(**sections):
     allocation = {"policy": "uniform", "rollouts_per_prompt": 5, "prompts_per_step": 4, "max_attempts": 99}
-    raw = {"model": {"path": "m"}, "data": {"train": "d"}, "eval": {"samples": 5}, "allocation": allocation}
+    raw = {
+        "model": {"path": "m"},
+        "data": {"train": "d"},
+        "eval": {"samples": 5, "greedy": False},
+        "allocation": allocation,
+    }
     return parse_config(raw | sections, "test")
 
 

@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from contextlib import closing
 from importlib.metadata import version
@@ -147,7 +148,8 @@ def test_config_prints_every_key_and_what_follows_and_overrides_stand_anywhere(t
     assert "# rollouts per step: 64\n" in done.stdout
     again = tmp_path / "again.toml"
     again.write_text(done.stdout)
-    assert gvm("config", again).stdout == done.stdout
+    assert "# steps is from the command line" in done.stdout
+    assert tomllib.loads(gvm("config", again).stdout) == tomllib.loads(done.stdout)
 
 
 def test_config_as_json_is_one_object() -> None:

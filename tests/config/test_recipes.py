@@ -9,7 +9,7 @@ import pytest
 
 from gvm_stream.allocator import OnlineAllocator, Scored
 from gvm_stream.cli import main
-from gvm_stream.config import Config
+from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.config.checks.unused import unused_keys
 from gvm_stream.config.dotted_keys import values_of
@@ -66,7 +66,7 @@ def test_a_recipe_with_fixed_groups_gives_every_prompt_the_same(name: str, sizes
 
 def test_without_a_recipe_every_key_has_its_default() -> None:
     config = parse_config({"model": {"path": "m"}, "data": {"train": "t"}}, "a.toml")
-    assert config == Config(model=config.model, data=config.data)
+    assert config == Config(model=config.model, data=config.data, eval=EvalSection(greedy=True))
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("recommended", "allocation.design=sequential", "learner.advantage", "allocated"),
         ("recommended", "allocation.coefficient=reinforce", "learner.advantage", "allocated"),
         ("recommended", "allocation.keep=2", "learner.advantage", "allocated"),
-        ("recommended", "learner.advantage=allocated", "learner.advantage_options", {"failed": 0.5}),
+        ("recommended", "learner.advantage=allocated", "learner.advantage_options", {"failed": 0.5, "graded": True}),
         ("recommended", "allocation.policy=uniform", "allocation.cost", "tokens"),
         ("recommended", "learner.advantage=rloo", "learner.advantage_options", {}),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),

@@ -76,7 +76,7 @@ def test_a_producer_that_is_killed_during_episodes_costs_only_its_unfinished_rol
     assert content["attempts"]["expired"] > 0
     by_fate = content["rollouts_by_fate"]
     assert by_fate["trained"] + by_fate.get("zero_signal", 0) == 3 * 8
-    assert by_fate["evaluation"] == 2 * 8
+    assert by_fate["evaluation"] == 2 * 2 * 8
     assert by_fate.get("unscorable", 0) == 0
     assert_account_sums(content)
     assert "not forked" not in (tmp_path / "run" / "logs" / "producer-0.log").read_text()

@@ -45,7 +45,7 @@ STOPPING_OTHERS = ("block", "ignore signals", "crash")
 ROUNDS = [
     [("calls_tools",), ("streams",), ("sets_fields",), ("continues",), ("keeps_its_key",)],
     [("tries_other_keys",), *STOPS, *WANDERS, *(("runs_out", then) for then in ("raise", "return", "retry"))],
-    [("uses_its_client_otherwise",), ("edits",)],
+    [("uses_its_client_otherwise",), ("edits",), ("calls_one_tool",)],
     [("is_traced",)],
     [("blames", "MaxTurnsExceeded"), ("blames", "ModelBehaviorError")],
     [("fails", how) for how in FAILURES if "no reply" not in FAILURES[how]],
@@ -118,7 +118,7 @@ def test_rewards_get_the_conversation_and_the_figures_of_the_agent(done):
     assert [one["content"] for one in json.loads(done["edits",].messages)] == ["edited", "7", "!"]
 
 
-@pytest.mark.parametrize("way", ["calls_tools", "continues"])
+@pytest.mark.parametrize("way", ["calls_tools", "calls_one_tool", "continues"])
 def test_a_conversation_continues_the_sampled_tokens_even_if_their_text_encodes_to_others(done, way):
     assert [version for version, _, _ in done[way,].spans] == [CONTEXT, 0, OBSERVED, 0]
 
@@ -168,6 +168,7 @@ def test_an_episode_that_uses_up_its_tokens_is_a_truncated_failure(done, then, o
 @pytest.mark.parametrize(("name", "finish"), [("MaxTurnsExceeded", "length"), ("ModelBehaviorError", "stop")])
 def test_what_a_framework_raises_for_a_fault_of_the_model_is_scored(done, name, finish):
     completion = done["blames", name]
+    assert completion.stand_in
     assert (completion.finish, verdict(completion).reward, completion.result.response) == (finish, 0, "")
 
 

@@ -18,6 +18,7 @@ from gvm_stream.config.file import written
 from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import save_prompt_set
 from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.models.rounding import rounded
 from tests.support import ROOT
 from tests.support.families import TOKENIZER
 from tests.support.matrix.rows import Row
@@ -131,7 +132,7 @@ def test_an_export_has_trained_values_under_the_names_and_dtypes_of_the_original
     assert layout(exported(run, tmp_path / "out")) == layout(base)
     found, expected = load_file(tmp_path / "out" / WEIGHTS), load_file(run / "checkpoints" / "step-000004" / WEIGHTS)
     expected |= {"lm_head.weight": expected["model.embed_tokens.weight"], "mtp.fc.weight": torch.ones(2)}
-    assert all(torch.equal(tensor, expected[name].to(tensor.dtype)) for name, tensor in found.items())
+    assert all(torch.equal(tensor, rounded(expected[name], tensor.dtype)) for name, tensor in found.items())
     half = exported(run, tmp_path / "half", "--dtype=float16")
     assert {dtype for dtype, _ in layout(half).values()} == {torch.float16}
     assert json.loads((half / "config.json").read_text())["torch_dtype"] == "float16"

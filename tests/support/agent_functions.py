@@ -42,6 +42,12 @@ async def calls_tools(client):
     return {"reward": last.message.content == "!", "calls": 2}
 
 
+async def calls_one_tool(client):
+    first = (await ask(client, "T", tools=TOOLS, parallel_tool_calls=False)).message
+    result = {"role": "tool", "tool_call_id": first.tool_calls[0].id, "content": "7"}
+    return (await ask(client, [user("T"), first, result], tools=TOOLS)).message.content == "!"
+
+
 async def streams(client):
     fields = {"model": "any", "messages": [user("T")], "tools": TOOLS, "stream_options": {"include_usage": True}}
     state = openai.lib.streaming.chat.ChatCompletionStreamState()
@@ -141,7 +147,9 @@ async def runs_out(client, then):
 
 async def blames(client, name):
     await ask(client, "7")
-    raise ExceptionGroup("of a task group", [type(name, (Exception,), {})()])
+    raise RuntimeError("of the agent") from ExceptionGroup(
+        "of a task group", [KeyError(), type(name, (Exception,), {})()]
+    )
 
 
 async def keeps_its_key(client):

@@ -16,8 +16,9 @@ def completion(text, finish="stop", **message):
 
 
 @contextmanager
-def chat_api(*faults, delay=0.0):
-    """The first requests get `faults`: responses, or seconds of silence. Then a score is the length, modulo 11."""
+def chat_api(*faults, delay=0.0, instead=None):
+    """The first requests get `faults`: responses, or seconds of silence. Then a score is the length, modulo 11.
+    `instead` gets the data of each request, and may return another response."""
     faults, seen = list(faults), SimpleNamespace(requests=[], data=[], times=[], keys=[])
 
     async def answer(request):
@@ -28,6 +29,8 @@ def chat_api(*faults, delay=0.0):
         seen.data.append(data := json.loads(body["messages"][-1]["content"].rpartition("\n\n")[2]))
         seen.times.append(monotonic())
         seen.keys.append(request.headers["Authorization"])
+        if instead and (response := await instead(data)) is not None:
+            return response
         if isinstance(fault := faults.pop(0) if faults else delay, web.Response):
             return fault
         await asyncio.sleep(fault)

@@ -7,6 +7,7 @@ from gvm_stream.learner.distributed import weights_of
 from gvm_stream.learner.lora import add_adapter
 from gvm_stream.learner.model import load_model
 from gvm_stream.models import adapters
+from gvm_stream.models.rounding import rounded
 from gvm_stream.weights import tensor_file
 from gvm_stream.weights.causal_lm import checkpoint_names
 from tests.support.families import FAMILIES, save_family
@@ -28,4 +29,6 @@ def test_an_adapter_merged_in_blocks_has_the_bits_of_pefts_product(tmp_path, mon
     layer = model.model.layers[0].mlp.up_proj
     torch.nn.init.normal_(layer.lora_B["default"].weight, generator=torch.Generator().manual_seed(0))
     found = dict(adapters.iter_weights(model, torch.bfloat16, reproducible=True))["model.layers.0.mlp.up_proj.weight"]
-    assert torch.equal(found, (layer.double().get_delta_weight("default").float() + layer.weight.float()).bfloat16())
+    assert torch.equal(
+        found, rounded(layer.double().get_delta_weight("default").float() + layer.weight.float(), torch.bfloat16)
+    )

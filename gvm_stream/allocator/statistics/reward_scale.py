@@ -66,7 +66,7 @@ class RewardFloor(msgspec.Struct):
         if not (groups := [rewards for rewards in real_rewards if rewards]):
             return
         lowest = self.lowest_of_groups = [*self.lowest_of_groups, *map(min, groups)][-max(WINDOW, len(groups)) :]
-        low, high = sorted(lowest)[math.ceil(FLOOR_QUANTILE * (len(lowest) - 1))], max(map(max, groups))
+        low, high = _low_end(lowest), -_low_end([-max(rewards) for rewards in groups])
         self.floor = low if self.floor is None else min(low, self.floor)
         self.highest = high if self.highest is None else max(high, self.highest)
 
@@ -76,3 +76,7 @@ class RewardFloor(msgspec.Struct):
             # If all real rewards are the same, the floor is also the best one.
             stand_in = self.floor if self.floor != self.highest else 2 * self.floor - stand_in
         return min([stand_in, *real_rewards])
+
+
+def _low_end(values: Sequence[float]) -> float:
+    return sorted(values)[math.ceil(FLOOR_QUANTILE * (len(values) - 1))]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import PurePath
 
 import torch
@@ -37,7 +38,12 @@ class Batched:
             async with self._busy:
                 if item.control or hash(row) not in self._rewards:
                     rows = self._batch_with(row)
-                    rewards = await asyncio.to_thread(self._model.rewards, rows)
+                    rewards = []
+                    if rows[1:]:
+                        with suppress(Exception):  # another row may be the cause, or the memory for all
+                            rewards = await asyncio.to_thread(self._model.rewards, rows)
+                    if not rewards:
+                        rows, rewards = [row], await asyncio.to_thread(self._model.rewards, [row])
                     self._rewards.update(zip(map(hash, rows), rewards, strict=True))
         finally:
             self._waiting.remove(row)

@@ -30,7 +30,9 @@ def chosen(*given, **run):
 def share(keys, steps, sets=(5000,), batch=64):
     """Return the evaluations' share of all rollouts."""
     during = sum(step % keys.every_steps == 0 for step in range(1, steps)) if keys.every_steps else 0
-    rollouts = sum(min(size, keys.prompts) for size in sets) * (2 * keys.samples + during * keys.curve_samples)
+    rollouts = sum(min(size, keys.prompts) for size in sets) * (
+        2 * (keys.samples + keys.greedy) + during * keys.curve_samples
+    )
     return rollouts / (rollouts + steps * batch)
 
 

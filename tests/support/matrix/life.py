@@ -63,6 +63,7 @@ def live(row: Row, folder: Path) -> None:
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)
         assert content["rollouts_by_fate"]["trained"]
+        assert None not in content["heldout_greedy"] or content["config"]["eval"]["temperature"] != "auto"
         assert not ((row.reward == "outage" or row in EPISODES) and content["without_verdict"])
         if row.extra == "memory":
             assert (logs.count("the step was repeated"), logs.count("training waits while")) == (1, 2)

@@ -1,0 +1,92 @@
+"""A resumed run has the settings that it would have been started with."""
+
+import json
+from itertools import product
+
+import pytest
+
+from gvm_stream.config.dotted_keys import nested, values_of
+from gvm_stream.config.file import load_config, resolve_config, written
+from gvm_stream.config.recipes import RECIPES
+from gvm_stream.errors import ConfigError
+from tests.support.effort import effort
+
+CHANGES = [
+    {},
+    {"allocation.prompts_per_step": 8},
+    {"allocation.rollouts_per_prompt": 16},
+    {"allocation.rollouts_per_prompt": 100},
+    {"allocation.design": "sequential"},
+    {"allocation.policy": "uniform"},
+    {"allocation.keep": 2},
+    {"allocation.options.min_signal_groups": 8},
+    {"allocation.options.unbiased": True},
+    {"learner.advantage": "rloo"},
+    {"learner.advantage_options": {"failed": 0.25}},
+    {"learner.loss": "cispo"},
+    {"sampling.max_tokens": 100},
+    {"eval.temperature": 0},
+    {"run.epochs": 2},
+    {"run.recipe": "grpo"},
+]
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "run.toml").write_text('model.path = "m"\ndata.train = "d"')
+    return tmp_path / "run.toml"
+
+
+def store(resolved, folder, *, recorded=True):
+    (folder / "config.json").write_bytes(written(resolved.config))
+    if recorded:
+        resolved.record(folder)
+    return folder / "config.json"
+
+
+@pytest.mark.parametrize("recorded", [True, False])
+@pytest.mark.parametrize("recipe", effort(["recommended", "dapo"], ["", *sorted(RECIPES.keys() - {"distill"})]))
+def test_a_change_on_a_resume_gives_what_it_gives_at_the_start(file, recipe, recorded):
+    compared = 0
+    for first, second in product(CHANGES, repeat=2):
+        try:
+            expected = load_config(file, {"run.recipe": recipe} | first | second)
+            stored = store(resolve_config(file, {"run.recipe": recipe} | first), file.parent, recorded=recorded)
+        except ConfigError:
+            continue
+        # Only a record can tell that a key was given with the value that it had anyway.
+        if recorded or load_config(stored) != load_config(file, {"run.recipe": recipe}) or not first:
+            assert values_of(load_config(stored, second)) == values_of(expected), (first, second)
+            compared += 1
+    assert compared > 40
+
+
+def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(file):
+    stored = values_of(load_config(file, {"run.recipe": "recommended"})) | {
+        "allocation.options": {"focus": 2.0, "choose_size": True},
+        "learner.advantage_options": {"failed": 0.5, "threshold": 0.05},
+        "learner.mini_batches": 8,
+    }
+    del stored["eval.greedy"]
+    file.with_name("config.json").write_text(json.dumps(nested(stored)))
+    changes = {"allocation.prompts_per_step": 8, "allocation.rollouts_per_prompt": 16}
+    following = {"allocation.options": {"focus": 2.0}, "eval.greedy": False}
+    assert values_of(load_config(file.with_name("config.json"), changes)) == stored | changes | following
+
+
+def test_origins_outlast_resumes_and_an_edited_key_counts_as_given(file):
+    stored = store(resolve_config(file, {"run.recipe": "recommended", "run.epochs": 1}), file.parent)
+    store(resolve_config(stored, {"learner.lr": 1e-5}), file.parent)
+    stored.write_text(stored.read_text().replace('"min_signal_groups": 8', '"min_signal_groups": 3'))
+    config, origins = resolve_config(stored, {"allocation.prompts_per_step": 8})
+    assert config.allocation.options["min_signal_groups"] == 3
+    expected = {
+        "run.seed": "default",
+        "run.steps": "other keys",
+        "model.path": "file",
+        "model.dtype": "machine",
+        "learner.lr": "command line",
+        "allocation.options.margin": "recipe",
+        "allocation.options.min_signal_groups": "stored run",
+    }
+    assert {key: origins[key] for key in expected} == expected

@@ -1,0 +1,85 @@
+"""Summary, report, result and comparison tell a better model from a sharper one."""
+
+import msgspec
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from gvm_stream.api.train import _result
+from gvm_stream.cli import main
+from gvm_stream.config import EvalSection
+from gvm_stream.display.progress import Progress
+from gvm_stream.display.report.verdicts import learned
+from gvm_stream.wire.measure import paired_change
+from tests.support import scripted_peers as peers
+
+
+@pytest.fixture
+def finished(monkeypatch):
+    """Return the report of a run whose model solves so many of 50 prompts, before and after training."""
+    usual = peers.prompt_set()
+    heldout = tuple(replace(usual.heldout[0], id=f"heldout-{row}") for row in range(50))
+    monkeypatch.setattr(peers, "prompt_set", lambda *_: replace(usual, heldout=heldout))
+
+    def run(sampled, greedy, *, knows_greedy=True):
+        def finish(producer):
+            order, version = next(iter(producer.orders.values()))
+            solved = int(order.prompt.split("-")[1]) < (greedy if order.greedy else sampled)[version > 0]
+            rollout = peers.rollout_of(order, reward=float(solved), version=version)
+            producer.report([replace(rollout, greedy=rollout.greedy and knows_greedy)])
+
+        monkeypatch.setattr(peers.Producer, "finish", finish)
+        stage, _, _ = peers.ready(replace(peers.config(steps=2), eval=EvalSection(samples=2, greedy=True)), p=64)
+        stage.play()
+        return stage.report()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("sampled", "greedy", "answer"),
+    [
+        ((17, 31), (40, 39), "Only when sampled"),
+        ((17, 31), (25, 32), "Yes"),  # unpaired errors would hide this rise
+        ((17, 18), (25, 26), "Cannot be told"),
+        ((17, 16), (40, 20), "It got worse"),
+    ],
+)
+def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_rose(
+    finished, sampled, greedy, answer, tmp_path, capsys
+):
+    report, sharper = finished(sampled, greedy), answer == "Only when sampled"
+    (tmp_path / "checkpoints" / "step-000002").mkdir(parents=True)
+    (tmp_path / "report.json").write_bytes(msgspec.json.encode(report))
+    result, figures = _result(tmp_path), [solved / 50 for solved in (*sampled, *greedy)]
+    assert [
+        result.accuracy_before,
+        result.accuracy_after,
+        result.greedy_accuracy_before,
+        result.greedy_accuracy_after,
+    ] == figures
+    assert (result.only_sampled_rose, learned(report).answer) == (sharper, answer)
+    assert result.changes["greedy_accuracy"]["mean"] == pytest.approx(figures[3] - figures[2])
+    assert report["heldout_samples"] == [[100, 100]] * 2
+    intervals = ["{low:+.3f} to {high:+.3f}".format_map(change) for change in result.changes.values()]
+    Progress(peers.config(), tmp_path, plain=True).summary(report, tmp_path)
+    summary = capsys.readouterr().out
+    assert main(["compare", str(tmp_path)]) == 0
+    for text in (summary, capsys.readouterr().out, " ".join(learned(report))):
+        assert all(part in " ".join(text.split()) for part in (*intervals, *(f"{one:.3f}" for one in figures)))
+        assert ("sharpening" in text) == sharper
+
+
+def test_what_a_producer_of_an_earlier_release_has_sampled_is_not_taken_for_greedy(finished):
+    report = finished((17, 31), (17, 31), knows_greedy=False)
+    assert (report["heldout_after"], report["heldout_greedy"]) == (0.62, [None, None])
+
+
+@pytest.mark.parametrize("prompts", [4, 32, 300])
+def test_the_paired_interval_covers_the_true_change(prompts):
+    rng, covered = np.random.default_rng(0), []
+    for _ in range(500):
+        rates = rng.beta(0.3, 0.3, prompts)
+        change = paired_change(*(dict(enumerate(rng.binomial(1, p).tolist())) for p in (rates, 0.2 + 0.8 * rates)))
+        covered.append(change["low"] <= 0.1 <= change["high"])
+    assert 0.93 <= np.mean(covered) <= (0.98 if prompts == 300 else 1)

@@ -1,0 +1,22 @@
+"""The guard against broken engines does not skip batches for their lag."""
+
+import pytest
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.learner.trainer import Trainer
+from tests.support.training import group, make_config, make_model, rollout, train
+
+
+@pytest.mark.parametrize("off_by", [0.0, -8.0])
+@pytest.mark.parametrize("lag", [0, 1, 2])
+def test_a_batch_is_skipped_only_if_its_engine_is_wrong_however_far_the_policy_has_moved(lag, off_by):
+    model, sampler, limit = make_model(), make_model(), 0.05
+    trainer = Trainer(make_config(LearnerSection(lr=0.03, max_logprob_mismatch=limit), max_lag=2), model)
+
+    def batch(lag, last, off_by=0.0):
+        return group(0, rollout(sampler, 0, [4, last], 1.0, lag, off_by), rollout(sampler, 1, [6, 7], 0.0, lag, off_by))
+
+    assert all(train(trainer, batch(earlier, 5)).trained for earlier in range(lag))
+    result = train(trainer, batch(lag, 9, off_by))
+    assert result.cause == ("mismatch" if off_by else None)
+    assert result.stats.mismatch > (1 + lag) * limit or not lag

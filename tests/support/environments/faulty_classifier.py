@@ -1,0 +1,14 @@
+"""Makes the passes of reward models depend on `faulty_service.py`, in a process that imports this."""
+
+import asyncio
+
+from gvm_stream.verify.parts.classifier import Classifier, classifier_tokenizer
+from tests.support.environments.faulty_service import service
+
+
+def rewards(self, rows):
+    tokenizer = classifier_tokenizer(self._model.name_or_path)
+    return [asyncio.run(service(tokenizer.decode(row.ids))) for row in rows]
+
+
+Classifier.rewards = rewards
