@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from gvm_stream.errors import ConfigError, StreamError
 
@@ -69,3 +70,17 @@ def numbered_folders(wanted: Path) -> list[Path]:
     beside = os.listdir(wanted.parent) if os.path.isdir(wanted.parent) and os.access(wanted.parent, os.R_OK) else []
     numbers = [name.removeprefix(f"{wanted.name}-") for name in beside if name.startswith(f"{wanted.name}-")]
     return [wanted, *(wanted.with_name(f"{wanted.name}-{n}") for n in sorted(filter(str.isdecimal, numbers), key=int))]
+
+
+def with_own_inputs(value: Any, run: Path) -> Any:  # noqa: ANN401
+    """Return stored settings with the files that `train` has written as those in `run`. It may have been moved, and
+    another run may have taken its place."""
+    if isinstance(value, dict):
+        return {with_own_inputs(name, run): with_own_inputs(member, run) for name, member in value.items()}
+    if isinstance(value, list):
+        return [with_own_inputs(member, run) for member in value]
+    if isinstance(value, str) and value.startswith("/") and Path(value).parent.name == INPUTS:
+        own, old, name = run.resolve() / INPUTS, Path(value).parent, Path(value).name
+        if all(os.path.exists(own / one) for one in ("run.toml", name.partition(":")[0])) and old.resolve() != own:
+            return str(own / name)
+    return value

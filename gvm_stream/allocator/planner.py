@@ -20,13 +20,12 @@ from gvm_stream.allocator.estimates.population import HeldOutOutcomes
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
-from gvm_stream.allocator.policies.base import MIN_WITHIN
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import PolicyPick, PromptSelector, Selection, SelectionRequest
 from gvm_stream.allocator.selection.draw import WeightedDraw
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
-from gvm_stream.allocator.statistics.reward_scale import TOLERANCE, RewardFloor
+from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.stopping import StoppingRule
 
 PRICE_RATE = 0.3
@@ -235,8 +234,6 @@ class Planner:
             grades=self.grades(prompts),
             prompt_tokens=e.prompt_tokens(prompts),
             time=self.time_model(self.costs) if self.costs else None,
-            signal_threshold=self.signal_threshold,
-            min_within=TOLERANCE**2 if self.uses_reward_scale else MIN_WITHIN,
         )
 
     def time_model(self, costs: Costs) -> TimeModel:

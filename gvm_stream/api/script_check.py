@@ -82,6 +82,7 @@ def _serve(script: socket.socket) -> None:
 
 
 def _check(fork: socket.socket, config: Config) -> str:
+    differing = []
     with fork, suppress(GvmStreamError, OSError, msgspec.DecodeError):
         logged = [*_logged(config)][-RESPONSES:]
         for name, (path, _) in functions_of(config.verifier).items():
@@ -89,11 +90,11 @@ def _check(fork: socket.socket, config: Config) -> str:
                 config.verifier, kind="python", function=path, functions={}, weights={}, success="", workers=1
             )
             if found := _difference(fork, settings, [(item, one.parts.get(name, one.reward)) for item, one in logged]):
-                return (
+                differing.append(
                     f"warning: the reward {name} gives other values in the run than in your script: {found}. What the "
                     "script sets or registers in a library does not reach other processes; do that inside the function"
                 )
-    return ""
+    return "\n".join(differing)
 
 
 def _difference(

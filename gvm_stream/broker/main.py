@@ -184,7 +184,7 @@ def prepare(config: Config, folder: Path) -> PromptSet:
     unless the configuration of data, verifier or model has changed."""
     settings, out = folder / "allocator" / "config.json", folder / "prompts.msgpack"
     resumed = (folder / SPOOL).exists() and out.exists()
-    begun = read_config(settings) if resumed else None
+    begun = read_config(settings, folder) if resumed else None
     if begun is None or fixed_changes(begun, config):
         sampled = not resumed or samples_heldout(out)
         old = {path: path.read_bytes() for path in (settings, out)} if begun else {}

@@ -17,7 +17,7 @@ from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.environments.tools.functions import tool_schemas
 from gvm_stream.errors import ConfigError, DataError, StreamError
-from gvm_stream.files import checkpoint_folders
+from gvm_stream.files import checkpoint_folders, with_own_inputs
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.wording import COMMAND_LINE, Wording
@@ -59,10 +59,11 @@ FIXED = (
 rewards and the content of the checkpoints depend on them. All other values may be changed when a run is resumed."""
 
 
-def read_config(path: Path) -> Config | None:
-    """Return the configuration in a config.json, or None if it is missing or was written by another version."""
+def read_config(path: Path, run: Path | None = None) -> Config | None:
+    """Return the configuration in a config.json, or None if it is missing or was written by another version.
+    `run` is the run directory, if the file is not at its top."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(path.read_bytes(), type=Config)
+        return msgspec.convert(with_own_inputs(msgspec.json.decode(path.read_bytes()), run or path.parent), Config)
     return None
 
 
@@ -89,7 +90,17 @@ def nothing_left(config: Config, folder: Path) -> str:
     budgeted = any(getattr(config.run, key) for key in BUDGETS)
     if budgeted and report and (reason := Spent.of_report(report).reached(config.run)):
         return f"already done: the run in {folder} has trained on {committed} batches, and {reason}"
-    if report and committed < steps and before and not changes(before, config).keys() - {"stream.address"}:
+    ended = (
+        report.get("config", {}).get("run", {}) if report else {}
+    )  # a resume that has failed since may have changed config.json
+    same_length = all(ended.get(key, 0) == getattr(config.run, key) for key in ("steps", *BUDGETS))
+    if (
+        report
+        and committed < steps
+        and same_length
+        and before
+        and not changes(before, config).keys() - {"stream.address"}
+    ):
         return f"already done: the run in {folder} has trained on {committed} batches, and {report['reason']}"
     if committed < steps or (before is not None and before.run.steps == steps and not report):
         return ""

@@ -180,6 +180,7 @@ def report(broker: Broker, now: float) -> RunReport:
         account.close()
     return build_report(
         state.record,
+        reward_code=state.reward_code,
         outcome="failed" if broker.failure else "finished" if finished else "interrupted",
         reason=broker.failure or (stop.reason if stop else ""),
         steps=state.steps,

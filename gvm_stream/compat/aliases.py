@@ -238,7 +238,12 @@ RENAMED: dict[str, dict[str, str]] = {
     "commands.verify.dataset": {"Seen": "KnownPrompts"},
     "display.top_view": {"View": "TopView"},
     "config": {"Config.most_cost": "compat.removed.most_cost", "Config.extra_answers": "compat.removed.extra_answers"},
-    "config.file": {"agreed_values": "shared_config_of", "AGREED": "SHARED_KEYS"},
+    "config.file": {
+        "agreed_values": "shared_config_of",
+        "AGREED": "SHARED_KEYS",
+        "BELONGS_TO": "config.recipes.BELONGS_TO",
+        "RECIPES": "config.recipes.RECIPES",
+    },
     "config.checks.before_start": {"check_tokens": "methods.distillation.check_tokens"},
     "data.prepare": {"read_prompt": "data.rows.prompt.read_prompt"},
     "environments.messages": {

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from gvm_stream.config import Config
-from gvm_stream.config.dotted_keys import REWARD_KEYS as REWARD_KEYS
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, values_of
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
@@ -28,7 +27,7 @@ from gvm_stream.config.recipes import check_recipe, recipe_keys
 from gvm_stream.config.resolve import origins_of, resume, with_options
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
-from gvm_stream.files import read_limited
+from gvm_stream.files import read_limited, with_own_inputs
 from gvm_stream.models.tokens import read_template
 
 log = logging.getLogger(__name__)
@@ -81,6 +80,7 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
             raise ConfigError(f"{path} is a folder without config.json; expected a TOML file or the directory of a run")
         return resolve_config(path / "config.json", Overrides({"run.dir": str(path), **given.values}, given.wording))
     raw, typed = _read(path), dotted(given.apply({}))
+    raw = with_own_inputs(raw, path.parent) if path.suffix == ".json" else raw
     values = with_options(dotted(raw))
     if of_run := path.suffix == ".json" and len(values) > len(defaults()) / 2:  # a run writes every key
         raw, origins = resume(values, read_origins(path.parent, values), given)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from gvm_stream.errors import ModelError
+from gvm_stream.files import with_own_inputs
 
 ADAPTER = "adapter_config.json"
 """File by which an adapter is recognised."""
@@ -93,6 +94,7 @@ def base_of(source: str, *, download: bool = True) -> str:
     if name:
         # peft writes a relative path as it was typed, in some folder above the adapter.
         folders = [above / name for above in (Path.cwd(), *Path(source).absolute().parents)]
+        folders += [Path(with_own_inputs(name, run)) for run in Path(source).absolute().parents]  # if it has moved
         base = next((str(folder) for folder in folders if (folder / "config.json").is_file()), "")
         base = base or with_revision(name, adapter.get("revision") or "")
         folder = small_files(base, download=download)

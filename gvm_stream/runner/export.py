@@ -90,8 +90,8 @@ def export(
     source, out = checkpoint_of(run, best=best, averaged=averaged), target.absolute()
     if out.exists() and (not out.is_dir() or (any(out.iterdir()) and not overwrite)):
         raise ConfigError(f"{target} exists and is not overwritten; expected a new or empty folder")
-    if out.resolve().is_relative_to((run / "checkpoints").resolve()) and out.exists():
-        raise ConfigError(f"{target} holds the run's own checkpoints; expected another folder")
+    if out.resolve().parent.name == "checkpoints" and (out / "state.json").exists():
+        raise ConfigError(f"{target} is the checkpoint of a run; expected another folder")
     if config.learner.lora_rank and (base := _original(config)) and Path(base).resolve() == out.resolve():
         raise ConfigError(f"{target} holds the base model, which the run's adapters need; expected another folder")
     check_replaceable(out)

@@ -301,6 +301,8 @@ class RunReport(TypedDict):
     """Pair of [samples scored, samples requested]."""
     heldout_pass_at_k: NotRequired[list[dict[str, float] | None]]
     """Pair of pass@k by k."""
+    reward_code: NotRequired[str]
+    """Checksum of the code and constants of your rewards, tools and agent; empty without any."""
     heldout_sampled: NotRequired[bool]
     """True if `eval.prompts` is a random sample of each held-out set; false or missing if it is the first rows."""
     left_out: NotRequired[list[LeftOut]]

@@ -11,8 +11,9 @@ import gvm_stream
 from gvm_stream.api.calls import CALL, Match, call_of
 from gvm_stream.api.settings import new_config, resumed_config
 from gvm_stream.api.staging import InputFiles
-from gvm_stream.broker.resuming import SPOOL
+from gvm_stream.broker.resuming import SPOOL, check_resume, nothing_left
 from gvm_stream.config.dotted_keys import nested, values_of
+from gvm_stream.config.file import load_config, written
 from gvm_stream.errors import GvmStreamError
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
@@ -144,3 +145,12 @@ def test_data_that_the_run_refuses_leave_no_folder(tmp_path):
     with pytest.raises(GvmStreamError, match="no usable training row"):
         call(tmp_path, eval_data=tmp_path / "rows.jsonl")
     assert [path.name for path in tmp_path.iterdir()] == ["rows.jsonl"]
+
+
+def test_a_copied_run_has_its_own_inputs_and_a_failed_extension_is_not_taken_for_done(root, tmp_path):
+    copy = shutil.copytree(root / "runs" / "a", tmp_path / "copy")
+    longer = load_config(copy, {"run.epochs": 1})
+    assert longer.verifier.function == f"{copy}/inputs/rewards.py:correct"
+    assert check_resume(longer, copy) == ["run.epochs = 1.0 instead of 0.04"]
+    (copy / "config.json").write_bytes(written(longer))
+    assert not nothing_left(longer, copy)

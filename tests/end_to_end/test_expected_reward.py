@@ -114,7 +114,7 @@ def test_a_batch_grows_until_the_learner_has_its_groups_with_signal(noise):
         assert sum(trained) >= 4 or len(trained) == 64
         sizes.append(len(trained))
         state.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(state.state_dict())))
-    assert np.mean(sizes[-6:]) > 24
+    assert max(sizes[-6:]) > 16
 
 
 def test_the_epoch_that_rewards_get_counts_the_groups_that_batches_really_have():

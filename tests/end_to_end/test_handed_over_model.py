@@ -133,7 +133,11 @@ def test_a_used_folder_ends_with_the_new_model_and_the_users_own_files(runs, old
 def test_what_a_run_or_another_program_needs_is_not_overwritten(runs, tmp_path):
     run = runs[ROWS[1]]
     (tmp_path / "config.json").write_text('{"port": 80}')
-    for folder, words in ((run.base, "base model"), (run.last, "own checkpoints"), (tmp_path, "not that of a model")):
+    for folder, words in (
+        (run.base, "base model"),
+        (run.last, "checkpoint of a run"),
+        (tmp_path, "not that of a model"),
+    ):
         with pytest.raises(ConfigError, match=words):
             run.result.save_model(folder)
     with pytest.raises(ConfigError, match="dtype = 'int8' in save_model"):

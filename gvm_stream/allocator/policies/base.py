@@ -15,7 +15,6 @@ is unbiased whatever the policy plans.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, TypeVar
@@ -30,7 +29,6 @@ from gvm_stream.allocator.coefficients import success_mask
 from gvm_stream.allocator.costs import TimeModel
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.statistics.reward_scale import TOLERANCE
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
 from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.user_code import import_class
@@ -46,7 +44,7 @@ estimates that of log p by the mean over accepted rollouts (0 if there is none).
 accepted rollouts without a baseline, so that one rollout is enough."""
 
 MIN_WITHIN = 0.01
-"""`PromptStats.min_within` in journals up to revision 1."""
+"""Variance of graded rewards within successes or failures from which a group is expected to have a signal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +86,6 @@ class PromptStats:
     """Number of prompt tokens that other prompts do not share; [1] if it is the same for all prompts."""
     time: TimeModel | None = None
     """None unless costs in seconds were given."""
-    signal_threshold: float = math.inf
-    """Posterior probability of the other outcome from which a group of equal rewards is trained on."""
-    min_within: float = TOLERANCE**2
-    """Variance of graded rewards within successes or failures from which a group is expected to have a signal."""
 
     def group_seconds(self, rollouts: int) -> Floats:
         """Return the expected seconds [B] of a group of each prompt; without `time`, its expected tokens.
@@ -101,27 +95,22 @@ class PromptStats:
         """
         if self.time is None:
             return self.group_cost + rollouts * self.cost
-        failures = self.posterior.moment(0, 1) - self._without_signal(0, rollouts)
+        failures = self.posterior.moment(0, 1) - self.posterior.moment(0, rollouts)
         if self.grades is not None:  # about half of the graded rewards are below the baseline
-            failures = np.where(self.grades.within > self.min_within, 0.5, failures)
+            failures = np.where(self.grades.within > MIN_WITHIN, 0.5, failures)
         return self.time.seconds(self.prompt_tokens, rollouts, self.cost, self.signal_probability(rollouts), failures)
 
     def signal_probability(self, rollouts: int) -> Floats:
-        """Return the probability [B] that a group of each prompt has an advantage other than zero.
+        """Return the probability [B] that a group of each prompt has a coefficient other than zero.
+
+        Unexpected groups of equal rewards do not count here. With them, `choose_size` takes groups of twice the size,
+        which learn less from the same tokens.
 
         Args:
             rollouts: Size of the group.
         """
-        binary = 1 - self._without_signal(0, rollouts) - self.offset * self._without_signal(rollouts, 0)
-        return binary if self.grades is None else np.where(self.grades.within > self.min_within, 1.0, binary)
-
-    def _without_signal(self, successes: int, failures: int) -> Floats:
-        """Return the probability of a group with only successes or only failures; 0 where that would be a surprise."""
-        probability = self.posterior.moment(successes, failures)
-        if self.signal_threshold == math.inf:
-            return probability
-        a, b = self.posterior.matched()
-        return probability * ((b if successes else a) / (a + b + successes + failures - 1) < self.signal_threshold)
+        binary = 1 - self.posterior.moment(0, rollouts) - self.offset * self.posterior.moment(rollouts, 0)
+        return binary if self.grades is None else np.where(self.grades.within > MIN_WITHIN, 1.0, binary)
 
     def reward_variance(self) -> Floats:
         """Return the expected variance of the reward, in a unit in which it is E[p(1-p)] for rewards of two values."""

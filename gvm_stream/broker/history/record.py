@@ -361,6 +361,7 @@ def build_report(
     left_out: Sequence[LeftOut] = (),
     heldout_sampled: bool = True,
     costs: CostsReport | None = None,
+    reward_code: str = "",
 ) -> RunReport:
     """Return the content of report.json. Accuracies are shares of successes on held-out prompts."""
     before, after = record.accuracy_at(0), record.accuracy_at(steps)
@@ -378,6 +379,7 @@ def build_report(
         "heldout_standard_error": [row.standard_error if row else None for row in (before, after)],
         "heldout_samples": [[row.samples, row.planned] if row else None for row in (before, after)],
         "heldout_pass_at_k": [row.pass_at_k if row else None for row in (before, after)],
+        "reward_code": reward_code,
         "heldout_sampled": heldout_sampled,
         "left_out": list(left_out),
         "steps": len(record.steps),

@@ -108,7 +108,7 @@ def compare(
         measure = choose_measure(evaluations, guessed=any(run.success_guessed for run in runs))
     runs = [run.by_reward() for run in runs] if measure == "reward" else runs
     arms = _arms(runs)
-    target = _default_target(runs) if target is None else target
+    target = _default_target(runs, measure) if target is None else target
     equal_tokens = min(run.evaluations[-1].tokens for run in runs)
     results = [_result(arm, arms[0], target, equal_tokens, measure) for arm in arms]
     configs = [experiment(arm[0].config) for arm in arms]
@@ -134,7 +134,7 @@ def _arms(runs: Sequence[ComparedRun]) -> list[list[ComparedRun]]:
     return arms
 
 
-def _default_target(runs: Sequence[ComparedRun]) -> float | None:
+def _default_target(runs: Sequence[ComparedRun], measure: Measure) -> float | None:
     """Return an accuracy near the highest that all runs reach. Runs that did not learn do not count, nor do those that
     were cut short if there are others."""
     rising = [run.curve("tokens").monotone() for run in runs]
@@ -142,13 +142,20 @@ def _default_target(runs: Sequence[ComparedRun]) -> float | None:
     ends = [
         (run.outcome != "finished", curve[-1])
         for run, curve in zip(runs, rising, strict=True)
-        if curve[-1] - start > ROUNDING + Z95 * math.hypot(*(run.evaluations[i].standard_error or 0.0 for i in (0, -1)))
+        if curve[-1] - start > ROUNDING + _half_width(run, measure)
     ]
     if not ends:
         return None
     target = start + TARGET_SHARE * (min(ends)[1] - start)
     rounded = math.floor(100 * target + 1e-9) / 100
     return rounded if rounded > (start + target) / 2 else target
+
+
+def _half_width(run: ComparedRun, measure: Measure) -> float:
+    """Return half the width of the interval of a run's change."""
+    if paired := run.evaluations[-1].changes.get(measure):
+        return paired["high"] - paired["mean"]
+    return Z95 * math.hypot(*(run.evaluations[i].standard_error or 0.0 for i in (0, -1)))
 
 
 def _result(
@@ -218,6 +225,8 @@ def _about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
     for run in runs:
         if run.outcome != "finished":
             yield f"{run.name} ended after {run.steps:,} batches ({run.outcome}), and counts as far as it got."
+    if len(by_code := {run.reward_code: run.name for run in runs if run.reward_code}) > 1:
+        yield f"The code of the rewards differs between {', '.join(by_code.values())}, so their scores may not compare."
     first = [run.name for run in runs if run.heldout_rows == "first"]
     if first and any(run.heldout_rows == "sample" for run in runs):
         yield (

@@ -73,6 +73,7 @@ class ComparedRun(msgspec.Struct, frozen=True):
     heldout_rows: Literal["all", "sample", "first"] = "all"
     """Which rows of the held-out sets were evaluated. With `first`, these may have been all."""
     success_guessed: bool = False
+    reward_code: str = ""
 
     def by_reward(self) -> ComparedRun:
         """Return the run with its held-out rewards in the place of its accuracies."""
@@ -124,6 +125,7 @@ def _read(path: Path, name: str) -> ComparedRun:
         "steps": report.get("steps"),
         "heldout_rows": _heldout_rows(report),
         "success_guessed": success_guessed(report),
+        "reward_code": report.get("reward_code", ""),
         "evaluations": report["history"].get("evaluations"),
         "config": {**defaults(), **_without_own_folder(dotted(report["config"]))},
     }
