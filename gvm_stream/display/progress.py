@@ -25,13 +25,12 @@ from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
 from gvm_stream.wire.measure import (
-    SHARPENING,
     Measure,
     change_in_words,
     estimate,
     heldout_changes,
     measure_of,
-    only_sampled_rose,
+    sharpening,
     valid_evaluations,
 )
 from gvm_stream.wire.messages import Status
@@ -235,8 +234,8 @@ def _changes(report: RunReport, measure: Measure) -> Iterator[tuple[str, str]]:
         yield f"greedy {measure}", "{} before, {} after".format(*values)
     if greedy := changes.get(f"greedy_{measure}"):
         yield "greedy change", change_in_words(greedy)
-    if only_sampled_rose(changes, measure):
-        yield "", SHARPENING.format(measure)
+    if note := sharpening(changes, measure):
+        yield "", note
 
 
 def _why_not_counted(row: EvaluationReport) -> str:

@@ -12,10 +12,6 @@ from gvm_stream.wire.report import EvaluationReport, HeldoutChange, HeldoutResul
 
 Measure = Literal["accuracy", "reward"]
 Z95 = 1.96
-SHARPENING = (
-    "Only the sampled {0} rose by more than its error, and the greedy {0} did not. That is what sharpening gives: the "
-    "model samples its likeliest answers more often, but these are not shown to be better."
-)
 MIN_SCORED = 0.8
 """Share of its samples that an evaluation needs verdicts for to decide anything."""
 
@@ -88,6 +84,19 @@ def heldout_changes(report: Mapping[str, Any]) -> dict[str, HeldoutChange]:
 def only_sampled_rose(changes: Mapping[str, HeldoutChange], measure: Measure) -> bool:
     sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
     return bool(sampled and greedy and greedy["low"] <= 0 < sampled["low"])
+
+
+def sharpening(changes: Mapping[str, HeldoutChange], measure: Measure) -> str:
+    """Return a note if greedy decoding shows none or less than half of the sampled rise, or else an empty text."""
+    sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
+    if only_sampled_rose(changes, measure):
+        return (
+            f"Only the sampled {measure} rose by more than its error, and the greedy {measure} did not. That is what "
+            "sharpening gives: the model samples its likeliest answers more often, but they are not shown to be better."
+        )
+    if sampled and greedy and 0 < greedy["high"] < sampled["low"] / 2:
+        return f"Most of the rise is sharpening: the greedy {measure} rose less than half as much as the sampled one."
+    return ""
 
 
 def change_in_words(change: HeldoutChange) -> str:

@@ -41,6 +41,7 @@ def finished(monkeypatch):
     [
         ((17, 31), (40, 39), "Only when sampled"),
         ((17, 31), (25, 32), "Yes"),  # unpaired errors would hide this rise
+        ((5, 45), (40, 47), "Yes"),
         ((17, 18), (25, 26), "Cannot be told"),
         ((17, 16), (40, 20), "It got worse"),
     ],
@@ -67,7 +68,7 @@ def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_ros
     assert main(["compare", str(tmp_path)]) == 0
     for text in (summary, capsys.readouterr().out, " ".join(learned(report))):
         assert all(part in " ".join(text.split()) for part in (*intervals, *(f"{one:.3f}" for one in figures)))
-        assert ("sharpening" in text) == sharper
+        assert ("sharpening" in text) == (sharper or sampled == (5, 45))
 
 
 def test_what_a_producer_of_an_earlier_release_has_sampled_is_not_taken_for_greedy(finished):

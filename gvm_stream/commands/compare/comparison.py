@@ -16,7 +16,7 @@ from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, m
 from gvm_stream.commands.compare.keys import differing, experiment, other_measures
 from gvm_stream.commands.compare.runs import ComparedRun, Cost
 from gvm_stream.display.report.verdicts import Z95
-from gvm_stream.wire.measure import SHARPENING, Measure, choose_measure, only_sampled_rose
+from gvm_stream.wire.measure import Measure, choose_measure, sharpening
 from gvm_stream.wire.report import HeldoutChange
 
 TARGET_SHARE = 0.9
@@ -114,8 +114,9 @@ def compare(
     configs = [experiment(arm[0].config) for arm in arms]
     keys = {key: [config.get(key) for config in configs] for key in differing(configs)}
     notes = [*left_out, *_about_runs(runs)]
-    if sharpened := [run.name for run in runs if only_sampled_rose(run.evaluations[-1].changes, measure)]:
-        notes.append(f"{', '.join(sharpened)}: {SHARPENING.format(measure)}")
+    sharpened = {run.name: sharpening(run.evaluations[-1].changes, measure) for run in runs}
+    for note in dict.fromkeys(filter(None, sharpened.values())):
+        notes.append(f"{', '.join(name for name, own in sharpened.items() if own == note)}: {note}")
     if target is None:
         notes.append(f"There is no target: no {measure} rose by more than its error. Choose one with --{measure}.")
     for number, result in enumerate(results, 1):

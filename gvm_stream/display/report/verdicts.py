@@ -11,15 +11,15 @@ from typing import Literal, NamedTuple
 
 from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.display.terminal import count, share, without_verdict
+from gvm_stream.wire.measure import Z95 as Z95
 from gvm_stream.wire.measure import (
-    SHARPENING,
     change_in_words,
     estimate,
     measure_of,
     only_sampled_rose,
+    sharpening,
     valid_evaluations,
 )
-from gvm_stream.wire.measure import Z95 as Z95
 from gvm_stream.wire.report import RunReport
 
 TRAINER_BOUND, GENERATION_BOUND = 0.15, 0.4
@@ -92,9 +92,9 @@ def learned(report: RunReport) -> Conclusion:
         low, high = greedy["low"], min(high, greedy["high"])
     if only_sampled_rose(changes, measure):
         tone: Tone = "bad" if high < 0 else "unclear"
-        return Conclusion(question, "Only when sampled", tone, text, SHARPENING.format(measure))
+        return Conclusion(question, "Only when sampled", tone, text, sharpening(changes, measure))
     if low > 0:
-        return Conclusion(question, "Yes", "good", text)
+        return Conclusion(question, "Yes", "good", text, sharpening(changes, measure))
     if (reward := changes.get("reward")) and reward["low"] > 0:
         return Conclusion(
             question, "Only the reward rose", "unclear", f"{text} The reward changed by {change_in_words(reward)}.",
