@@ -17,7 +17,6 @@ import gvm_stream
 from gvm_stream.api.inputs import data_source, reward_keys
 from gvm_stream.cli import main
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.models.rounding import rounded
 from gvm_stream.user_code import import_path
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
@@ -86,7 +85,7 @@ def test_a_notebook_trains_is_interrupted_and_goes_on_to_its_budget(tmp_path, ca
     served, trained = (AutoModelForCausalLM.from_pretrained(one, dtype="auto") for one in (tmp_path / "served", path))
     assert served.dtype == AutoModelForCausalLM.from_pretrained(EXAMPLE / "model", dtype="auto").dtype
     assert all(
-        torch.equal(a, rounded(b, a.dtype)) for a, b in zip(served.parameters(), trained.parameters(), strict=True)
+        torch.equal(a, b.bfloat16().float()) for a, b in zip(served.parameters(), trained.parameters(), strict=True)
     )
     assert AutoTokenizer.from_pretrained(tmp_path / "served").chat_template
     capsys.readouterr()
