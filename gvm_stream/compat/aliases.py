@@ -238,12 +238,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "commands.verify.dataset": {"Seen": "KnownPrompts"},
     "display.top_view": {"View": "TopView"},
     "config": {"Config.most_cost": "compat.removed.most_cost", "Config.extra_answers": "compat.removed.extra_answers"},
-    "config.file": {
-        "agreed_values": "shared_config_of",
-        "AGREED": "SHARED_KEYS",
-        "BELONGS_TO": "config.recipes.BELONGS_TO",
-        "RECIPES": "config.recipes.RECIPES",
-    },
+    "config.file": {"agreed_values": "shared_config_of", "AGREED": "SHARED_KEYS"},
     "config.checks.before_start": {"check_tokens": "methods.distillation.check_tokens"},
     "data.prepare": {"read_prompt": "data.rows.prompt.read_prompt"},
     "environments.messages": {
@@ -329,7 +324,16 @@ SPLIT = {
     "config": ("config.checks.on_load", "config.model", "config.producer", "config.sampling"),
     "config.file": tuple(
         f"config.{name}"
-        for name in ("dotted_keys", "error_messages", "limits", "overrides", "printing", "shared", "synonyms")
+        for name in (
+            "dotted_keys",
+            "error_messages",
+            "limits",
+            "overrides",
+            "printing",
+            "recipes",
+            "shared",
+            "synonyms",
+        )
     ),
 }
 """Module -> the modules whose names it once had. None of them imports it."""

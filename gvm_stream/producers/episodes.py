@@ -118,7 +118,7 @@ class Episodes(Relay):
                 played.append(completion := await self._complete_or_abort(self._episodes[request.id]))
             await trio.lowlevel.checkpoint_if_cancelled()
             verdict = completion.verdict or (completion.result and completion.result.verdict)
-            return [verdict] if verdict else []
+            return [verdict] if verdict and not completion.stand_in else []  # which has not asked the service
 
         with self._holds.hold([request.id]) as held:
             await outages.score(attempt, kind="environment", prompt=request.judged.prompt, tries=1)

@@ -54,7 +54,7 @@ def keys_of(way, model, url):
     return limited | tasks | {"environment.heldout_args": {"heldout": True}}
 
 
-@pytest.mark.parametrize("down", effort(["2 8"], ["2 8", "1 7"]))
+@pytest.mark.parametrize("down", effort(["2 8"], ["1 7", "1 9", "2 8"]))
 @pytest.mark.parametrize("way", ["function", "judge", "reward model", "tool", "agent", "environment"])
 def test_an_outage_costs_no_response_a_fault_only_its_own_and_truncation_earns_nothing(
     way, down, tmp_path, monkeypatch

@@ -51,6 +51,8 @@ class _Reward:
     reason: str = ""
     recovered: int = 0
     """Number of successes after a failure."""
+    answered: bool = False
+    """True if failed work has passed as a probe, even without a reward that makes it a control."""
 
     def was_down(self, since: float) -> bool:
         return self.down_since < math.inf or self.down_until > since
@@ -116,7 +118,8 @@ class OutageWatch:
                     setbacks += reward.recovered == recovered
                 else:
                     failures += 1
-                if failures >= tries or setbacks >= MAX_SETBACKS or not reward.controls:
+                allowed = max(tries, 2) if failure.fault else tries  # a server may be back before the first control
+                if failures >= allowed or setbacks >= MAX_SETBACKS or not (reward.controls or reward.answered):
                     return verdicts
             repeated = True
 
@@ -168,6 +171,7 @@ class OutageWatch:
             if failure := failure_in(verdicts := await attempt(control=True)):
                 return failure
             reward.controls.add(attempt, verdicts)
+            reward.answered = True
             return None
         return await reward.controls.check(turn)
 

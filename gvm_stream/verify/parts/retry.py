@@ -73,7 +73,7 @@ class RetryPolicy:
                     deadline += anyio.current_time() - queued_at
                     await self._pause(began, deadline)
                     if self._is_broken(began):
-                        return self._last
+                        return self._last if own else replace(self._last, fault="overloaded")  # it was never sent
                     if max(sent_at := anyio.current_time(), self._paused_until) >= deadline:
                         break
                     result = await request(deadline - sent_at)
