@@ -23,15 +23,18 @@ class MismatchLimit:
     def __init__(self, config: Config, measure: Callable[[Sequence[Sample]], float]) -> None:
         """`measure` returns the mismatch of samples under the current weights."""
         self._limit, self._measure = config.learner.max_logprob_mismatch, measure
-        self._accepted: deque[Sequence[Sample]] = deque(maxlen=config.allocation.max_lag)
+        self._accepted: deque[tuple[Sequence[Sample], float]] = deque(maxlen=config.allocation.max_lag)
+        """Recent batches, each with the mismatch that no control has explained."""
 
     def for_lag(self, rows: Sequence[Sample], mismatch: float, *, trained: bool) -> float:
         """Return what is added to the limit for rows with this mismatch. `trained` is false before the first update."""
         lag, tokens = max(row.lag for row in rows), sum(row.num_loss_tokens for row in rows)
         limit = self._limit * (1 + sum(row.lag * row.num_loss_tokens for row in rows) / tokens)
+        unexplained = 0.0
         if mismatch > limit and lag and trained:
-            controls = [*self._accepted][-lag:]  # the first batch after a resume has none, and is accepted
-            limit += DRIFT_FACTOR * max(map(self._measure, controls), default=mismatch)
+            drifts = [abs(self._measure(control) - then) for control, then in [*self._accepted][-lag:]]
+            unexplained = 0.0 if drifts else mismatch  # the first batch after a resume has no control, and is accepted
+            limit += DRIFT_FACTOR * max(drifts, default=mismatch)
         if mismatch <= limit:
-            self._accepted.append(rows)
+            self._accepted.append((rows, unexplained))
         return limit - self._limit if lag else 0.0

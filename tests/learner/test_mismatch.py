@@ -20,3 +20,10 @@ def test_a_batch_is_skipped_only_if_its_engine_is_wrong_however_far_the_policy_h
     result = train(trainer, batch(lag, 9, off_by))
     assert result.cause == ("mismatch" if off_by else None)
     assert result.stats.mismatch > (1 + lag) * limit or not lag
+
+
+def test_a_wrong_batch_that_had_no_control_after_a_resume_does_not_excuse_the_next():
+    trainer = Trainer(make_config(LearnerSection(), max_lag=1), model := make_model())
+    trainer.trained_steps = 10
+    wrong = group(0, rollout(model, 0, [4, 5], 1.0, 1, -8.0), rollout(model, 1, [6, 7], 0.0, 1, -8.0))
+    assert [train(trainer, wrong).cause for _ in range(3)] == [None, "mismatch", "mismatch"]
