@@ -1,5 +1,5 @@
 """Two tasks from public data, with responses that are longer than their prompts. Each row has a `solution` for
-supervised training and a `kind`. The third task, `slots`, is for a larger model without a warm-up."""
+supervised training and a `kind`. `slots` is for a larger model without a warm-up, and `spans` is its short form."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import csv
 import json
 import random
 import re
+import zlib
 from collections.abc import Callable, Iterator
 from itertools import zip_longest
 from pathlib import Path
@@ -130,10 +131,22 @@ def slots(folder: Path) -> Splits:
     return Splits(train[:1000], train[-HELD_OUT:], heldout[:HELD_OUT], [])
 
 
+def spans(folder: Path) -> Splits:
+    """Return the questions of `slots` without instruction and examples. No request is in two splits."""
+    tenths: list[list[Row]] = [[] for _ in range(10)]
+    for row in sources.slots(folder).train:
+        request, answer = row["prompt"].split("\n")[0].removeprefix("Request: ").strip('"'), row["answer"]
+        short = {"prompt": f"{row['slot'].replace('_', ' ')}: {request}", "answer": answer, "solution": f" {answer}"}
+        tenths[zlib.crc32(request.encode()) % 10].append(short | {"kind": row["slot"]})
+    tuning, proof, warm_up, *train = tenths
+    return Splits([row for rows in train for row in rows][:12_000], tuning[:800], proof[:800], warm_up[:2000])
+
+
 SLOTS = real.TASKS["slots"]
 SMALL = {"producer.slots": 128, "producer.kv_policy": "keep", "allocation.max_lag": 1}
 TASKS = {  # the tokens are those of about 300 batches of 64 rollouts
     "calls": Task(calls, same_call, (700, 7e-4), SMALL | {"run.max_generated_tokens": 490_000}),
     "sums": Task(sums, same_result, (1300, 1e-3), SMALL | {"run.max_generated_tokens": 370_000}),
+    "spans": Task(spans, same_call, (200, 5e-4), SMALL | {"run.max_generated_tokens": 60_000}, max_tokens=14),
     "slots": Task(slots, SLOTS.reward, None, {"run.steps": 200}, SLOTS.max_tokens, real.MODEL, keep_every=70),
 }

@@ -1,0 +1,1 @@
+"""The variance target on real gradients of frozen models."""
