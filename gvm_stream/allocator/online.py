@@ -35,11 +35,18 @@ from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.monitoring.explain import Explanation
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.monitoring.monitor import Monitor
-from gvm_stream.allocator.outcome_check import check_some_prompts, grad_sq_norm_problem, outcome_problem
+from gvm_stream.allocator.outcome_check import (
+    check_some_prompts,
+    grad_sq_norm_problem,
+    outcome_problem,
+    plain_outcome,
+    plain_scalar,
+)
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
+from gvm_stream.allocator.selection.quarantine import GENERAL_FAULT
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.rewards import RewardScale
@@ -87,6 +94,7 @@ class OnlineAllocator:
     ```
 
     Use it where outcomes arrive one by one. `BatchAllocator` and `FixedGroups` take whole batches as arrays.
+    In an async program, `stream_batches` makes these calls for you.
 
     Args:
         settings: The allocation policy, the budget and the limits.
@@ -340,24 +348,26 @@ class OnlineAllocator:
         """Take the outcome of an attempt.
 
         Outcomes may come in any order, twice, or late. Those that do not count are recorded in the ledger and otherwise
-        ignored.
+        ignored. Every attempt needs one, or its batch never ends: report `Expired` after a deadline of your own.
 
         Args:
             rollout_id: `rollout_id` of the work item.
             attempt: `attempt` of the work item.
-            outcome: `Scored`, or else `Unscorable`, `Cancelled`, `Failed` or `Expired`.
+            outcome: `Scored`, or else `Unscorable`, `Cancelled`, `Failed` or `Expired`. Its numbers may be scalars of
+                numpy or torch, and the reward a bool.
 
         Returns:
             Whether the outcome counted, the groups that it closed, and the rollouts to cancel.
 
         Raises:
             ValueError: For a reward that is not finite or outside the declared range, a negative number of tokens or
-                seconds, a squared norm that is not a finite number of at least 0, versions out of order, or numbers of
-                other types than Python's (numpy's would only be refused when the state is saved). Nothing has changed
-                then.
+                seconds, a squared norm that is not a finite number of at least 0, versions out of order, or anything
+                that is not an outcome. Nothing has changed then.
         """
-        if problem := outcome_problem(outcome, self.settings.reward_range):
-            raise ValueError(f"rollout {rollout_id}: {problem}")
+        if outcome_problem(outcome, self.settings.reward_range):
+            outcome = plain_outcome(outcome)
+            if problem := outcome_problem(outcome, self.settings.reward_range):
+                raise ValueError(f"rollout {rollout_id}: {problem}")
         return self._take(rollout_id, attempt, outcome)
 
     def take(self, rollout_id: int, attempt: int, outcome: Outcome) -> TellResult:
@@ -404,6 +414,7 @@ class OnlineAllocator:
         Raises:
             ValueError: For a squared norm that is not a finite number of at least 0.
         """
+        grad_sq_norm = plain_scalar(grad_sq_norm)
         if problem := grad_sq_norm_problem(grad_sq_norm):
             raise ValueError(f"rollout {rollout_id}: {problem}")
         return self._scheduler.observe_grad_sq_norm(rollout_id, grad_sq_norm)
@@ -472,9 +483,9 @@ class OnlineAllocator:
 
         Raises:
             ValueError: If the batch is not the next one or not complete, the version goes backwards, a disposition is
-                `PENDING`, or the dispositions do not match the batch. Nothing has changed then.
+                unknown or `PENDING`, or the dispositions do not match the batch. Nothing has changed then.
         """
-        groups = self.batch(step)
+        groups, version = self.batch(step), plain_scalar(version)
         if step != self.committed_steps or groups is None:
             raise ValueError(f"batch {step} cannot be committed: the next complete one would be {self.committed_steps}")
         if version < self._versions[-1]:
@@ -482,7 +493,7 @@ class OnlineAllocator:
         if Disposition.PENDING in dispositions:
             raise ValueError("pending is not the disposition of a committed rollout")
         tokens = {member.rollout_id: member.tokens for group in groups for member in group.members}
-        named = {disposition: listed for disposition, ids in dispositions.items() if (listed := list(ids))}
+        named = {Disposition(name): listed for name, ids in dispositions.items() if (listed := list(ids))}
         count, rollout_ids = sum(map(len, named.values())), set[int]().union(*named.values())
         if count != len(tokens) or rollout_ids != tokens.keys():
             raise ValueError(
@@ -544,6 +555,17 @@ class OnlineAllocator:
     def exhausted(self) -> bool:
         """True if every prompt is quarantined and no more come, so that there is nothing left to plan."""
         return self.prompts.exhausted
+
+    @property
+    def engine_failing(self) -> bool:
+        """True if all rollouts of 8 prompts, or of all that were left, have failed since the last scored rollout."""
+        failed = len(self.prompts.readmission.streak)
+        return failed >= GENERAL_FAULT or (failed > 0 and self.exhausted)
+
+    @property
+    def version(self) -> int:
+        """Policy version after the newest committed batch."""
+        return self._versions[-1]
 
     @property
     def gain(self) -> Gain:

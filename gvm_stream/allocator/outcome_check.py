@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sized
+from typing import Any, get_args
 
 import numpy as np
+from msgspec import structs
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.types import Outcome, Scored, Unscorable
@@ -14,16 +16,38 @@ NUMBERS = (float, int)
 """Types of numbers that the saved state can hold. It cannot hold a bool, or a scalar of numpy or torch."""
 TRUTH = (bool, type(None))
 JUDGED = (Scored, Unscorable)  # a tuple, because a union would be built anew for every outcome
+FLAGS: tuple[type, ...] = (bool,)
+OUTCOMES = get_args(Outcome)
+VERSIONS = (type(None), int, float)
+
+
+def plain_scalar(value: object) -> Any:  # noqa: ANN401
+    """Return a scalar of numpy or torch as Python's, and anything else as it is."""
+    return value.item() if hasattr(value, "item") and getattr(value, "ndim", None) == 0 else value
+
+
+def plain_outcome(outcome: Outcome) -> Outcome:
+    """Return the outcome with values of the types that the saved state can hold, as far as they can be converted."""
+    if type(outcome) not in OUTCOMES:
+        return outcome
+    fields = {name: plain_scalar(value) for name, value in structs.asdict(outcome).items()}
+    if isinstance(outcome, Scored):
+        fields |= {"truncated": bool(outcome.truncated), "stand_in": bool(outcome.stand_in)}
+        if isinstance(fields["reward"], bool):
+            fields["reward"] = float(fields["reward"])
+    return structs.replace(outcome, **fields)
 
 
 def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None) -> str:
     """Return why an outcome cannot be used, or an empty string if it can. `rewards` is their declared range."""
+    if type(outcome) not in OUTCOMES:
+        return f"{outcome!r:.80} is not an outcome, expected Scored, Unscorable, Cancelled, Failed or Expired"
     if type(outcome.tokens) is not int:
         return f"tokens = {_typed(outcome.tokens)}, expected an int"
     if outcome.tokens < 0:
         return f"{outcome.tokens} tokens, expected 0 or more"
-    if isinstance(outcome, JUDGED) and not outcome.seconds >= 0:
-        return f"{outcome.seconds} seconds, expected 0 or more"
+    if isinstance(outcome, JUDGED) and not (type(outcome.seconds) in NUMBERS and outcome.seconds >= 0):
+        return f"{outcome.seconds!r} seconds, expected 0 or more"
     if not isinstance(outcome, Scored):
         return ""
     if type(outcome.reward) not in NUMBERS:
@@ -39,7 +63,11 @@ def outcome_problem(outcome: Outcome, rewards: tuple[float, float] | None = None
         return grad_sq_norm_problem(grad_sq_norm)
     if outcome.entropy is not None and (problem := _quantity_problem("entropy", outcome.entropy)):
         return problem
-    if outcome.extra_cost and not 0 <= outcome.extra_cost < math.inf:
+    if type(outcome.truncated) not in FLAGS or type(outcome.stand_in) not in FLAGS:
+        return f"truncated = {outcome.truncated!r} and stand_in = {outcome.stand_in!r}, expected bools"
+    if type(outcome.oldest_version) not in NUMBERS or type(outcome.newest_version) not in VERSIONS:
+        return f"versions {outcome.oldest_version!r} and {outcome.newest_version!r}, expected ints"
+    if type(outcome.extra_cost) not in NUMBERS or (outcome.extra_cost and not 0 <= outcome.extra_cost < math.inf):
         return f"an extra cost of {outcome.extra_cost} tokens, expected a finite number of at least 0"
     if outcome.newest_version is not None and outcome.newest_version < outcome.oldest_version:
         return f"newest version {outcome.newest_version} is older than the oldest, {outcome.oldest_version}"

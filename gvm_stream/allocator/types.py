@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
 
@@ -32,6 +32,7 @@ class StoredFields(msgspec.StructMeta):
         def __init__(cls, *arguments: object, **options: object) -> None:
             for name in cls._stored_as.keys() - vars(cls).keys():
                 setattr(cls, name, getattr(cls, cls._stored_as[name]))  # as fast as the field, unlike a property
+            cls.__repr__ = _repr
 
         def __call__(cls, *values: object, **fields: object) -> object:
             for name, stored in cls._stored_as.items():
@@ -43,6 +44,12 @@ class StoredFields(msgspec.StructMeta):
 
 
 _construct = msgspec.StructMeta.__call__
+
+
+def _repr(struct: Any) -> str:  # noqa: ANN401
+    names = {stored: name for name, stored in struct._stored_as.items()}
+    fields = (f"{names.get(field, field)}={getattr(struct, field)!r}" for field in struct.__struct_fields__)
+    return f"{type(struct).__name__}({', '.join(fields)})"
 
 
 class HasRolloutId:
@@ -160,7 +167,9 @@ class Unscorable(Struct, tag="unscorable", frozen=True, kw_only=True, gc=False):
 
 
 class Cancelled(Struct, tag="cancelled", frozen=True, kw_only=True, gc=False):
-    """A rollout that the caller stopped, for example because `TellResult.cancel` named it.
+    """A rollout that is not needed any more, as when `TellResult.cancel` named it. It is not attempted again.
+
+    If you stop a rollout that its group still needs, as for a weight update, report `Expired` with `interrupted=True`.
 
     Example:
 
@@ -181,6 +190,9 @@ class Cancelled(Struct, tag="cancelled", frozen=True, kw_only=True, gc=False):
 
 class Failed(Struct, tag="failed", frozen=True, kw_only=True, gc=False):
     """A rollout that the engine or the producer could not generate.
+
+    It gets `Settings.max_attempts` attempts, and then its group goes without it. So a dead engine gives empty batches
+    and no error: check `OnlineAllocator.engine_failing`.
 
     Example:
 
