@@ -4,6 +4,7 @@ GvmStreamError
 ├── ConfigError      a key, a value or a file of the configuration
 ├── DataError        a prompt source or one of its rows
 ├── ModelError       a model, an engine or a checkpoint that cannot be used
+│   └── DeadEngineError  the rollout function of `stream_batches` fails for all prompts
 ├── WireError        a frame or a message that is not of this protocol
 ├── StreamError      a peer that refuses or is silent, an address in use, or a file that cannot be written
 ├── WeightsError     published weights that cannot be read or do not match
@@ -49,6 +50,11 @@ class DataError(GvmStreamError):
 
 class ModelError(GvmStreamError):
     pass
+
+
+class DeadEngineError(ModelError):
+    """The rollout function of `stream_batches` fails, hangs or gives no verdict, whatever the prompt. `__cause__` is
+    its last error, if it had one."""
 
 
 class WireError(GvmStreamError):

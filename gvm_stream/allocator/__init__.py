@@ -1,13 +1,16 @@
-"""The allocator library decides which prompt gets the next rollout. It needs only numpy and msgspec;
+"""The allocator library decides which prompt gets the next rollout. It needs only numpy, msgspec and anyio;
 `gvm_stream.broker` puts it behind a socket."""
 
 from gvm_stream.allocator.batches import BatchAllocator, CommittedBatch
 from gvm_stream.allocator.budget import Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.costs import Costs
+from gvm_stream.allocator.driver.records import RolloutResult, TrainingBatch, WeightedRollout
+from gvm_stream.allocator.driver.stream import BatchStream, stream_batches
 from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.fixed_n import Finished, FixedGroups
 from gvm_stream.allocator.ledger import Reception
-from gvm_stream.allocator.monitoring.explain import Explanation
+from gvm_stream.allocator.monitoring.census import Census
+from gvm_stream.allocator.monitoring.explain import Explanation, GroupProgress
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.objectives import Log, Mean, Own, Power
 from gvm_stream.allocator.online import OnlineAllocator, TellResult
@@ -18,6 +21,7 @@ from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
     Disposition,
+    Exit,
     Expired,
     Failed,
     Member,
@@ -26,15 +30,20 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
+from gvm_stream.errors import DeadEngineError
 
 __all__ = [
     "BatchAllocator",
+    "BatchStream",
     "Cancelled",
     "Capabilities",
+    "Census",
     "ClosedGroup",
     "CommittedBatch",
     "Costs",
+    "DeadEngineError",
     "Disposition",
+    "Exit",
     "Expired",
     "Explanation",
     "Failed",
@@ -42,6 +51,7 @@ __all__ = [
     "Finished",
     "FixedGroups",
     "Gain",
+    "GroupProgress",
     "Log",
     "Mean",
     "Member",
@@ -56,6 +66,7 @@ __all__ = [
     "Price",
     "PromptStats",
     "Reception",
+    "RolloutResult",
     "Rollouts",
     "Rule",
     "Scored",
@@ -63,9 +74,12 @@ __all__ = [
     "StoppingRule",
     "TellResult",
     "Tokens",
+    "TrainingBatch",
     "Unscorable",
     "Variance",
+    "WeightedRollout",
     "WorkItem",
     "implied_objective",
     "register",
+    "stream_batches",
 ]

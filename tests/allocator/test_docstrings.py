@@ -12,7 +12,8 @@ from gvm_stream.allocator.policies import POLICIES
 
 ONLY_RETURNED = {
     "ClosedGroup", "CommittedBatch", "Disposition", "Explanation", "Finished", "Gain", "Member", "Outcomes",
-    "PromptStats", "Reception", "TellResult", "WorkItem",
+    "PromptStats", "Reception", "TellResult", "WorkItem", "BatchStream", "Census", "DeadEngineError", "GroupProgress",
+    "TrainingBatch", "WeightedRollout",
 }  # fmt: skip
 """Names that users do not call. Their fields are documented one by one."""
 PUBLIC = sorted(name for name in allocator.__all__ if getattr(getattr(allocator, name), "__name__", "") == name)
@@ -29,6 +30,8 @@ def check_methods(node, public=None):
     """Read the source, because `gvm_stream.compat` adds released keywords to the signatures of imported methods."""
     for method in node.body:
         if isinstance(method, ast.FunctionDef) and (method.name == "__init__" or not method.name.startswith("_")):
+            if method.name == "__init__" and node.name in ONLY_RETURNED:
+                continue
             given = [*method.args.args, method.args.vararg, *method.args.kwonlyargs, method.args.kwarg]
             names = [one.arg for one in given if one and one.arg != "self"]
             docstring = ast.get_docstring(node if method.name == "__init__" else method)

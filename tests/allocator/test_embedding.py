@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from importlib.metadata import entry_points, requires
+import tomllib
+from importlib.metadata import entry_points
 from typing import get_args
 
 import numpy as np
@@ -47,9 +48,9 @@ def test_the_loop_of_the_manual_runs() -> None:
     assert sizes[0] < sizes[1]
 
 
-def test_the_library_needs_numpy_and_msgspec_only() -> None:
-    wanted = [text for text in requires("gvm-stream") or () if "extra ==" not in text]
-    assert sorted(re.split(r"\W", text)[0] for text in wanted) == ["msgspec", "numpy"]
+def test_the_library_needs_numpy_msgspec_and_anyio_only() -> None:
+    wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert sorted(re.split(r"\W", text)[0] for text in wanted) == ["anyio", "msgspec", "numpy"]
     code = """
 import sys
 known = {name.partition(".")[0] for name in sys.modules}
@@ -58,11 +59,13 @@ print(*sorted({name.partition(".")[0] for name in sys.modules} - known - set(sys
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert set(done.stdout.split()) <= {
+        "anyio",
         "gvm_stream",
         "msgspec",
         "numpy",
+        "sniffio",
         "typing_extensions",
-    }  # msgspec takes the last if it is there
+    }  # the last two are taken if they are there
 
 
 def test_without_the_packages_that_the_commands_need_they_say_how_to_install_them(
@@ -81,7 +84,8 @@ def test_the_python_of_the_documentation_runs(capsys: pytest.CaptureFixture[str]
     names: dict[str, object] = {}
     for block in blocks:
         exec(compile(block, "docs/extending.md", "exec"), names)
-    assert "Explanation(prompt='prompt-7'" in capsys.readouterr().out
+    assert capsys.readouterr().out.splitlines()[-1].startswith("29 ")
+    assert len([line for line in blocks[0].splitlines() if line and "import " not in line]) <= 10
     allocator, restored = names["allocator"], names["restored"]
     assert isinstance(allocator, OnlineAllocator)
     assert isinstance(restored, OnlineAllocator)

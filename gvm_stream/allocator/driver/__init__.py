@@ -1,0 +1,1 @@
+"""Runs an `OnlineAllocator` with an async rollout function, under asyncio or trio."""

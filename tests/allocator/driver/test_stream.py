@@ -1,0 +1,305 @@
+"""`stream_batches` under asyncio and trio, both in virtual time."""
+
+import asyncio
+import functools
+import math
+import random
+import selectors
+import weakref
+
+import anyio
+import msgspec
+import numpy as np
+import pytest
+import trio.testing
+
+from gvm_stream.allocator import DeadEngineError, Disposition, OnlineAllocator, RolloutResult, Settings, stream_batches
+
+SEQUENTIAL = {"design": "sequential", "options": {"round_size": 2}, "rounds_ahead": 1}
+DESIGNS = pytest.mark.parametrize("design", [{}, SEQUENTIAL], ids=["planned", "sequential"])
+
+
+class JumpingSelector(selectors.DefaultSelector):
+    now = 0.0
+
+    def jump(self, seconds):
+        self.now += seconds
+
+    def select(self, timeout=None):
+        assert timeout is not None, "all tasks wait for ever"
+        self.jump(timeout)
+        return super().select(0)
+
+
+def run_virtually(backend, main):
+    if backend == "trio":
+        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+        return
+    loop = asyncio.SelectorEventLoop(selector := JumpingSelector())
+    loop.time, loop.jump = lambda: selector.now, selector.jump
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(main())
+
+
+def on_both(test):
+    @pytest.mark.parametrize("backend", ["asyncio", "trio"])
+    @functools.wraps(test)
+    def run(backend, **arguments):
+        run_virtually(backend, functools.partial(test, backend, **arguments))
+
+    return run
+
+
+class Response:
+    def __init__(self, prompt, reward):
+        self.prompt, self.reward = prompt, reward
+
+
+class Engine:
+    """Takes 1 to 2 s for a rollout. While `broken(prompt)` is true, it raises or hangs."""
+
+    def __init__(self, broken=lambda prompt: False, fault="raises"):
+        self.broken, self.fault, self.random = broken, fault, random.Random(0)
+        self.calls = self.running = self.most = self.finished = 0
+        self.responses = weakref.WeakSet()
+
+    async def __call__(self, prompt):
+        self.calls, self.running = self.calls + 1, self.running + 1
+        self.most = max(self.most, self.running)
+        try:
+            if self.broken(prompt):
+                await anyio.sleep(math.inf if self.fault == "hangs" else 0)
+                raise ConnectionError("refused")
+            await anyio.sleep(1 + self.random.random())
+        finally:
+            self.running -= 1
+        self.finished += 1
+        self.responses.add(response := Response(prompt, self.random.random() < 0.5))
+        return RolloutResult(response.reward, response, tokens=np.int64(7))
+
+
+def new(prompts=8, **settings):
+    allocator = OnlineAllocator(Settings(**{"prompts_per_step": 4, "steps": 4} | settings), seed=0)
+    allocator.add(map(str, range(prompts)))
+    return allocator
+
+
+async def collect(allocator, rollout, **options):
+    async with stream_batches(allocator, rollout, **options) as batches:
+        return [batch async for batch in batches]
+
+
+def returning(value):
+    async def rollout(prompt):
+        return value
+
+    return rollout
+
+
+def assert_at_rest(allocator, engine):
+    assert engine.running == allocator.ledger.num_running == allocator.account.rollouts[Disposition.PENDING] == 0
+    assert allocator.ledger.conserved()
+
+
+@on_both
+@pytest.mark.parametrize(
+    "settings",
+    [{}, SEQUENTIAL, SEQUENTIAL | {"on_close": "drain"}, {"policy": "dapo"}, {"policy": "elimination"}],
+    ids=["planned", "sequential", "drain", "dapo", "elimination"],
+)
+async def test_responses_come_back_in_their_batches(backend, settings):
+    allocator, engine = new(**settings), Engine()
+    batches = await collect(allocator, engine, concurrency=5)
+    assert [batch.step for batch in batches] == [0, 1, 2, 3]
+    assert all((r.prompt, r.reward) == (r.response.prompt, r.response.reward) for b in batches for r in b.rollouts)
+    assert allocator.account.tokens[Disposition.TRAINED] == sum(7 for b in batches for r in b.rollouts if r.factor)
+    assert engine.most == 5
+    assert_at_rest(allocator, engine)
+
+
+@on_both
+async def test_factors_give_the_mean_leave_one_out_gradient(backend):
+    (batch,) = await collect(new(policy="uniform", steps=1), Engine())
+    for one in batch.rollouts:
+        others = [r.reward for r in batch.rollouts if r.prompt == one.prompt and r is not one]
+        assert one.factor == pytest.approx((one.reward - np.mean(others)) / 32)
+
+
+@on_both
+async def test_groups_grow_and_their_spare_rollouts_are_cancelled(backend):
+    batches = await collect(new(**SEQUENTIAL), engine := Engine())
+    assert max(len(group.members) for batch in batches for group in batch.groups) > 4
+    assert engine.finished < engine.calls
+
+
+@on_both
+@pytest.mark.parametrize("reward", [1.0, True, np.True_, np.float32(1)], ids=repr)
+async def test_a_bare_reward_is_enough(backend, reward):
+    (batch,) = await collect(new(steps=1), returning(reward))
+    assert {(repr(r.reward), r.response) for r in batch.rollouts} == {("1.0", None)}
+
+
+@on_both
+@pytest.mark.parametrize("missing", [None, np.float32("nan")])
+async def test_batches_without_a_verdict_are_skipped_but_not_for_ever(backend, missing):
+    async def rollout(prompt):
+        return missing if prompt == "0" else 1.0
+
+    assert [b.groups[0].prompt for b in await collect(new(2, prompts_per_step=1), rollout)] == ["1", "1"]
+    with pytest.raises(DeadEngineError, match="10 batches in a row have no verdict"):
+        await collect(new(steps=None), returning(missing))
+
+
+@on_both
+@pytest.mark.parametrize("max_lag", [0, 2])
+async def test_sampling_overlaps_training_up_to_the_lag(backend, max_lag):
+    async with stream_batches(new(policy="uniform", max_lag=max_lag), engine := Engine()) as batches:
+        async for batch in batches:
+            await anyio.sleep(100)
+            assert engine.finished == 32 * min(batch.step + 1 + max_lag, 4)
+            assert {r.lag for r in batch.rollouts} == {min(batch.step, max_lag)}
+
+
+@on_both
+async def test_a_blocking_training_step_kills_no_rollout(backend):
+    clock = trio.lowlevel.current_clock() if backend == "trio" else asyncio.get_running_loop()
+    async with stream_batches(new(policy="uniform"), engine := Engine(), concurrency=9, timeout_s=3) as batches:
+        async for batch in batches:
+            assert engine.running or batch.step == 3
+            clock.jump(100)
+    assert engine.calls == engine.finished == 128
+
+
+@on_both
+@DESIGNS
+@pytest.mark.parametrize("fault", ["raises", "hangs"])
+@pytest.mark.parametrize(("bad", "concurrency"), [(1, 1), (9, 64)])
+async def test_bad_prompts_are_no_dead_engine(backend, design, fault, bad, concurrency, caplog):
+    allocator = new(20, prompts_per_step=20, steps=1, max_attempts=2, max_rollouts=10, **design)
+    engine = Engine(lambda prompt: int(prompt) < bad, fault)
+    (batch,) = await collect(allocator, engine, concurrency=concurrency, timeout_s=3)
+    assert {int(group.prompt) for group in batch.groups} == set(range(bad, 20))
+    assert bad > 1 or allocator.quarantined == ["0"]
+    assert engine.most <= concurrency
+    assert "giving up a rollout of '0'" in caplog.text
+
+
+@on_both
+@DESIGNS
+@pytest.mark.parametrize(("fault", "cause"), [("raises", ConnectionError), ("hangs", TimeoutError)])
+@pytest.mark.parametrize(("prompts", "dies_at"), [(1, 0), (8, 1)])
+async def test_a_dead_engine_raises_with_the_cause_and_blames_no_prompt(
+    backend, design, fault, cause, prompts, dies_at
+):
+    allocator, engine = new(prompts, **design), Engine(lambda _: anyio.current_time() >= dies_at, fault)
+    with pytest.raises(DeadEngineError, match=cause.__name__) as caught:
+        await collect(allocator, engine, timeout_s=5)
+    assert isinstance(caught.value.__cause__, cause)
+    assert 30 <= anyio.current_time() < 60
+    assert allocator.quarantined == []
+    assert_at_rest(allocator, engine)
+    assert (await collect(allocator, Engine()))[-1].step == 3
+
+
+@on_both
+@pytest.mark.parametrize("fault", ["raises", "hangs"])
+@pytest.mark.parametrize("start", [0, 1.5])
+async def test_an_outage_loses_no_rollout(backend, fault, start):
+    engine = Engine(lambda _: start <= anyio.current_time() < 20, fault)
+    batches = await collect(new(policy="uniform"), engine, concurrency=16, timeout_s=3)
+    assert [len(batch.rollouts) for batch in batches] == [32] * 4
+
+
+@on_both
+@pytest.mark.parametrize("error", [KeyError("mine"), ExceptionGroup("mine", [KeyError()]), SystemExit(3)], ids=repr)
+async def test_an_error_of_the_loop_arrives_as_it_is_and_commits_nothing(backend, error):
+    allocator, engine, cause = new(), Engine(), OSError()
+    with pytest.raises(type(error)) as caught:  # noqa: PT012
+        async with stream_batches(allocator, engine, concurrency=9) as batches:
+            await anext(batches)
+            raise error from cause
+    assert (repr(caught.value), caught.value.__cause__, allocator.committed_steps) == (repr(error), cause, 0)
+    assert_at_rest(allocator, engine)
+
+
+@on_both
+async def test_break_commits_and_cancellation_does_not(backend):
+    allocator, engine = new(), Engine()
+    async with stream_batches(allocator, engine, concurrency=9) as batches:
+        async for _ in batches:
+            break
+    assert_at_rest(allocator, engine)
+    with pytest.raises(RuntimeError, match="only be read within"):
+        await anext(batches)
+    with anyio.CancelScope() as scope:
+        async with stream_batches(allocator, engine, concurrency=9) as batches:
+            async for _ in batches:
+                scope.cancel()
+                await anyio.sleep(1)
+    assert scope.cancelled_caught
+    assert_at_rest(allocator, engine)
+    assert [batch.step for batch in await collect(allocator, engine)] == [1, 2, 3]
+
+
+def test_asyncio_can_cancel_the_loop_but_a_cancelled_request_cannot():
+    async def aborted(prompt):
+        request = asyncio.Future()
+        request.cancel()
+        await request
+
+    async def main():
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(collect(allocator := new(), engine := Engine()), 1.5)
+        assert_at_rest(allocator, engine)
+        with pytest.raises(DeadEngineError, match="CancelledError"):
+            await collect(allocator, aborted)
+        assert len(asyncio.all_tasks()) == 1
+
+    run_virtually("asyncio", main)
+
+
+@on_both
+@DESIGNS
+async def test_a_state_taken_in_the_loop_resumes_after_the_last_commit(backend, design):
+    async with stream_batches(allocator := new(**design), Engine(), concurrency=9) as batches:
+        assert allocator.observe_grad_sq_norm((await anext(batches)).rollouts[0].rollout_id, 2.0)
+        before = msgspec.msgpack.encode(allocator.state_dict())
+        batches.commit()
+        after = msgspec.msgpack.encode(allocator.state_dict())
+    for saved, steps in (before, [0, 1, 2, 3]), (after, [1, 2, 3]):
+        restored, engine = new(**design), Engine()
+        restored.load_state_dict(msgspec.msgpack.decode(saved))
+        assert [batch.step for batch in await collect(restored, engine)] == steps
+        assert_at_rest(restored, engine)
+
+
+@on_both
+async def test_no_response_outlives_its_batch(backend):
+    engine = Engine(lambda _: engine.calls % 20 == 0, "hangs")
+    async with stream_batches(allocator := new(steps=10, **SEQUENTIAL), engine, timeout_s=3) as batches:
+        async for batch in batches:
+            del batch
+        assert len(engine.responses) == 0
+    assert len(allocator.ledger.state_dict()["expired"]) < 5
+
+
+@on_both
+async def test_closing_the_allocator_ends_the_loop(backend):
+    async with stream_batches(allocator := new(steps=None, max_lag=0), Engine()) as batches:
+        async for _ in batches:
+            allocator.close()
+    assert allocator.committed_steps == 1
+
+
+@on_both
+async def test_mistakes_are_named_at_once(backend):
+    with pytest.raises(ValueError, match=r"(?s)reward yes of type str.*for prompt '\d'"):
+        await collect(new(), returning("yes"))
+    with pytest.raises(TypeError, match="use `async def`"):
+        await collect(new(), lambda prompt: 1.0)
+    with pytest.raises(ValueError, match="no prompt can be sampled: 0 were added"):
+        await collect(new(0), Engine())
+    for name in ("concurrency", "timeout_s", "patience_s"):
+        with pytest.raises(ValueError, match=f"{name} = -1"):
+            await collect(new(), Engine(), **{name: -1})
+    assert anyio.current_time() == 0
