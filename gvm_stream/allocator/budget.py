@@ -8,8 +8,8 @@ import msgspec
 
 
 class Budget(msgspec.Struct, frozen=True, kw_only=True):
-    """Base class of the budgets. `rollouts` is also the size of shadow-uniform groups, and the mean number for policies
-    that compute the numbers of rollouts themselves."""
+    """Base class of the budgets. `rollouts` is also the size of control groups, unless there is a variance to reach,
+    and the mean number for policies that compute the numbers of rollouts themselves."""
 
     rollouts: float
     """Number of rollouts per prompt, on average."""
@@ -53,6 +53,8 @@ class Tokens(Budget, frozen=True, kw_only=True, tag="tokens"):
 class Variance(Budget, frozen=True, kw_only=True, tag="variance"):
     """A step takes the fewest tokens that bring its gradient variance down to a target.
 
+    The plan trusts its estimates. `Settings.variance_target` also checks the result, and corrects later batches.
+
     Example:
 
     ```python
@@ -89,6 +91,20 @@ class Price(Budget, frozen=True, kw_only=True, tag="price"):
 
 
 AnyBudget = Rollouts | Tokens | Variance | Price
+
+
+TARGET_RANGE = (0.01, 100.0)
+MAX_ROLLOUTS, HEADROOM = 32, 4
+
+
+def uniform_size(rollouts: float, relative: float, offset: int = 1) -> float:
+    """Return the size of equal groups that have `relative` times the variance of those of `rollouts`."""
+    return offset + (rollouts - offset) / relative
+
+
+def max_rollouts_for(rollouts: float, target: float) -> int:
+    """Return the default of `max_rollouts` under a variance target."""
+    return math.ceil(max(MAX_ROLLOUTS, rollouts, HEADROOM * uniform_size(rollouts, target)))
 
 
 def divided(budget: AnyBudget, times: float, max_rollouts: float) -> AnyBudget:

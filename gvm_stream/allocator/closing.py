@@ -8,10 +8,11 @@ import numpy as np
 from msgspec import structs
 
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.allocator.coefficients import FIXED, accepted, class_conditional, down_sample
+from gvm_stream.allocator.coefficients import FIXED, accepted, class_conditional, down_sample, weighted_rloo
 from gvm_stream.allocator.open_group import OpenGroup
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.stop_reasons import stop_reason
 from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.allocator.types import ClosedGroup, Exit, Member, PromptId, Scored
 
@@ -22,14 +23,20 @@ _BLANK = Member(work=0, index=0, reward=0.0, tokens=0, oldest_version=0, coeffic
 def close_group(
     group: OpenGroup, prompt: PromptId, planner: Planner, exit: Exit, reason: str, cancel: tuple[tuple[int, int], ...]
 ) -> ClosedGroup:
-    """Return the `ClosedGroup` that the learner trains on. It has no members if no rollout was scored."""
+    """Return the `ClosedGroup` that the learner trains on. It has no members if no rollout was scored. Without a
+    `reason`, it has that of `stop_reason`."""
     counted = group.counted()
     scored = [outcome for _, _, outcome in counted]
     rewards, won = _rewards(scored, planner), [outcome.accepted for outcome in scored]
     successes = sum(won)
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
-    coefficients = _coefficients(group, np.array(rewards, float), np.array(won), planner) if scored else []
+    if exit in ("variance_target", "max_rollouts") and (progress := group.progress()):
+        coefficients = weighted_rloo(np.array(rewards, float), np.array(progress.weights)).tolist()
+        variance_ratio = progress.variance_ratio
+    else:
+        coefficients = _coefficients(group, np.array(rewards, float), np.array(won), planner) if scored else []
+        variance_ratio = None
     members = [
         structs.replace(
             _BLANK,
@@ -57,7 +64,8 @@ def close_group(
         tokens=group.tokens,
         shadow=group.shadow,
         exit=exit,
-        reason=reason,
+        reason=reason or stop_reason(group, exit, variance_ratio),
+        variance_ratio=variance_ratio,
         cancel=cancel,
         unused=group.unused(),
     )

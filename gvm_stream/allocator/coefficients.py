@@ -32,6 +32,15 @@ def rloo(rewards: Floats, successes: Bools | None = None) -> Floats:
     return np.array([(x - mean) / (n - 1) for x in r])
 
 
+def weighted_rloo(rewards: Floats, weights: Floats) -> Floats:
+    """Return w_j (r_j - weighted mean of the others), for weights that add up to 1. The expectation of the estimate is
+    the gradient of the expected reward if each weight depends only on earlier rollouts. Later weights may depend on
+    rollout j: their sum does not, and so neither does the expectation of its baseline."""
+    if not rloo(rewards).any():
+        return np.zeros(len(rewards))
+    return np.asarray(weights * (rewards - weights @ rewards) / (1 - weights))
+
+
 def raft(rewards: Floats, successes: Bools | None = None) -> Floats:
     """Return 1/s on each of s successes, or 0 if there is none. The expectation of the estimate is 1 - (1-p)^n times
     the gradient of log p. Source: GVM, arXiv 2505.02391, after RAFT, arXiv 2304.06767."""

@@ -596,8 +596,14 @@ class OnlineAllocator:
 
     @property
     def variance_target(self) -> float | None:
-        """Planned value of `variance`; None unless the policy draws its prompts, as `elimination` does."""
+        """Planned value of `variance`; None unless there is a target, or the policy draws its prompts."""
         return self.monitor.variance_target
+
+    @property
+    def relative_variance(self) -> float | None:
+        """Sampling variance of the last few hundred groups in the unit of `Settings.variance_target`: over that of
+        equal groups of `budget.rollouts`. None without a target, and until a committed group has unequal rewards."""
+        return self.monitor.variance_meter.relative
 
     # --- state ---
 

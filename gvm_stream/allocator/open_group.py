@@ -17,6 +17,7 @@ from gvm_stream.allocator.planner import PlannedGroup
 from gvm_stream.allocator.policies import Outcomes
 from gvm_stream.allocator.statistics.risk import RiskRule
 from gvm_stream.allocator.stopping import AcceptedRule, PosteriorRule, Rule
+from gvm_stream.allocator.target.rule import TargetProgress, TargetRule
 from gvm_stream.allocator.types import Scored
 
 AnyRule = Rule | PosteriorRule | AcceptedRule | RiskRule
@@ -56,13 +57,13 @@ _SAVED = (
 class OpenGroup:
     """The rollouts of one prompt in one batch. It changes with every outcome, and `GroupScheduler` owns it."""
 
-    __slots__ = (*_SAVED, "entries", "rollout_ids", "rule", "state")
+    __slots__ = (*_SAVED, "entries", "rollout_ids", "rule", "state", "target_rule")
 
     def __init__(self, number: int, step: int, plan: PlannedGroup, tried: int = 0) -> None:
         self.number, self.step = number, step
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
         self.rule = cast("AnyRule | None", plan.rule)
-        self.spread, self.chance = plan.spread, plan.chance
+        self.spread, self.chance, self.target_rule = plan.spread, plan.chance, plan.target_rule
         self.target = self.first
         """Number of rollouts to launch, as far as it is decided."""
         self.left = self.target
@@ -93,9 +94,12 @@ class OpenGroup:
 
     def plan(self) -> PlannedGroup:
         """Return the plan that the group began with."""
-        return PlannedGroup(
-            self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule, self.spread, self.chance
-        )
+        required = self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule
+        return PlannedGroup(*required, self.spread, self.chance, self.target_rule)
+
+    def progress(self) -> TargetProgress | None:
+        """Return how far the group has come towards its share of the variance target, if it has one."""
+        return self.target_rule.read(self.known(drained=True)) if self.target_rule else None
 
     def launch(self, rollout_id: int, *more: int) -> None:
         self.state = GroupState.SAMPLING
@@ -208,7 +212,7 @@ class OpenGroup:
         state["rule"] = msgspec.to_builtins(self.rule)
         state["entries"] = msgspec.to_builtins(self.entries)
         state["works"] = list(self.rollout_ids)
-        return state
+        return state | ({"target_rule": msgspec.to_builtins(self.target_rule)} if self.target_rule else {})
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> OpenGroup:
@@ -224,6 +228,7 @@ class OpenGroup:
             setattr(group, name, state[name])
         group.rollout_ids, group.prior = list(state["works"]), tuple(state["prior"])
         group.rule = msgspec.convert(state["rule"], AnyRule | None)
+        group.target_rule = msgspec.convert(state.get("target_rule"), TargetRule | None)
         group.entries = msgspec.convert(state["entries"], list[Entry])
         return group
 

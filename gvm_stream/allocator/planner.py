@@ -27,6 +27,8 @@ from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.stopping import StoppingRule
+from gvm_stream.allocator.target.rule import TargetRule
+from gvm_stream.allocator.target.shares import TargetShares
 
 PRICE_RATE = 0.3
 """Sequential design: after each step the price is multiplied by exp(PRICE_RATE (spent / budget - 1))."""
@@ -36,7 +38,7 @@ MAX_EXPECTED = 64
 
 
 class PlannedGroup(NamedTuple):
-    """A group to sample. With a `rule`, `rollouts` is the size of its first round."""
+    """A group to sample. With a `rule` or a `target_rule`, `rollouts` is the size of its first round."""
 
     prompt: int
     rollouts: int
@@ -48,6 +50,7 @@ class PlannedGroup(NamedTuple):
     """The prompt's contribution to the variance between prompts, from `Policy.between_prompts`."""
     chance: float = 1.0
     """Sampling probability of the prompt relative to a uniform draw, from `Selection.chances`."""
+    target_rule: TargetRule | None = None
 
 
 class Planner:
@@ -55,12 +58,15 @@ class Planner:
 
     def __init__(self, settings: Settings, estimates: Estimates, seed: int, policy: Policy | None = None) -> None:
         """Use `policy`, if it is given, instead of that of the settings."""
+        if policy and settings.variance_target:
+            raise ValueError(f"policy = {policy!r} conflicts with variance_target, which sets the group sizes")
         self.settings = settings
         self.policy: Policy = policy or settings.make_policy()
         self.capabilities = settings.capabilities_of(policy) if policy else settings.capabilities
         self.selector = self._make_selector()
         self.variance_target: float | None = None
-        """Planned variance of the mean gradient of the newest step whose prompts were selected."""
+        """Planned variance of the mean gradient of the newest step, with a budget `Variance` or selected prompts."""
+        self.shares = TargetShares()
         self.steps = settings.steps
         """Number of batches of the run, for `PromptStats.steps`. A caller that ends the run earlier sets it."""
         self.price = math.nan
@@ -77,7 +83,7 @@ class Planner:
         self._seed = seed
         self.shadow_share = 0.0 if settings.capabilities.is_control else settings.shadow_uniform
         """Share of the groups that are controls on uniformly drawn prompts."""
-        self._shadow_rollouts = max(settings.budget.rollouts, 2 if self.capabilities.curriculum else 1)
+        self.control_rollouts = settings.control_rollouts
         if self.capabilities.curriculum:  # half of them are drawn uniformly, half among the selected prompts
             self.shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
 
@@ -88,7 +94,8 @@ class Planner:
         if self.capabilities.draws_prompts:
             return "signal" if self.capabilities.curriculum and self.selector.has_skipped else "variance"
         settings, budget = self.settings, self.settings.budget
-        bound = isinstance(budget, Rollouts) and budget.rollouts in (settings.min_rollouts, settings.max_rollouts)
+        bounds = settings.min_rollouts, settings.max_rollouts
+        bound = isinstance(budget, Rollouts) and self.control_rollouts in bounds
         alike = self.capabilities.equal_sizes or (bound and not self.capabilities.sets_prompt_count)
         return None if alike and not self.capabilities.changes_groups else "variance"
 
@@ -146,7 +153,7 @@ class Planner:
         settings for each prompt. `selection` says how the prompts were drawn, after `earlier` others of the step."""
         rng = self._rng(step, 0, earlier)
         view = self.view(np.array(prompts), version, rng, step)
-        mean = self._shadow_rollouts
+        mean = max(self.control_rollouts, 2 if self.capabilities.curriculum else 1)
         share = self.shadow_share
         if budget is not None:  # keeps their share of all rollouts if the other groups have fewer
             share *= min(1.0, budget.rollouts / mean)
@@ -159,8 +166,12 @@ class Planner:
             shadow = (np.arange(len(prompts)) < selection.shadows) | (shadow & self.capabilities.curriculum)
         rollouts = (math.floor(mean) + (rng.random(len(prompts)) < mean % 1)).astype(np.int64)
         rules: list[StoppingRule | None] = [None] * len(prompts)
-        rest = np.flatnonzero(~shadow)
-        if len(rest):
+        rest, targets = np.flatnonzero(~shadow), list[TargetRule | None]([None] * len(prompts))
+        if len(rest) and self.settings.variance_target:
+            shares = self.shares.rules(view.take(rest), self.estimates, self.settings)
+            for i, target in zip(rest.tolist(), shares, strict=True):
+                targets[i], rollouts[i] = target, target.read(()).wanted
+        elif len(rest):
             if isinstance(budget, Rollouts):  # the rollouts of shadow-uniform groups are part of the total
                 left = (budget.rollouts * len(prompts) - int(rollouts[shadow].sum())) / len(rest)
                 budget = Rollouts(rollouts=min(max(left, view.min_rollouts), view.max_rollouts))
@@ -172,11 +183,12 @@ class Planner:
             if plan.rules is not None:
                 for i, rule in zip(rest.tolist(), plan.rules, strict=True):
                     rules[i] = rule
-        if selection is not None and self.estimates.knows_costs:  # before, the unit of the squared norms is not known
+        plans_variance = not self.settings.variance_target and (selection is not None or self.settings.relative_target)
+        if plans_variance and self.estimates.knows_costs:  # before, the unit of the squared norms is not known
             self.variance_target = self._target(view, rollouts)
         columns = (rollouts.tolist(), view.weight.tolist(), _priors(view), shadow.tolist(), rules)
         spread = self.policy.between_prompts(view).tolist()
-        return [PlannedGroup(*row) for row in zip(prompts, *columns, spread, chances.tolist(), strict=True)]
+        return [PlannedGroup(*row) for row in zip(prompts, *columns, spread, chances.tolist(), targets, strict=True)]
 
     def stand_in(self, prompt: int, rollouts: int, version: int) -> PlannedGroup:
         """Return the plan of a replacement group, for a prompt that takes the place of one that was filtered out."""
@@ -286,11 +298,13 @@ class Planner:
     def state_dict(self) -> dict[str, Any]:
         selector = self.selector.state_dict()
         state = {"price": self.price, "price_factor": self.price_factor, "costs": msgspec.to_builtins(self.costs)}
+        state |= {"shares": msgspec.to_builtins(self.shares)} if self.settings.variance_target else {}
         return state | ({"selector": selector} if selector else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.price, self.price_factor = state["price"], state["price_factor"]
         self.costs = msgspec.convert(state.get("costs"), Costs | None) or self.costs
+        self.shares = msgspec.convert(state.get("shares", {}), TargetShares)
         if "selector" in state:
             self.selector.load_state_dict(state["selector"])
 

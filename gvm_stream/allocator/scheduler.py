@@ -21,6 +21,7 @@ from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
+from gvm_stream.allocator.target.rule import TargetRule
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
@@ -46,6 +47,8 @@ DISPOSITION_OF: dict[type[Outcome], Disposition] = {
 
 UNMADE = (Failed, Expired)
 """Outcomes that are retried."""
+MAX_MISSING = 4
+"""Number of rollouts without a verdict for each scored one at which a group gives up its variance target."""
 
 
 class GroupScheduler:
@@ -248,21 +251,38 @@ class GroupScheduler:
             return self._advance_by_rule(group)
         if group.left:
             return ()
+        if group.target_rule is not None:
+            return self._advance_to_target(group, group.target_rule)
         if self._is_pilot(group):
             return self._pilot_ended(group)
         if self._capabilities.refills and self._wants_refill(group) and self._refill(group):
-            return self._close(group, "no_signal", "no signal: another prompt takes its place", dropped=True)
-        return self._close(group, "all_ended", f"all {group.target} rollouts have ended")
+            return self._close(group, "no_signal", dropped=True)
+        return self._close(group, "all_ended")
 
     def _advance_by_rule(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
         if group.read_on():
-            return self._close(group, "rule", f"the rule: {group.successes} successes, {group.failures} failures")
+            return self._close(group, "rule")
         if group.missing > self._settings.max_rollouts:
-            return self._close(group, "missing_verdicts", f"{group.missing} rollouts without a verdict", dropped=True)
+            return self._close(group, "missing_verdicts", dropped=True)
         more = group.wanted(self._settings.rounds_ahead)
         if more > 0:
             group.extend(more)
             heappush(self._launch, (group.step, group.number))
+        return ()
+
+    def _advance_to_target(self, group: OpenGroup, rule: TargetRule) -> tuple[ClosedGroup, ...]:
+        """Launch the next round, or end the group. Rollouts without a verdict are replaced, unless nearly all are."""
+        progress = rule.read(scored := group.known(drained=True))
+        if not (more := progress.wanted - len(scored)):
+            return self._close(group, "variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
+        if not rule.rounds:
+            return self._close(group, "all_ended")
+        missing = group.target - len(scored)
+        if group.failed == group.target or missing >= MAX_MISSING * (len(scored) + 2):
+            return self._close(group, "missing_verdicts")
+        group.missing = missing
+        group.extend(more)
+        heappush(self._launch, (group.step, group.number))
         return ()
 
     def _is_pilot(self, group: OpenGroup) -> bool:
@@ -284,7 +304,7 @@ class GroupScheduler:
             if size:
                 heappush(self._launch, (group.step, group.number))
             else:
-                closed += self._close(group, "empty_stage", "nothing in the second stage")
+                closed += self._close(group, "empty_stage")
         return closed
 
     def _wants_refill(self, group: OpenGroup) -> bool:
@@ -304,7 +324,7 @@ class GroupScheduler:
         batch.groups[position] = batch.groups.pop()
         return True
 
-    def _close(self, group: OpenGroup, exit: Exit, reason: str, *, dropped: bool = False) -> tuple[ClosedGroup]:
+    def _close(self, group: OpenGroup, exit: Exit, reason: str = "", *, dropped: bool = False) -> tuple[ClosedGroup]:
         running = tuple((item.rollout_id, item.attempt) for item in map(self._ledger.item, group.running()) if item)
         drain = self._settings.on_close == "drain"
         group.state, group.stragglers = GroupState.CANCELLED if dropped else GroupState.COMPLETE, len(running)
@@ -377,10 +397,13 @@ class GroupScheduler:
         self._busy[group.prompt] -= 1
 
     def _measure(self, batch: OpenBatch) -> None:
-        """Give a batch to the monitor, and adjust the price to what its groups under stopping rules took."""
+        """Give a batch to the monitor, and adjust price and shares to what its groups took and gave."""
         groups = [self.groups[number] for number in batch.groups]
         complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
-        self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
+        variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
+        self._monitor.observe_stops([(group, self._closed[group.number]) for group in groups])
+        if target := self._settings.variance_target:
+            self._planner.shares.observe(target, [(one, self.groups[n].progress()) for n, one in variances.items()])
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))
 

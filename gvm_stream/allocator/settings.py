@@ -14,15 +14,21 @@ from numpy.typing import ArrayLike
 
 from gvm_stream.allocator import budget as budgets
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens
+from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens, Variance
+from gvm_stream.allocator.costs import is_amount
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own
 from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Policy, PromptStats, make_policy
 from gvm_stream.allocator.selection.retirement import Retirement
 from gvm_stream.allocator.statistics.posterior import Posterior
+from gvm_stream.allocator.target.conflicts import target_conflicts
 from gvm_stream.rewards import SUCCESS_REWARD
 
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
+
+
+class _NotGiven(int):
+    """A default that can be told from the same number given by the caller."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
@@ -48,14 +54,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         budget: What a batch may spend: `Rollouts`, `Tokens`, `Variance` or `Price`.
         prompts_per_step: Number of prompts sampled in a training batch, unless the policy chooses that number.
         min_rollouts: Smallest group size. It is at least 2 with `rloo`, whose baseline needs a second rollout.
-        max_rollouts: Largest group size.
+        max_rollouts: Largest group size. With `variance_target`, the default grows to four times the size of equal
+            groups that would meet the target.
         keep: Greatest number of rollouts of a group to train on; None for all. Half of them are successes and half
             failures where there are enough of both. The gradient stays unbiased.
         shadow_uniform: Share of groups that serve as controls: they get the mean group size whatever the policy says,
             so that its gain can be measured.
         estimates: `counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior
             for each prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for
-            `elimination`, unless `memory_versions`, `learn_prior` or `change_point` is set.
+            `elimination` and with `variance_target`, unless `memory_versions`, `learn_prior` or `change_point` is set.
         memory_versions: Numbers of policy versions after which the fast and the slow counts of earlier groups have
             decayed to 1/e.
         prior: Beta prior (successes, failures) of acceptance rates. The learned prior starts from it.
@@ -81,6 +88,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             0.5.
         truncated_last: True to give a truncated rollout that is marked as a failure at most the lowest reward among the
             complete rollouts of its group.
+        variance_target: Sampling variance of a batch's gradient, as a multiple of that of equal groups of
+            `budget.rollouts`; None for no target. Each prompt is sampled in rounds until its share is met, or in one
+            round with `design = "planned"`. This is for `OnlineAllocator`, with `neyman` or `elimination`.
 
     Raises:
         ValueError: For values that are out of range or do not fit together. The message names them.
@@ -94,7 +104,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     budget: AnyBudget = Rollouts(rollouts=8.0)
     prompts_per_step: int = 32
     min_rollouts: int = 2
-    max_rollouts: int = 32
+    max_rollouts: int = _NotGiven(budgets.MAX_ROLLOUTS)
     keep: int | None = None
     shadow_uniform: float = 0.05
     estimates: Literal["auto", "counts", "learned"] = "auto"
@@ -115,13 +125,27 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     steps: int | None = None
     success_threshold: float | None = None
     truncated_last: bool = False
+    variance_target: float | None = None
 
     def __post_init__(self) -> None:
+        largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
+        if (target := self.variance_target) is not None:
+            if not (is_amount(target) and low <= target <= high):
+                raise ValueError(f"variance_target = {target!r:.40} must be a number from {low:g} to {high:g}")
+            budgets.check(self.budget)
+            msgspec.structs.force_setattr(self, "variance_target", float(target))
+            largest = budgets.max_rollouts_for(self.budget.rollouts, target)
+        if isinstance(self.max_rollouts, _NotGiven):
+            msgspec.structs.force_setattr(self, "max_rollouts", largest)
         self.check()
 
     def check(self) -> None:
         budgets.check(self.budget)
         policy = self.make_policy()
+        for name, value, expected in target_conflicts(msgspec.structs.asdict(self), self.budget.rollouts):
+            raise ValueError(
+                f"{name} = {value!r} conflicts with variance_target = {self.variance_target:g}; expected {expected}"
+            )
         design = self.capabilities.design
         if design not in policy.designs:
             raise ValueError(f"policy {self.policy!r} has no design {design!r}, only {', '.join(policy.designs)}")
@@ -162,7 +186,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             raise ValueError(f"estimates = {self.estimates!r} must be auto, counts or learned")
         if self.estimates == "learned" and (name := self._setting_of_counts()):
             raise ValueError(f'{name} = {getattr(self, name)} has no effect with estimates = "learned"')
-        self._try(policy, design)
+        if not self.variance_target:
+            self._try(policy, design)
 
     @cached_property
     def capabilities(self) -> Capabilities:
@@ -176,7 +201,24 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             policy: The policy that stands in for the named one.
         """
         declared = policy.capabilities()
+        if self.variance_target:
+            declared = replace(declared, design="sequential", learned_estimates=True)
         return replace(declared, design=self.design or declared.design)
+
+    @property
+    def relative_target(self) -> float | None:
+        """The variance to reach, relative to equal groups: `variance_target`, or that of the budget `Variance`."""
+        if isinstance(self.budget, Variance) and not self.capabilities.counts_rollouts:
+            return self.budget.relative
+        return self.variance_target
+
+    @property
+    def control_rollouts(self) -> float:
+        """Mean size of control groups: that of the budget, or that of equal groups which meet `relative_target`."""
+        if not self.relative_target:
+            return self.budget.rollouts
+        size = budgets.uniform_size(self.budget.rollouts, self.relative_target, self.coefficient == "rloo")
+        return min(max(size, self.min_rollouts), self.max_rollouts)
 
     @property
     def learns(self) -> bool:
@@ -259,7 +301,8 @@ def policy_in_words(settings: Settings) -> str:
 def has_one_round(settings: Settings) -> bool:
     """Return whether the first round of the sequential design takes the whole budget of a group."""
     does, budget, size = settings.capabilities, settings.budget, getattr(settings.make_policy(), "round_size", 0)
-    by_budget = does.design == "sequential" and not (does.own_rounds or does.sets_prompt_count)
+    own = does.own_rounds or does.sets_prompt_count or settings.variance_target
+    by_budget = does.design == "sequential" and not own
     return by_budget and settings.coefficient == "rloo" and isinstance(budget, Rollouts) and size >= budget.rollouts
 
 
@@ -270,3 +313,11 @@ def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
         if (value := getattr(settings, name)) != defaults[name]:
             message = f"{name} = {value!r} has no effect where rewards come as arrays; it is for OnlineAllocator"
             warnings.warn(message, stacklevel=stacklevel)
+
+
+def refuse_variance_target(settings: Settings) -> None:
+    if target := settings.variance_target:
+        raise ValueError(
+            f"variance_target = {target:g} needs outcomes one by one: use OnlineAllocator or stream_batches, or plan "
+            f"with budget=Variance(rollouts={settings.budget.rollouts:g}, relative={target:g})"
+        )

@@ -252,7 +252,9 @@ class Disposition(StrEnum):
     """Tokens of extra answers, which only give an advantage its baselines. They belong to no rollout of their own."""
 
 
-Exit = Literal["all_ended", "rule", "no_signal", "missing_verdicts", "empty_stage", "dropped"]
+Exit = Literal[
+    "all_ended", "rule", "no_signal", "missing_verdicts", "empty_stage", "dropped", "variance_target", "max_rollouts"
+]
 """Exit condition of a group.
 
 - `all_ended`: all its rollouts have ended.
@@ -261,6 +263,8 @@ Exit = Literal["all_ended", "rule", "no_signal", "missing_verdicts", "empty_stag
 - `missing_verdicts`: too many rollouts ended without a verdict.
 - `empty_stage`: it got no rollouts in the second stage.
 - `dropped`: the caller dropped it.
+- `variance_target`: it has met its share of `Settings.variance_target`.
+- `max_rollouts`: it would have needed more rollouts for that than a group may have.
 """
 
 
@@ -307,8 +311,15 @@ class ClosedGroup(Struct, frozen=True, kw_only=True, gc=False):
     """True for a control (shadow-uniform) group, which gets the mean group size whatever the policy says."""
     exit: Exit
     reason: str
-    """Human-readable reason why the group was closed."""
+    """Why the group was closed, such as "stopped after 6 rollouts: variance 0.80 of its target"."""
     cancel: tuple[tuple[int, int], ...] = ()
     """(rollout id, attempt) of the running rollouts that are not needed any more, for the caller to cancel."""
     unused: tuple[int, ...] = ()
     """Rollout ids of the scored rollouts that are not among the members. They are not needed any more."""
+    variance_ratio: float | None = None
+    """Predicted variance of the group over its share of `Settings.variance_target`; None if it has no share."""
+
+    @property
+    def stop(self) -> str:
+        """`exit`, or `control` for a control group that has reached its size."""
+        return "control" if self.shadow and self.exit == "all_ended" else self.exit

@@ -35,12 +35,17 @@ class JournalRules(NamedTuple):
     """The first evaluation gives the prior even if it is incomplete."""
     reward_scale: bool = True
     """The allocator counts signal as the learner does, and stand-in rewards have a floor."""
+    controls_meet_target: bool = True
+    """Under the budget `variance`, control groups have the size that meets the target."""
 
     def configure(self, allocator: OnlineAllocator, methods: Methods) -> None:
         allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
         allocator.prompts.readmission.temporary = self.temporary_quarantine
         planner, advantage = allocator.planner, methods.advantage
         planner.uses_reward_scale, planner.signal_threshold = self.reward_scale, math.inf
+        settings = allocator.settings
+        sized = self.controls_meet_target or settings.variance_target
+        planner.control_rollouts = settings.control_rollouts if sized else settings.budget.rollouts
         if self.reward_scale and isinstance(advantage, PosteriorBaseline):
             planner.signal_threshold = advantage.threshold
 
@@ -48,7 +53,7 @@ class JournalRules(NamedTuple):
 def rules_of(revision: int) -> JournalRules:
     """Return the rules of a revision. Journals up to 14a68be have revision 0, and those of 079d087b 1."""
     if revision >= 1:
-        return JournalRules(reward_scale=revision >= 2)
+        return JournalRules(reward_scale=revision >= 2, controls_meet_target=revision >= 3)
     return JournalRules(
         counts_judge_cost=False,
         temporary_quarantine=False,
@@ -56,6 +61,7 @@ def rules_of(revision: int) -> JournalRules:
         groups_change_measure=False,
         prior_from_part=True,
         reward_scale=False,
+        controls_meet_target=False,
     )
 
 

@@ -221,6 +221,11 @@ class Estimates:
         )
         return success, failure
 
+    def totals(self, prompts: Ints) -> tuple[Floats, Floats, Floats]:
+        """Return the discounted numbers of rollouts and of squared norms, and their sum, [len(prompts)] each."""
+        norms, total, _ = (self._table[prompts, SUCCESS_NORMS] + self._table[prompts, FAILURE_NORMS]).T
+        return self._table[prompts, COST][:, 1], norms, total
+
     def entropies(self, prompts: Ints) -> Floats:
         """Return the mean entropy of a prompt's rollouts in nats per token [len(prompts)], NaN where none is known."""
         measured, entropy = self._table[prompts, ENTROPY].T

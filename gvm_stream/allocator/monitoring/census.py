@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.monitoring.sampling import BatchSampling
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies.elimination import STATES
 
@@ -15,7 +16,7 @@ MAX_COUNTED = 8192
 """Maximum number of prompts that are counted. Of a larger pool, a fixed sample of this size is used."""
 
 
-class Census(msgspec.Struct, frozen=True, kw_only=True):
+class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     prompts: dict[str, int]
     """Number of prompts by state."""
     skipped_tokens: dict[str, int]
@@ -25,6 +26,8 @@ class Census(msgspec.Struct, frozen=True, kw_only=True):
     variance: float | None
     variance_target: float | None
     """Target of the gradient variance, as in `OnlineAllocator`; None while it is not known."""
+    sampling: BatchSampling | None = None
+    """What the allocator did in the newest committed batch."""
 
 
 def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:

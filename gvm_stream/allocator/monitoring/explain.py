@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import ClassVar
 
 import msgspec
@@ -12,6 +13,7 @@ from gvm_stream.allocator.open_group import GroupState, OpenGroup
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.confidence import interval
+from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.types import PromptId, StoredFields
 
 
@@ -33,7 +35,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFie
     visits: int
     """Stored name of `groups`, the number of earlier groups."""
     acceptance: float
-    """Posterior mean of the acceptance rate p."""
+    """Posterior mean of the acceptance rate p. Under a variance target, the rollouts of open groups count too."""
     acceptance_interval: tuple[float, float]
     """95 % confidence sequence of p, from the outcomes since the prompt was (re)admitted."""
     reward_variance: float
@@ -85,6 +87,10 @@ def explain(
     """Return the `Explanation` of a prompt. Raise KeyError for an unknown prompt."""
     position = prompts.position[prompt]
     view = planner.view(np.array([position]), version)
+    own = [group for group in groups if group.prompt == position and group.state is not GroupState.COMMITTED]
+    if read := [o.accepted for group in own if group.target_rule and not group.over for o in group.known(drained=True)]:
+        a, b = view.posterior.matched()
+        view = replace(view, posterior=Posterior.of(a + sum(read), b + len(read) - sum(read)))
     status = (
         "quarantined" if position in prompts.quarantined else "retired" if position in prompts.retired else "active"
     )
@@ -105,7 +111,6 @@ def explain(
             GroupProgress(
                 step=group.step, rollouts=group.target, ended=group.ended, shadow=group.shadow, closed=group.over
             )
-            for group in groups
-            if group.prompt == position and group.state is not GroupState.COMMITTED
+            for group in own
         ),
     )

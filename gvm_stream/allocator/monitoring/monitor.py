@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -15,10 +16,12 @@ from gvm_stream.allocator.monitoring.calibration import Calibration
 from gvm_stream.allocator.monitoring.census import Census, count_states
 from gvm_stream.allocator.monitoring.explain import Explanation, explain
 from gvm_stream.allocator.monitoring.gain import Gain, GainMeter
+from gvm_stream.allocator.monitoring.sampling import BatchSampling, VarianceMeter
 from gvm_stream.allocator.monitoring.signal import SignalMeter
 from gvm_stream.allocator.open_group import OpenBatch, OpenGroup
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, PromptId, Scored
 
 LateNorm = Callable[[int], float | None]
@@ -38,15 +41,23 @@ class Monitor:
         self.variance = math.nan
         """Variance of the mean gradient of the newest committed batch, by its gradient norms and coefficients."""
         self.variance_target: float | None = None
+        self.variance_meter = VarianceMeter()
+        self.sampling: BatchSampling | None = None
 
     def observe_batch(
         self, batch: OpenBatch, complete: Iterable[tuple[OpenGroup, ClosedGroup]], late_norm: LateNorm
-    ) -> None:
-        """Measure a committed batch. `complete` has those of its groups that were not dropped."""
+    ) -> dict[int, GroupVariance]:
+        """Measure a committed batch. `complete` has those of its groups that were not dropped. Under a variance target,
+        return their variances by group number."""
         planner, variance, drawn, timed = self._planner, 0.0, [], []
         time = self.costs and planner.time_model(self.costs)
+        unit, variances, target = planner.estimates.rewards.unit or 1, {}, self._target
         for group, closed in complete:
-            error = self._error(group, closed, late_norm)
+            norms = _norms(group, closed, late_norm)
+            error = sum([member.coefficient**2 * norm for member, norm in zip(closed.members, norms, strict=True)])
+            error = group.weight**2 * error / unit
+            if target and norms:
+                variances[group.number] = _variances(closed, norms, planner.settings.budget.rollouts)
             variance += error
             drawn.append((closed, group.chance, 0.0))
             self.gain_meter.observe(group.shadow, error + group.spread, group.tokens + self._group_cost(group))
@@ -64,6 +75,30 @@ class Monitor:
             self._timed[1].observe_batch(timed, graded=graded, uniform=uniform)
         self.variance = variance / len(batch.groups) ** 2 if batch.groups else math.nan
         self.variance_target = batch.variance_target
+        self.variance_meter.observe([*variances.values()])
+        if target and planner.settings.variance_target and batch.groups:
+            uniform = sum(sum(one.uniform) for one in variances.values())
+            self.variance_target = target * uniform / unit / len(batch.groups) ** 2
+        return variances
+
+    def observe_stops(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
+        """Note the sizes and exits of all groups of a committed batch, and those that they have replaced."""
+        stops, sizes = Counter(closed.stop for _, closed in groups), [len(group.entries) for group, _ in groups]
+        replaced = [group.first for group, _ in groups for _ in range(group.tried)]
+        self.sampling = BatchSampling(
+            rollouts=sum(sizes + replaced),
+            fewest=min(sizes, default=0),
+            most=max(sizes, default=0),
+            stops=dict(stops + Counter(no_signal=len(replaced))),
+            target=self._target,
+            predicted=self.variance_meter.relative if self._target else None,
+        )
+
+    @property
+    def _target(self) -> float | None:
+        """The relative variance to reach, if it can be measured."""
+        settings = self._planner.settings
+        return settings.relative_target if settings.coefficient == "rloo" else None
 
     def gain(self) -> Gain:
         return (self.signal_meter if self._planner.gain_measure == "signal" else self.gain_meter).estimate()
@@ -78,6 +113,7 @@ class Monitor:
             calibration_error=self.calibration.error(),
             variance=None if math.isnan(self.variance) else self.variance,
             variance_target=self.variance_target,
+            sampling=self.sampling,
         )
 
     def effective_prompts(self) -> float:
@@ -95,7 +131,7 @@ class Monitor:
             "timed": msgspec.to_builtins([self.costs, *self._timed]),
             "calibration": msgspec.to_builtins(self.calibration),
             "by_acceptance": msgspec.to_builtins(self.by_acceptance),
-        }
+        } | ({"variance": msgspec.to_builtins(self.variance_meter)} if self._target else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.gain_meter = msgspec.convert(state["gain"], GainMeter)
@@ -104,6 +140,7 @@ class Monitor:
             state.get("timed", [None, {}, {}]), tuple[Costs | None, GainMeter, SignalMeter]
         )
         self.costs, self._timed = costs or self.costs, (gain, signal)
+        self.variance_meter = msgspec.convert(state.get("variance", {}), VarianceMeter)
         self.calibration = msgspec.convert(state.get("calibration", {}), Calibration)
         self.by_acceptance = msgspec.convert(state["by_acceptance"], ByAcceptance)
 
@@ -122,14 +159,19 @@ class Monitor:
             return 0.0
         return float(self._planner.estimates.group_costs(np.array([group.prompt]))[0])
 
-    def _error(self, group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> float:
-        """Return the group's term of the gradient variance. Tokens stand in for squared norms that are not known."""
-        error = 0.0
-        for member in closed.members:
-            entry = group.entries[member.index]
-            assert isinstance(entry, Scored)
-            grad_sq_norm = entry.grad_sq_norm
-            if grad_sq_norm is None:
-                grad_sq_norm = late_norm(member.rollout_id)
-            error += member.coefficient**2 * (member.tokens if grad_sq_norm is None else grad_sq_norm)
-        return group.weight**2 * error / (self._planner.estimates.rewards.unit or 1)
+
+def _norms(group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> list[float]:
+    """Return the squared gradient norms of a group's members. Tokens stand in for those that are not known."""
+    norms = []
+    for member in closed.members:
+        entry = group.entries[member.index]
+        assert isinstance(entry, Scored)
+        norm = late_norm(member.rollout_id) if entry.grad_sq_norm is None else entry.grad_sq_norm
+        norms.append(member.tokens if norm is None else norm)
+    return norms
+
+
+def _variances(group: ClosedGroup, norms: list[float], uniform_size: float) -> GroupVariance:
+    coefficients, rewards, won = np.array([(m.coefficient, m.reward, m.accepted) for m in group.members], float).T
+    sampled = SampledGroup(coefficients, rewards, won > 0, group.prior)
+    return sampled.by_norms(np.array(norms, float), uniform_size, group.weight)

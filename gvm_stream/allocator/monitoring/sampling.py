@@ -1,0 +1,47 @@
+"""What the allocator did in a batch: group sizes, reasons for stopping, and the variance against its target."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+
+from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
+
+MEMORY = 256
+"""Number of groups after which the weight of one in the relative variance has decayed to 1/e."""
+
+
+class BatchSampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Variances are relative to the sampling variance of uniform groups. They are None without a target."""
+
+    rollouts: int
+    fewest: int
+    most: int
+    """Numbers of rollouts in all groups, in the smallest and in the largest."""
+    stops: dict[str, int]
+    """Number of groups by `ClosedGroup.stop`."""
+    target: float | None = None
+    predicted: float | None = None
+    """Sampling variance of the recent batches, from coefficients and squared norms."""
+
+    @property
+    def mean(self) -> float:
+        return self.rollouts / max(sum(self.stops.values()), 1)
+
+
+class VarianceMeter(msgspec.Struct):
+    """Discounted sums of the variances of groups, and of those that uniform groups would have had."""
+
+    variance: float = 0.0
+    uniform: float = 0.0
+
+    def observe(self, groups: Sequence[GroupVariance]) -> None:
+        keep = math.exp(-len(groups) / MEMORY)
+        self.variance = keep * self.variance + sum(group.variance for group in groups)
+        self.uniform = keep * self.uniform + sum(sum(group.uniform) for group in groups)
+
+    @property
+    def relative(self) -> float | None:
+        return self.variance / self.uniform if self.uniform else None

@@ -1,0 +1,67 @@
+"""Sampling variance of a group's gradient, and that which a uniform group of the same prompt would have.
+
+With the scores g = grad log pi, and S the squared norm of the prompt's expected gradient, the leave-one-out estimator
+of n rollouts has the variance
+
+    ((n - 2) (E[(r - E r)^2 |g|^2] - S) + E[(r - r')^2 |g|^2]) / (n (n - 1)),   where S = -E[(r - r')^2 g.g'] / 2
+
+for two independent rollouts. Groups of any size and design estimate these terms, because sum_j c_j f(y_j) estimates the
+covariance of the reward with any f. The allocator has only norms, and takes S for 0. The learner has inner products.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from gvm_stream.allocator.arrays import Bools, Floats
+
+
+class GroupVariance(NamedTuple):
+    """Variances of a group by its squared norms, times the square of its `weight`."""
+
+    variance: float
+    uniform: list[float]
+    """Each rollout's term in the variance of a uniform group."""
+    weight: float
+    norm: float
+    """Mean squared norm."""
+
+
+class SampledGroup(NamedTuple):
+    """The scored rollouts of a group with a leave-one-out baseline. Arrays are [n]."""
+
+    coefficients: Floats
+    rewards: Floats
+    successes: Bools
+    prior: tuple[float, float]
+
+    def by_norms(self, norms: Floats, uniform_size: float, weight: float) -> GroupVariance:
+        uniform = weight**2 * self._uniform_factors(uniform_size) * norms
+        variance = float(weight**2 * self.coefficients**2 @ norms)
+        return GroupVariance(variance, uniform.tolist(), weight, float(norms.mean()))
+
+    def by_products(self, products: Floats, uniform_size: float) -> tuple[float, float]:
+        """Return the variances of this group and of a uniform one, given the scores' inner products [n, n]."""
+        c, n = self.coefficients, uniform_size
+        signal = -self._pair_weight() * (np.subtract.outer(self.rewards, self.rewards) ** 2 * products).sum() / 2
+        uniform = self._uniform_factors(n) @ products.diagonal() - signal * (n - 2) / (n * (n - 1))
+        return float(c @ products @ c - signal), float(uniform)
+
+    def _pair_weight(self) -> float:
+        """Return the weight of an ordered pair of rollouts, which is 1 / (n (n - 1)) in a group of a fixed size."""
+        centred = self.rewards - self.rewards.mean()
+        squares = len(centred) * float(centred @ centred)
+        return max(float(self.coefficients @ centred), 0.0) / squares if squares else 0.0
+
+    def _uniform_factors(self, n: float) -> Floats:
+        """Return the factors of the squared norms. The mean reward is taken at the posterior mean of the pass rate."""
+        (a, b), won, size = self.prior, self.successes, len(self.rewards)
+        if not self.coefficients.any():
+            return np.zeros(size)
+        centred, successes = self.rewards - self.rewards.mean(), int(won.sum())
+        gap = float(centred @ won) * size / max(successes * (size - successes), 1)
+        deviations = centred - gap * ((a + successes) / (a + b + size) - successes / size)
+        pairs = self._pair_weight() * (size * centred**2 + centred @ centred)
+        return np.asarray(((n - 2) * self.coefficients * deviations + pairs).clip(0) / (n * (n - 1)))

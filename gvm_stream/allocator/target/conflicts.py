@@ -1,0 +1,31 @@
+"""The settings that do not go with a variance target."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from gvm_stream.allocator.budget import Rollouts, uniform_size
+
+
+def target_conflicts(values: Mapping[str, Any], rollouts: float) -> Iterator[tuple[str, object, str]]:
+    """Yield the name, the value and what is expected of each conflicting field of `Settings` or key of [allocation].
+    `rollouts` is the size of the equal groups that the target refers to."""
+    if not (target := values["variance_target"]):
+        return
+    needed, budget = math.ceil(uniform_size(rollouts, target) - 1e-9), values["budget"]
+    for name, fits, expected in (
+        ("policy", values["policy"] in ("neyman", "elimination"), '"neyman", or "elimination" to select prompts too'),
+        ("coefficient", values["coefficient"] == "rloo", '"rloo", whose variance the target is'),
+        ("design", values["design"] != "reference", '"sequential" or "planned"'),
+        ("budget", budget == "rollouts" or isinstance(budget, Rollouts), "the default, as the target is the budget"),
+        ("keep", not values["keep"], "the default, as the target counts on all rollouts"),
+        ("rounds_ahead", not values["rounds_ahead"], "0, as the target sets the rounds"),
+        ("max_rollouts", values["max_rollouts"] >= needed, f"at least {needed}, or the target is out of reach"),
+    ):
+        if not fits:
+            yield name, values[name], expected
+    for name in ("round_size", "choose_size"):
+        if value := values["options"].get(name):
+            yield f"options.{name}", value, "no such option, as the target sets the sizes"
