@@ -62,7 +62,11 @@ def draw(prompts: Sequence[Exact], settings: Settings, seed: int) -> Epochs:
     if settings.learns:
         labels, tokens = zip(*(prompt.responses[:2] for prompt in prompts), strict=True)
         allocator.describe(ids, Features(labels={"kind": labels}, tokens=tokens))
-    streams, steps, rows = [prompt.stream(child) for prompt, child in zip(prompts, rng.spawn(len(ids)), strict=True)], count(), []
+    streams, steps, rows = (
+        [prompt.stream(child) for prompt, child in zip(prompts, rng.spawn(len(ids)), strict=True)],
+        count(),
+        [],
+    )
     for _ in range(EPOCHS):
         errors = [-(one.log_gradient if settings.coefficient == "raft" else one.gradient) for one in prompts]
         drawn, before = {}, allocator.account.generated
@@ -72,7 +76,9 @@ def draw(prompts: Sequence[Exact], settings: Settings, seed: int) -> Epochs:
                 for item in allocator.ask(4096, step):
                     prompt, k = prompts[int(item.prompt)], next(streams[int(item.prompt)])
                     reward, length = float(prompt.responses.rewards[k]), int(prompt.responses.tokens[k])
-                    outcome = Scored(reward=reward, tokens=length, seconds=0, oldest_version=step, energy=prompt.proxies[k])
+                    outcome = Scored(
+                        reward=reward, tokens=length, seconds=0, oldest_version=step, energy=prompt.proxies[k]
+                    )
                     allocator.tell(item.rollout_id, item.attempt, outcome)
                     drawn[item.rollout_id] = k
             for group in groups:
@@ -80,5 +86,7 @@ def draw(prompts: Sequence[Exact], settings: Settings, seed: int) -> Epochs:
                     errors[int(group.prompt)][drawn[member.rollout_id]] += group.weight * member.coefficient
             allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in groups for m in g.members]})
         deviation = sum(error @ prompt.scores for prompt, error in zip(prompts, errors, strict=True))
-        rows.append((sum(map(Exact.squared, prompts, errors)), allocator.account.generated - before, len(drawn), deviation))
+        rows.append(
+            (sum(map(Exact.squared, prompts, errors)), allocator.account.generated - before, len(drawn), deviation)
+        )
     return Epochs(*map(np.array, zip(*rows, strict=True)))

@@ -43,6 +43,7 @@ from gvm_stream.config.overrides import json_value
 from gvm_stream.config.recipes import option_keys
 from gvm_stream.config.synonyms import REFUSED, SYNONYMS
 from gvm_stream.config.trl_fields import TRL_NAMES, GrpoArguments
+from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import max_positions, text_settings, with_revision
 from gvm_stream.wording import PYTHON_CALL
@@ -130,9 +131,10 @@ def translate(call: Arguments, staging: Path) -> Translated:
     for key in (tools | agent).keys() & own.keys():
         findings.refuse(f"{key.partition('.')[2]} and {key} are the same argument; expected one of them")
     own |= agent
-    complete = call.args is not None or (bool(of_trl.keys() - SHARED) and "run.recipe" not in own)
+    method = ({"run.recipe": "recommended"} if own.get(TARGET) else {}) | own  # a target replaces TRL's method
+    complete = call.args is not None or (bool(of_trl.keys() - SHARED) and "run.recipe" not in method)
     fields = (fields_of(call.args, findings) if call.args is not None else {}) | of_trl
-    grpo = GrpoTranslation(fields, own, findings, complete=complete)
+    grpo = GrpoTranslation(fields, method, findings, complete=complete)
     found = _begun(call, grpo.arguments, findings)
     revision = own.get("model.revision") or (grpo.arguments.model_init_kwargs or {}).get("revision") or ""
     keys = _model_keys(call, found, str(revision), staging, findings, adapted="learner.lora_rank" in own)

@@ -200,7 +200,8 @@ def train(
         show_completions: The number of rollouts of recent batches to show during the run.
         **keys: Keys of the configuration without their section. The usual ones are `steps` (batches; 100 unless
             `epochs`, `max_seconds` or another budget ends the run), `lr`, `max_tokens` (of a response),
-            `prompts_per_step`, `rollouts_per_prompt`, `temperature`, `lora_rank` and `seed`. The fields of
+            `prompts_per_step`, `rollouts_per_prompt`, `temperature`, `lora_rank` and `seed`. `variance_target=0.5`
+            samples each prompt until the gradient has half the sampling variance of equal groups. The fields of
             `GRPOConfig` are taken too, and so are these arguments of `GRPOTrainer`: `train_dataset`, `eval_dataset`,
             `reward_funcs`, `processing_class`, `reward_processing_classes`, `quantization_config` and `tools`.
 

@@ -175,7 +175,7 @@ def derived(config: Config) -> Derived:
     from gvm_stream.config.allocator_settings import capabilities_of
 
     budget, does = step_budget(allocation), capabilities_of(allocation)
-    exact = allocation.budget == "rollouts" and does.design == "planned"
+    exact = allocation.budget == "rollouts" and does.design == "planned" and not allocation.variance_target
     max_per_step = budget if exact else allocation.prompts_per_step * allocation.max_rollouts
     in_flight = (allocation.max_lag + 1) * does.max_draws * max_per_step
     slots = config.run.producers * config.producer.slots
@@ -184,7 +184,7 @@ def derived(config: Config) -> Derived:
 
 def step_budget(allocation: AllocationSection) -> int:
     """Return the number of rollouts in one training batch."""
-    return round(allocation.prompts_per_step * allocation.rollouts_per_prompt)
+    return round(allocation.prompts_per_step * allocation.usual_group)
 
 
 def _has_nccl(device: str) -> bool:

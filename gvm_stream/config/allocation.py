@@ -50,9 +50,20 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     rollouts_per_prompt: Annotated[
         float,
         Meta(
-            ge=1, description="Mean number of rollouts per prompt. Times prompts_per_step, it is the budget of a step."
+            ge=1,
+            description="Mean number of rollouts per prompt. Times prompts_per_step, it is the budget of a step. "
+            "With variance_target, it is the size of the equal groups that the target refers to.",
         ),
     ] = 8.0
+    variance_target: Annotated[
+        float,
+        Meta(
+            ge=0,
+            description="Sampling variance of the gradient to reach, from 0.01 to 100 times that of equal groups of "
+            "rollouts_per_prompt. Each prompt is sampled until its share is met (docs/allocation.md). 0 means no "
+            "target.",
+        ),
+    ] = 0.0
     budget: Annotated[
         Literal["rollouts", "tokens", "variance", "price"],
         Meta(
@@ -69,7 +80,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Meta(
             gt=0,
             description="Variance to reach with the budget `variance`, relative to that of rollouts_per_prompt for "
-            "every prompt.",
+            "every prompt. Unlike variance_target, it sets no other key and corrects no miss.",
         ),
     ] = 1.0
     price: Annotated[
@@ -97,7 +108,15 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     min_rollouts: Annotated[
         int, Meta(ge=1, description="Smallest number of rollouts of a group (leave-one-out needs 2).")
     ] = 2
-    max_rollouts: Annotated[int, Meta(ge=1, le=1_000_000, description="Largest number of rollouts of a group.")] = 32
+    max_rollouts: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=1_000_000,
+            description="Largest number of rollouts of a group. With variance_target, the default grows to four times "
+            "the size of equal groups that would meet the target.",
+        ),
+    ] = 32
     keep: Annotated[
         int,
         Meta(ge=0, description="Largest number of rollouts of a group to train on, chosen without bias. 0 means all."),
@@ -115,7 +134,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Meta(
             description="`learned`: each prompt has a prior from prompts like it, and forgetting is learned. `counts`: "
             "one prior for all, with memory_versions, learn_prior and change_point. `auto`: `learned` for elimination "
-            "unless one of these is set."
+            "and with variance_target, unless one of these is set."
         ),
     ] = "auto"
     memory_versions: Annotated[
@@ -178,3 +197,11 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     max_attempts: Annotated[
         int, Meta(ge=1, description="Number of attempts at one rollout before it counts as failed.")
     ] = 5
+
+    @property
+    def usual_group(self) -> float:
+        """Mean group size to reckon with before a run: under a variance target, that of equal groups which meet it."""
+        from gvm_stream.allocator.budget import uniform_size  # imports numpy
+
+        rollouts, target = self.rollouts_per_prompt, self.variance_target
+        return max(uniform_size(rollouts, target), self.min_rollouts) if target else rollouts

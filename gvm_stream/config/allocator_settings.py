@@ -38,6 +38,7 @@ def allocator_settings(section: AllocationSection, *, max_tokens: int | None, st
         max_lag=section.max_lag,
         max_attempts=section.max_attempts,
         steps=steps,
+        variance_target=section.variance_target or None,
     )
 
 

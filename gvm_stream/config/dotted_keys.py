@@ -10,6 +10,7 @@ import msgspec
 
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, ModelSection
 from gvm_stream.config.recipes import recipe_keys
+from gvm_stream.config.variance_target import target_keys
 
 REWARD_KEYS = tuple(f"verifier.{name}" for name in ("kind", "weights", "function", "judge", "reward_model"))
 """Beginnings of the keys that name a reward. Without any, the reward of an agent is what it returns."""
@@ -63,6 +64,7 @@ def merged(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
 def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values that keys have in place of their defaults, because of the recipe or other keys in `given`."""
     keys = recipe_keys(given)
+    keys |= target_keys({**keys, **given})
     if any(given.get(f"run.{key}") for key in BUDGETS):
         keys["run.steps"] = UNLIMITED_STEPS
     if given.get("eval.temperature", "auto") == "auto":

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import AllocationSection, SamplingSection
+from gvm_stream.config.variance_target import TARGET, under_target
 from gvm_stream.errors import ConfigError
 
 
@@ -190,6 +191,7 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     if name == "recommended":
         keys["allocation.options"] = _fitting(keys["allocation.options"], given) | _by_size(keys, given)
         keys |= _fitting_learner(keys, given)
+    keys = under_target(keys, given)
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
 
@@ -204,10 +206,11 @@ def _fitting(options: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, 
     """Return the options of `elimination` without those that the given keys rule out, and with rounds that leave
     room for a second one."""
     own = found if isinstance(found := given.get("allocation.options"), dict) else {}
-    free = _has_planned_groups(given) and given.get("allocation.budget", "rollouts") == "rollouts"
+    target = given.get(TARGET)
+    free = _has_planned_groups(given) and given.get("allocation.budget", "rollouts") == "rollouts" and not target
     fits = dict.fromkeys(("focus", "cost_power"), not own.get("unbiased"))
     fits["choose_size"] = free and "allocation.rollouts_per_prompt" not in given
-    sized = given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
+    sized = target or given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
     rounds = {"round_size": 2} if given.get("allocation.design") == "sequential" and not sized else {}
     return {name: value for name, value in options.items() if fits.get(name, True) or name in own} | rounds
 

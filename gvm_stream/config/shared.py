@@ -42,7 +42,7 @@ SHARED_KEYS = (
 """Keys whose values must be the same in every process of a run. The allocator checks them when a peer joins."""
 OPTIONAL_KEYS = (
     *("environment.tools", "environment.agent", "data.images", "model.quantization", "producer.weights"),
-    *("sampling.top_p", "sampling.top_k", "sampling.min_p"),
+    *("sampling.top_p", "sampling.top_k", "sampling.min_p", "allocation.variance_target"),
 )
 """Shared keys that a process names only if it uses them, since those of earlier releases do not know them."""
 OPEN_DTYPE = "model.dtype as given"
@@ -67,6 +67,10 @@ def shared_config_of(config: Config) -> dict[str, str]:
             values |= {f"verifier.{kind}.{name}": str(own[name]) for name in names}
     if config.sampling.truncates:
         values |= {f"sampling.{name}": str(built["sampling"][name]) for name in ("top_p", "top_k", "min_p")}
+    if config.allocation.variance_target:  # it sets the learner's estimator, and the unit of what that measures
+        values |= {
+            f"allocation.{key}": str(built["allocation"][key]) for key in ("variance_target", "rollouts_per_prompt")
+        }
     if config.model.quantized:
         values["model.quantization"] = config.model.quantized
     if config.sends_adapters:

@@ -197,6 +197,15 @@ class ForwardBackward:
             self.model.reshard()
         return sum(self._ranks.gather(distance)) / sum(row.num_loss_tokens for row in sampled)
 
+    def add_score(self, sample: Sample, on_progress: Callable[[], None]) -> None:
+        """Add grad log pi of one response to the gradient."""
+        step = self.within_limit(self._pack([Part([*sample.contexts()], 1.0, 0, shadow=False)]))
+        for batch in step.micro_batches:
+            with self._autocast():
+                logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
+            torch.autograd.backward(logprobs[batch.mask].sum() * (batch is not step.idle))
+            on_progress()
+
     def _has_room_for_gradients(self) -> bool:
         on_gpu = self._device.type == "cuda"
         capacity = torch.cuda.get_device_properties(self._device).total_memory if on_gpu else 0

@@ -26,6 +26,7 @@ from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_ave
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.sampling_variance import measure_variance
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.methods import LearnerMethod, load_methods
@@ -33,8 +34,8 @@ from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import computed_tokens, shared_tokens
 from gvm_stream.models.precision import fast_products
-from gvm_stream.sample import SampleGroup
-from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
+from gvm_stream.sample import Sample, SampleGroup
+from gvm_stream.wire.messages import MeasuredVariance, NoiseStats, StepStats, TrainGroup
 from gvm_stream.wire.samples import decode_group
 
 log = logging.getLogger(__name__)
@@ -127,6 +128,7 @@ class Trainer:
             else parts_of(mini_batch, plan, divided=bool(learner.gradient_agreement), seed=step)
             for k, mini_batch in enumerate(dealt)
         ]
+        variance = self._measure_variance(decoded, step, on_progress) if measured else None
         done: list[_Done] = []
         for prepared in (packed := self._guard.run(lambda: self._gradient.prepare(parts, on_progress))):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
@@ -161,6 +163,7 @@ class Trainer:
             seconds=time.monotonic() - started,
             padding_share=_mean([d.packed.padding for d in done]),
             noise=done[0].noise if done else None,
+            variance=None if skipped else variance,
             entropy=_entropy(metrics, plan),
             kl=metrics.kl,
             response_tokens=_mean([r.num_loss_tokens for r in rollouts]),
@@ -218,6 +221,22 @@ class Trainer:
         """Return a context in which the model has the average of its weights, if there is one."""
         with self._optimizers.averaged(), self._average.exchanged() if self._average else nullcontext():
             yield
+
+    def _measure_variance(
+        self, groups: Sequence[SampleGroup], step: int, on_progress: Callable[[], None]
+    ) -> MeasuredVariance | None:
+        allocation = self._config.allocation
+        if not (allocation.variance_target or allocation.budget == "variance") or allocation.coefficient != "rloo":
+            return None
+
+        def backward(sample: Sample) -> None:
+            with fast_products(self._device, self._config.model.dtype, self._model):
+                self._gradient.add_score(sample, on_progress)
+            self._ranks.proceed()
+
+        return self._guard.run(
+            lambda: measure_variance(groups, allocation.rollouts_per_prompt, self._model, backward, step)
+        )
 
     def _mini_batch(
         self,

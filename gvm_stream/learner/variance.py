@@ -69,6 +69,45 @@ class PartObserver(Protocol):
     def part(self, share: float, tokens: int, shadow: bool = False) -> None: ...
 
 
+class GradientSketch:
+    """Sketches the gradient that is in the parameters. A sharded one is sketched shard by shard."""
+
+    def __init__(self, parameters: Iterable[Tensor], seed: int) -> None:
+        self._parameters = [p for p in parameters if p.requires_grad]
+        self.device = self._parameters[0].device
+        self._sharded = isinstance(self._parameters[0], DTensor)
+        self._seed = seed
+        count = 2 * min(CHUNK, max(parameter.numel() for parameter in self._parameters))
+        self._signs = _signs(count, torch.Generator(self.device).manual_seed(seed)).float()
+        """Random signs of the sketch. Each chunk reads them from a random offset, and has a random sign of its own."""
+
+    @torch.no_grad()
+    def __call__(self) -> Tensor:
+        """Return the sketch [BUCKETS] of the gradient, as if all parameters were one vector."""
+        rng = random.Random(self._seed)
+        sketch = torch.zeros(BUCKETS, device=self.device)
+        first = 0
+        for parameter in self._parameters:
+            gradient = parameter.grad
+            for chunk in torch.split(local_part(parameter if gradient is None else gradient).flatten(), CHUNK):
+                offset, sign = rng.randrange(len(self._signs) - len(chunk) + 1), rng.choice((-1, 1))
+                if gradient is not None:
+                    signed = chunk * self._signs[offset : offset + len(chunk)]
+                    if rest := -len(chunk) % BUCKETS:
+                        signed = torch.nn.functional.pad(signed, (0, rest))
+                    sketch.add_(signed.view(-1, BUCKETS).sum(0).roll(first % BUCKETS), alpha=sign)
+                first += chunk.numel()
+        return sketch
+
+    def products(self, sketches: list[Tensor]) -> Floats:
+        """Return the inner products [K, K] of the gradients with these sketches. All ranks must call it."""
+        stacked = torch.stack(sketches).double()
+        products = stacked @ stacked.T
+        if self._sharded:
+            distributed.all_reduce(products)
+        return products.cpu().numpy()
+
+
 class GradientNoise:
     """Measures the noise of one step. Call `part` after the backward passes of each part and `result` at the end:
 
@@ -86,16 +125,10 @@ class GradientNoise:
     """
 
     def __init__(self, parameters: Iterable[Tensor], seed: int) -> None:
-        self._parameters = [p for p in parameters if p.requires_grad]
-        self._device = self._parameters[0].device
-        self._sharded = isinstance(self._parameters[0], DTensor)
-        self._seed = seed
-        count = 2 * min(CHUNK, max(parameter.numel() for parameter in self._parameters))
-        self._signs = _signs(count, torch.Generator(self._device).manual_seed(seed)).float()
-        """Random signs of the sketch. Each chunk reads them from a random offset, and has a random sign of its own."""
+        self._sketch = GradientSketch(parameters, seed)
         self._gradients: list[Tensor] = []
         """Sketches of the parts."""
-        self._before = self._now = torch.zeros(BUCKETS, device=self._device)
+        self._before = self._now = torch.zeros(BUCKETS, device=self._sketch.device)
         """Sketches of the accumulated gradient before the last part and after it."""
         self._parts: list[tuple[float, int, bool]] = []
 
@@ -116,11 +149,7 @@ class GradientNoise:
         count = len(self._parts)
         if count < 3:
             raise ValueError(f"{count} parts say nothing about the noise of a gradient, expected at least 3")
-        gradients = torch.stack(self._gradients)
-        products = gradients @ gradients.T
-        if self._sharded:
-            distributed.all_reduce(products)
-        inner = products.cpu().numpy()
+        inner = self._sketch.products(self._gradients)
         shares, tokens, shadow = (np.array(column) for column in zip(*self._parts, strict=True))
         squares, total, concentration = inner.diagonal(), inner.sum(), (shares**2).sum()
         variance = _variance(squares.sum(), total, concentration)
@@ -145,24 +174,6 @@ class GradientNoise:
             allocated=variance_tokens(~shadow),
             shadow=variance_tokens(shadow),
         )
-
-    @torch.no_grad()
-    def _sketch(self) -> Tensor:
-        """Return the sketch [BUCKETS] of the gradient, as if all parameters were one vector."""
-        rng = random.Random(self._seed)
-        sketch = torch.zeros(BUCKETS, device=self._device)
-        first = 0
-        for parameter in self._parameters:
-            gradient = parameter.grad
-            for chunk in torch.split(local_part(parameter if gradient is None else gradient).flatten(), CHUNK):
-                offset, sign = rng.randrange(len(self._signs) - len(chunk) + 1), rng.choice((-1, 1))
-                if gradient is not None:
-                    signed = chunk * self._signs[offset : offset + len(chunk)]
-                    if rest := -len(chunk) % BUCKETS:
-                        signed = torch.nn.functional.pad(signed, (0, rest))
-                    sketch.add_(signed.view(-1, BUCKETS).sum(0).roll(first % BUCKETS), alpha=sign)
-                first += chunk.numel()
-        return sketch
 
 
 def _variance(squares: Floats, total: Floats, concentration: Floats) -> Floats:

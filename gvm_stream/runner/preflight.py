@@ -17,6 +17,7 @@ from gvm_stream.config.checks.before_start import (
 )
 from gvm_stream.config.checks.groups import group_problem
 from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.config.variance_target import budget_warnings
 from gvm_stream.config.verifier import functions_of
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.errors import ConfigError, ModelError
@@ -71,7 +72,7 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
                 _assemble(config, key, source)
     except ModelError as error:
         raise ConfigError(error.args[0]) from error
-    for sentence in unused_keys(config):
+    for sentence in (*unused_keys(config), *budget_warnings(config)):
         log.warning("%s", sentence)
 
 

@@ -279,6 +279,18 @@ class NoiseStats(Message, frozen=True, kw_only=True):
         return self.variance_tokens / self.signal if self.signal > 0 else math.inf
 
 
+class MeasuredVariance(Message, frozen=True, kw_only=True):
+    """Variances of the summed gradient of some groups (learner/sampling_variance.py). Each estimate may be below 0, so
+    add them over batches before dividing."""
+
+    sampling: float
+    """The part from sampling rollouts for the given prompts."""
+    uniform: float
+    """What that would be with equal groups of `allocation.rollouts_per_prompt`."""
+    between_prompts: float
+    """The part from drawing the prompts."""
+
+
 class StepStats(Message, frozen=True, kw_only=True):
     """Figures of one training batch. Log-probs are in nats, and norms are those before clipping."""
 
@@ -326,6 +338,8 @@ class StepStats(Message, frozen=True, kw_only=True):
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: str = ""
     """Which fast paths the learner has turned off or could not check, and why."""
+    variance: MeasuredVariance | None = None
+    """None without a variance target, and for batches on which it is not measured."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):

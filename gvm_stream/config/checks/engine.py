@@ -90,7 +90,7 @@ def _truncation_problem(config: Config) -> str:
             f'producer.engine = "{engine}" does not say which tokens sampling.top_p, top_k and min_p keep; expected '
             "one of the built-in engines, or none of these keys"
         )
-    group_bytes = 4 * (3 + max_kept(sampling.top_k)) * sampling.max_tokens * config.allocation.rollouts_per_prompt
+    group_bytes = 4 * (3 + max_kept(sampling.top_k)) * sampling.max_tokens * config.allocation.usual_group
     if (needed := math.ceil((group_bytes + REPORT_BYTES) / 2**20)) > limit:
         return (
             f"stream.max_message_mib = {limit} is too small for a group with {sampling.top_k} kept tokens at each of "

@@ -26,7 +26,11 @@ def group_problem(config: Config, parts: Sequence[str]) -> str:
         return ""
     allocation, does = config.allocation, capabilities_of(config.allocation)
     size = "rollouts_per_prompt" if does.is_control else "min_rollouts"
-    if does.design == "sequential" or does.own_rounds or does.two_stage:
+    expected = 'planned groups of two or more, as in the recipe "recommended"'
+    if does.design == "sequential" and allocation.variance_target:
+        cause = f"allocation.variance_target = {allocation.variance_target:g} samples in rounds"
+        expected = 'allocation.design = "planned", which meets the target in one round'
+    elif does.design == "sequential" or does.own_rounds or does.two_stage:
         key = "design" if allocation.design == "sequential" else "policy"
         cause = f'allocation.{key} = "{getattr(allocation, key)}" samples in rounds'
     elif getattr(allocation, size) < MIN_GROUP:
@@ -35,7 +39,6 @@ def group_problem(config: Config, parts: Sequence[str]) -> str:
         cause = f'learner.advantage = "{config.learner.advantage}" or run.methods has extra answers judged one by one'
     else:
         return ""
-    expected = 'planned groups of two or more, as in the recipe "recommended"'
     if config.verifier.group == "auto" and "judge" not in parts:
         expected += ", or verifier.group = false if it compares nothing"
     return f"{in_words(parts)}, and {cause}; expected {expected}"

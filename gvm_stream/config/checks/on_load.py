@@ -9,6 +9,7 @@ from gvm_stream.config.environment import tools_problem
 from gvm_stream.config.eval import EvalSection
 from gvm_stream.config.run import UNLIMITED_STEPS
 from gvm_stream.config.sampling import VLLM_TEMPERATURES
+from gvm_stream.config.variance_target import check_target
 from gvm_stream.config.verifier import (
     reward_problem,
     used_kinds,
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 def check_config(config: Config) -> None:
     """Raise ValueError for the first keys that do not go together."""
     _check_learner(config)
+    check_target(config)
     from gvm_stream.methods import load_methods  # imports numpy, so only when a configuration is made
 
     try:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 
 from gvm_stream.config import UNLIMITED_STEPS, LearnerSection
 from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import DataError
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
@@ -41,13 +42,16 @@ def decide_recipe(draft: Draft, *, tiny: bool) -> bool:
     sizes = [draft.given(f"allocation.{key}") for key in ("rollouts_per_prompt", "min_rollouts")]
     free = not (1 in sizes or "run.recipe" in draft or "allocation.coefficient" in draft)
     coefficient = draft.given("allocation.coefficient")
-    if coefficient:
+    if draft.given(TARGET):
+        single = False
+    elif coefficient:
         single = coefficient != "rloo"
     else:
         shaped = draft.count("verifier.weights") + draft.count("verifier.functions") > 1
         single = (tiny and not shaped) or 1 in sizes
     recipe = "single" if single else "recommended"
-    draft.decide("run.recipe", recipe, RECIPES[recipe].description)
+    targeted = "the variance target takes the place of its selection, group sizes and baseline"
+    draft.decide("run.recipe", recipe, targeted if draft.given(TARGET) else RECIPES[recipe].description)
     return single and free
 
 
@@ -76,7 +80,8 @@ def decide_training(
             )
     group = config.allocation.rollouts_per_prompt
     prompts = max(1, min(int((256 if gpu else 64) // group), len(checksums) - heldout))
-    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {prompts * group:g} rollouts")
+    rollouts = prompts * config.allocation.usual_group
+    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {rollouts:g} rollouts")
     if gpu or tiny or config.run.recipe != "recommended":
         draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     else:

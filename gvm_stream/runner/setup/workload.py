@@ -30,7 +30,7 @@ def estimate_workload(config: Config, *, prompts: int, prompt_tokens: float, siz
     """Return the workload for so many training `prompts` of a mean length, and a model of `size` parameters."""
     run, allocation = config.run, config.allocation
     response = max(1, config.sampling.max_tokens * RESPONSE_SHARE)
-    group = allocation.rollouts_per_prompt
+    group = allocation.usual_group
     if allocation.budget == "tokens":
         group = max(1, allocation.tokens_per_prompt / response)
     rollouts = allocation.prompts_per_step * group

@@ -1,0 +1,85 @@
+"""The keys that follow from `allocation.variance_target`, and those that conflict with it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from gvm_stream.config.allocation import AllocationSection
+
+if TYPE_CHECKING:
+    from gvm_stream.config import Config
+
+TARGET = "allocation.variance_target"
+UNBIASED = ("seq_sum", "seq_const")
+"""The aggregates in which neither the size of a group nor the length of a response changes its weight."""
+ADAPTING_RECIPES = ("recommended", "rloo")
+"""The recipes that give way to a target. The others would no longer be the methods that they are named for."""
+
+
+def under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of a recipe without those that a target needs at their defaults."""
+    if not given.get(TARGET) or given["run.recipe"] not in ADAPTING_RECIPES:
+        return recipe
+    selects = given.get("allocation.policy") == "elimination"
+    selection = () if selects else ("allocation.policy", "allocation.options", "allocation.cost")
+    replaced = "learner.advantage", "learner.advantage_options", "learner.aggregate", *selection
+    return {key: value for key, value in recipe.items() if key not in replaced}
+
+
+def target_keys(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the bound on group sizes that goes with these keys, whose values need not be valid."""
+    target = keys.get(TARGET)
+    rollouts = keys.get("allocation.rollouts_per_prompt", AllocationSection().rollouts_per_prompt)
+    if not (target and isinstance(target, int | float) and isinstance(rollouts, int | float)):
+        return {}
+    from gvm_stream.allocator.budget import TARGET_RANGE, max_rollouts_for  # imports numpy
+
+    valid = target >= TARGET_RANGE[0] and 0 < rollouts < 2**63
+    return {"allocation.max_rollouts": max_rollouts_for(rollouts, target)} if valid else {}
+
+
+def check_target(config: Config) -> None:
+    """Raise ValueError for a target out of range, and for the first key that conflicts with it."""
+    from gvm_stream.allocator.budget import TARGET_RANGE
+
+    target, (low, high) = config.allocation.variance_target, TARGET_RANGE
+    if target and not low <= target <= high:
+        raise ValueError(f"{TARGET} = {target:g} must be from {low:g} to {high:g}, or 0 for no target")
+    for key, value, expected in _conflicts(config) if target else ():
+        shown = msgspec.json.encode(value).decode()
+        raise ValueError(f"{key} = {shown} conflicts with {TARGET} = {target:g}; expected {expected}")
+
+
+def _conflicts(config: Config) -> Iterator[tuple[str, object, str]]:
+    from gvm_stream.allocator.target.conflicts import target_conflicts
+
+    allocation, learner = config.allocation, config.learner
+    if config.run.recipe not in ("", *ADAPTING_RECIPES):
+        yield (
+            "run.recipe",
+            config.run.recipe,
+            '"recommended", "rloo" or none, which leave the group sizes to the target',
+        )
+    for name, value, expected in target_conflicts(msgspec.structs.asdict(allocation), allocation.rollouts_per_prompt):
+        yield f"allocation.{name}", value, expected
+    if learner.advantage != "allocated":
+        yield "learner.advantage", learner.advantage, '"allocated", which corrects for the stopping'
+    if (failed := learner.advantage_options.get("failed", 1)) != 1:
+        yield "learner.advantage_options.failed", failed, "1, which keeps the gradient unbiased"
+    if learner.aggregate not in UNBIASED:
+        yield "learner.aggregate", learner.aggregate, '"seq_sum" or "seq_const", which keep the gradient unbiased'
+    if learner.loss == "distill_top_k":
+        yield "learner.loss", learner.loss, "a loss that reads rewards"
+
+
+def budget_warnings(config: Config) -> Iterator[str]:
+    """Yield a sentence if the budget `variance` plans for another gradient than the learner computes."""
+    allocation, aggregate = config.allocation, config.learner.aggregate
+    if allocation.budget == "variance" and allocation.coefficient == "rloo" and aggregate not in UNBIASED:
+        yield (
+            f'allocation.budget = "variance" plans the variance of "seq_sum", but learner.aggregate = "{aggregate}" '
+            f"weights rollouts otherwise; {TARGET} sets all keys that go together"
+        )
