@@ -91,6 +91,8 @@ class Broker:
         self.refused = 0
         self.lost: Counter[str] = Counter()
         """Number of processes that died, by role, since this allocator process was started."""
+        self.expected_producers = 0
+        """Number of producers that would be connected if none had died."""
         self.spool_bytes = self.spool_waiting = 0
         """Size of the spool in bytes and number of turns that wait to be written; `broker.writer` sets both."""
         self._seconds_before = self.dispatcher.state.seconds
@@ -236,6 +238,7 @@ class Broker:
         if hello.role == "producer":
             peer.last_seq = self.dispatcher.state.last_seq.get(peer.key, 0)
             self._take_over(peer, replaced, hello, now)
+            self.expected_producers = max(self.expected_producers, len(self.peers.of("producer")))
         elif hello.role == "learner":
             self.wanted, self.checkpoints = None, hello.checkpoints
             # The learner is at most one batch ahead of what is committed.
@@ -275,6 +278,7 @@ class Broker:
             log.error("%s generated %d tokens more than it reported", peer.label, unaccounted)
             self.unaccounted_tokens += unaccounted
         self._leave(peer, f"left: {goodbye.reason}", now)
+        self.expected_producers -= peer.role == "producer" and not goodbye.failed
         if goodbye.failed:
             reason = f"{peer.label} cannot go on: {goodbye.reason}"
             self.fail(reason, now)

@@ -260,6 +260,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_rollouts_running", state.num_running)
     metrics.set("gvm_ledger_conserved", float(state.conserved))
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
+    metrics.set("gvm_producers_missing", broker.expected_producers - len(broker.peers.of("producer")))
     metrics.set("gvm_batches_settled", allocator.committed_steps)
     metrics.set("gvm_batches_planned", expected_steps(broker, now))
     metrics.set("gvm_policy_version", broker.version)

@@ -277,7 +277,8 @@ class Learner:
             self._publish()
         while self._step < self._steps:
             asked_at = time.monotonic()
-            batch = feed.batch(self._step)
+            with self._metrics.timing("gvm_learner_wait_seconds"):
+                batch = feed.batch(self._step)
             if batch is None:
                 break
             if batch.last:
@@ -387,15 +388,14 @@ class Learner:
                 stats=stats,
             )
         )
-        self._export(batch, result, waited_s)
+        self._export(batch, result)
         self._track(self._step, self._metrics.scalars())
 
-    def _export(self, batch: Batch, result: StepResult, waited_s: float) -> None:
+    def _export(self, batch: Batch, result: StepResult) -> None:
         metrics, stats = self._metrics, result.stats
         metrics.count("gvm_learner_batches", label="trained" if result.trained else "skipped")
         if result.cause:
             metrics.count("gvm_learner_skips", label=result.cause)
-        metrics.count("gvm_learner_wait_seconds", waited_s)
         metrics.observe("gvm_learner_step_seconds", stats.seconds)
         trained = set(result.fates.get(Disposition.TRAINED, ()))
         rollouts = [r for group in batch.groups for r in group.rollouts if r.rollout_id in trained]

@@ -7,9 +7,10 @@ import shutil
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
+from threading import Lock
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -51,7 +52,10 @@ class Metrics(Collector):
         self._histograms: dict[str, _Histogram] = {}
         self._process = ProcessCollector("gvm", registry=None)
         self._named: dict[str, tuple[str, ...]] = {}
-        self._readers: list[Callable[[], None]] = [self._read_process]
+        self._readers: list[Callable[[], None]] = [self._read_process, self._count_time]
+        self._timed: dict[str, float] = {}
+        """For each counter in `timing`, the time up to which it has counted."""
+        self._timed_lock = Lock()
         for spec in self._specs:
             if spec.kind == "histogram":
                 self._histograms[spec.name] = _Histogram(spec.buckets)
@@ -66,6 +70,17 @@ class Metrics(Collector):
         """Add `amount` to a counter. An amount that is negative or not finite is ignored."""
         if 0 <= amount < math.inf:
             self._counters[name, label] += amount
+
+    @contextmanager
+    def timing(self, name: str) -> Iterator[None]:
+        """Add the seconds of the block to a counter as they pass. Added at its end, they would give a rate above 1."""
+        with self._timed_lock:
+            self._timed[name] = time.monotonic()
+        try:
+            yield
+        finally:
+            with self._timed_lock:
+                self.count(name, time.monotonic() - self._timed.pop(name))
 
     def total(self, name: str, value: float, label: str = "") -> None:
         """Set a counter to a sum that is kept elsewhere and never decreases."""
@@ -130,9 +145,12 @@ class Metrics(Collector):
         self._read()
         yield from map(self._family, self._specs)
 
-    def serve(self, config: MetricsSection, health: Health) -> AbstractContextManager[int]:
+    @contextmanager
+    def serve(self, config: MetricsSection, health: Health) -> Iterator[int]:
         """Serve /metrics, /healthz and /readyz, as `endpoint.serve` does."""
-        return serve(config, self.registry, health)
+        with serve(config, self.registry, health) as port:
+            yield port
+            self.set("gvm_process_ended", 1, self.role)
 
     def _put(self, series: dict[tuple[str, str], float], name: str, label: str, value: float) -> None:
         if (name, label) not in series:
@@ -142,6 +160,13 @@ class Metrics(Collector):
     def _read(self) -> None:
         for read in self._readers:
             read()
+
+    def _count_time(self) -> None:
+        with self._timed_lock:
+            now = time.monotonic()
+            for name, since in self._timed.items():
+                self.count(name, now - since)
+                self._timed[name] = now
 
     def _read_process(self) -> None:
         for family in self._process.collect():

@@ -75,6 +75,7 @@ TABLE: tuple[Spec, ...] = (
         unit="seconds",
     ),
     _every("gauge", "gvm_process_start_time_seconds", "Unix time at which the process started.", unit="seconds"),
+    _every("gauge", "gvm_process_ended", "1 in the last scrape of a process that ends without an error, otherwise 0."),
     _every("counter", "gvm_process_cpu_seconds", "CPU time of the process.", unit="seconds"),
     _every("gauge", "gvm_process_resident_memory_bytes", "Resident memory of the process.", unit="bytes"),
     _every("gauge", "gvm_process_open_fds", "Number of open file descriptors."),
@@ -163,6 +164,7 @@ TABLE: tuple[Spec, ...] = (
         FATES,
     ),
     Spec("allocator", "gauge", "gvm_producers", "Number of connected producers."),
+    Spec("allocator", "gauge", "gvm_producers_missing", "Producers that are gone without a goodbye, and not replaced."),
     Spec(
         "allocator", "gauge", "gvm_batches_settled", "Training batches that the learner is done with.", unit="batches"
     ),
@@ -353,6 +355,7 @@ TABLE: tuple[Spec, ...] = (
     Spec("allocator", "gauge", "gvm_spool_bytes", "Size of the spool on disk.", unit="bytes"),
     Spec("allocator", "gauge", "gvm_spool_waiting", "Turns of the allocator that are not on disk yet."),
     # --- producer ---
+    Spec("producer", "gauge", "gvm_producer_info", "Always 1; the label is the producer's `--name`.", "producer"),
     Spec("producer", "counter", "gvm_engine_tokens", "Tokens sampled by the engine.", unit="tokens"),
     Spec(
         "producer",

@@ -56,6 +56,7 @@ def main(config: Config, name: str = "") -> None:
 async def produce(config: Config, name: str) -> None:
     to_session, events = trio.open_memory_channel[Event](math.inf)
     metrics, health = Metrics("producer"), Health(config.stream.silence_s)
+    metrics.set_all("gvm_producer_info", {name: 1})
     shared_config = shared_config_of(config)  # before there are tasks that it could hold up
     health.waiting_for = "the allocator"
     head_start = HeadStart()

@@ -42,6 +42,8 @@ tests:
         values: 0+50x180
       - series: gvm_visit_rollouts_total{acceptance="0.3-0.7", run="a"}
         values: 0+200x180
+      - series: gvm_visits_total{acceptance="0.3-0.7", run="a"}
+        values: 0+25x180
       - series: gvm_prompts{acceptance="0-0.1", run="a"}
         values: 400x180
       - series: gvm_prompts{acceptance="0.3-0.7", run="a"}
@@ -84,6 +86,8 @@ tests:
     input_series:
       - series: up{job="gvm-stream", instance="producer-1:9400"}
         values: 1 1 0x20
+      - series: gvm_process_ended{job="gvm-stream", instance="producer-1:9400"}
+        values: 0 0 stale
     alert_rule_test:
       - alertname: GvmProcessDown
         eval_time: 10m
@@ -98,6 +102,8 @@ tests:
     input_series:
       - series: gvm_producers{run="a"}
         values: 4x10 3x20
+      - series: gvm_producers_missing{run="a"}
+        values: 0x10 1x20
     alert_rule_test:
       - alertname: GvmProducerDown
         eval_time: 20m
@@ -232,6 +238,8 @@ tests:
         values: 0+1x180
       - series: gvm_visit_rollouts_total{acceptance="0.3-0.7", run="a"}
         values: 0+99x180
+      - series: gvm_visits_total{acceptance="0.3-0.7", run="a"}
+        values: 0+25x180
       - series: gvm_prompts{acceptance="0-0.1", run="a"}
         values: 400x180
       - series: gvm_prompts{acceptance="0.3-0.7", run="a"}
@@ -261,3 +269,94 @@ tests:
               summary: The run waits for its reward, and fails after verifier.outage_s
               runbook_url: docs/operating.md#gvmrewarddown
       - {alertname: GvmRewardDown, eval_time: 16m}
+
+  - name: a process never comes up
+    interval: 1m
+    input_series:
+      - series: up{job="gvm-stream", instance="producer-1:9400"}
+        values: 0x20
+    alert_rule_test:
+      - alertname: GvmProcessDown
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: gvm-stream, instance: "producer-1:9400"}
+            exp_annotations:
+              summary: The process at producer-1:9400 does not answer
+              runbook_url: docs/operating.md#gvmprocessdown
+
+  # In the following, no alert is ever pending.
+  - name: a producer starts late, leaves cleanly, and its target stays
+    interval: 1m
+    input_series:
+      - series: up{job="gvm-stream", instance="producer-1:9400"}
+        values: 0 0 0 1 1 1 0x1500
+      - series: gvm_process_ended{job="gvm-stream", instance="producer-1:9400"}
+        values: _ _ _ 0 0 1 stale
+      - series: gvm_producers{run="a"}
+        values: 1 1 1 2 2 1x60
+      - series: gvm_producers_missing{run="a"}
+        values: 0x65
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS[2d])', eval_time: 25h, exp_samples: []}
+
+  - name: a long first epoch finds hard prompts
+    interval: 1m
+    input_series:
+      - series: gvm_visits_total{acceptance="0.3-0.7", run="a"}
+        values: 0+5x180
+      - series: gvm_visit_rollouts_total{acceptance="0-0.1", run="a"}
+        values: 0x180
+      - series: gvm_visit_rollouts_total{acceptance="0.3-0.7", run="a"}
+        values: 0+99x180
+      - series: gvm_prompts{acceptance="0-0.1", run="a"}
+        values: 0+1x180
+      - series: gvm_prompts{acceptance="0.3-0.7", run="a"}
+        values: 1000x180
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS[2d])', eval_time: 3h, exp_samples: []}
+
+  - name: prompts turn out hard in a later epoch
+    interval: 1m
+    input_series:
+      - series: gvm_visits_total{acceptance="0.3-0.7", run="a"}
+        values: 0+99x180
+      - series: gvm_visit_rollouts_total{acceptance="0-0.1", run="a"}
+        values: 0x180
+      - series: gvm_visit_rollouts_total{acceptance="0.3-0.7", run="a"}
+        values: 0+99x180
+      - series: gvm_prompts{acceptance="0-0.1", run="a"}
+        values: 0x170 50x9
+      - series: gvm_prompts{acceptance="0.3-0.7", run="a"}
+        values: 1000x180
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS[2d])', eval_time: 3h, exp_samples: []}
+
+  - name: the first checkpoint is written
+    interval: 1m
+    input_series:
+      - series: gvm_disk_free_bytes{role="learner", run="a"}
+        values: 500000000000x2 480000000000x60
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS[2d])', eval_time: 1h, exp_samples: []}
+
+  - name: producers wait in a short run, and in one that is on-policy
+    interval: 1m
+    input_series:
+      - series: gvm_rollouts_at_max_lag_total{run="a"}
+        values: 0+100x10 stale
+      - series: gvm_lag_batches_count{run="a"}
+        values: 0+100x10 stale
+      - series: gvm_lag_batches_sum{run="a"}
+        values: 0+100x10 stale
+      - series: gvm_producer_wait_seconds_total{reason="work", run="a"}
+        values: 0+30x10 stale
+      - series: gvm_rollouts_at_max_lag_total{run="b"}
+        values: 0+100x60
+      - series: gvm_lag_batches_count{run="b"}
+        values: 0+100x60
+      - series: gvm_lag_batches_sum{run="b"}
+        values: 0x60
+      - series: gvm_producer_wait_seconds_total{reason="work", run="b"}
+        values: 0+30x60
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS[2d])', eval_time: 1h, exp_samples: []}

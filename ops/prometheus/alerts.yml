@@ -11,7 +11,12 @@ groups:
           runbook_url: docs/operating.md#gvmnoprogress
 
       - alert: GvmProcessDown
-        expr: up{job="gvm-stream"} == 0
+        # It was last seen at work, or it is a new target that has not come up in a quarter of an hour.
+        expr: |
+          up{job="gvm-stream"} == 0 and on (job, instance) (
+            last_over_time(gvm_process_ended[1d]) == 0
+            or (up offset 15m unless up offset 1d unless on (job, instance) last_over_time(gvm_process_ended[1d]))
+          )
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -19,7 +24,7 @@ groups:
           runbook_url: docs/operating.md#gvmprocessdown
 
       - alert: GvmProducerDown
-        expr: gvm_producers < max_over_time(gvm_producers[30m])
+        expr: gvm_producers < max_over_time(gvm_producers[30m]) unless gvm_producers_missing == 0
         for: 3m
         labels: {severity: warning}
         annotations:
@@ -27,10 +32,13 @@ groups:
           runbook_url: docs/operating.md#gvmproducerdown
 
       - alert: GvmLagAtBound
+        # Not while a run starts, after its end, or if it is on-policy by choice.
         expr: |
           sum by (run) (increase(gvm_rollouts_at_max_lag_total[15m]))
             / sum by (run) (increase(gvm_lag_batches_count[15m])) > 0.9
           and on (run) avg by (run) (rate(gvm_producer_wait_seconds_total{reason="work"}[15m])) > 0.2
+          and on (run) (gvm_lag_batches_count and gvm_lag_batches_count offset 15m > 0)
+          unless on (run) gvm_lag_batches_sum == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -85,7 +93,10 @@ groups:
           runbook_url: docs/operating.md#gvmnotfinite
 
       - alert: GvmDiskFull
-        expr: gvm_disk_free_bytes < 5e9 or predict_linear(gvm_disk_free_bytes[1h], 4 * 3600) < 0
+        # The first weights and checkpoints of a run are no trend.
+        expr: |
+          gvm_disk_free_bytes < 5e9
+          or (predict_linear(gvm_disk_free_bytes[1h], 4 * 3600) < 0 and gvm_disk_free_bytes and gvm_disk_free_bytes offset 30m)
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -94,13 +105,16 @@ groups:
 
       - alert: GvmHardPromptsStarved
         # The share of the rollouts that hard prompts get, over their share of the prompts.
+        # Rollouts count as those of a hard prompt only from its next group on. So the first two epochs are left out,
+        # and so are prompts that have turned out hard within the two hours.
         expr: |
           (
             sum by (run) (increase(gvm_visit_rollouts_total{acceptance="0-0.1"}[2h]))
               / sum by (run) (increase(gvm_visit_rollouts_total[2h]))
           ) / (
-            sum by (run) (gvm_prompts{acceptance="0-0.1"}) / sum by (run) (gvm_prompts)
+            sum by (run) (min_over_time(gvm_prompts{acceptance="0-0.1"}[2h])) / sum by (run) (gvm_prompts)
           ) < 0.1
+          and sum by (run) (gvm_visits_total) > 2 * sum by (run) (gvm_prompts)
         for: 30m
         labels: {severity: warning}
         annotations:

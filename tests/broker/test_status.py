@@ -98,3 +98,21 @@ def test_a_run_that_could_not_score_goes_on_once_its_verifier_is_repaired() -> N
     stage.broker.tick(stage.now)
     assert stage.broker.failure == ""
     assert stage.broker.status(stage.now).without_verdict == missing, "it is still told"
+
+
+def test_a_producer_is_missing_from_its_death_until_it_is_replaced_but_not_after_a_goodbye() -> None:
+    stage = Stage(config(progress_s=1000))
+    leaving, dying = Producer(stage, "p"), Producer(stage, "q")
+
+    def missing() -> float:
+        stage.deliver()
+        stage.wait(stage.broker.config.stream.silence_s + 2)
+        return stage.metrics.scalars()["gvm_producers_missing"]
+
+    assert missing() == 0
+    leaving.leave(m.Goodbye(reason="producer leaves"))
+    assert missing() == 0
+    dying.silent = True
+    assert missing() == 1
+    Producer(stage, "r")
+    assert missing() == 0

@@ -31,6 +31,8 @@ DID_NOT_HAPPEN = {
     "gvm_learner_shared_tokens": "prompts are long enough for prefix trees",
     "gvm_learner_skips": "a batch is skipped",
     "gvm_messages_refused": "a peer breaks the protocol",
+    "gvm_process_ended": "a process ends",
+    "gvm_producers_missing": "a producer dies",
     "gvm_prompts_quarantined": "a prompt fails too often",
     "gvm_prompts_retired": "a prompt is shown to be dead or solved",
     "gvm_reward_down": "the reward stops working",

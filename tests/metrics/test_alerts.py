@@ -53,7 +53,7 @@ def test_panels_that_the_runbook_names_exist() -> None:
 
 def test_every_alert_is_shown_firing_and_silent() -> None:
     tests: list[dict[str, Any]] = msgspec.yaml.decode((FOLDER / "alerts.test.yml").read_bytes())["tests"]
-    cases = [case for test in tests for case in test["alert_rule_test"]]
+    cases = [case for test in tests for case in test.get("alert_rule_test", ())]
     for name in NAMES:
         mine = [case for case in cases if case["alertname"] == name]
         assert any(case.get("exp_alerts") for case in mine), f"{name} is never shown firing"

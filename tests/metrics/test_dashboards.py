@@ -65,3 +65,25 @@ def test_the_checked_in_dashboards_are_those_of_the_code() -> None:
     assert set(BOARDS) == {path.stem for path in FOLDER.glob("*.json")}
     for name, board in BOARDS.items():
         assert (FOLDER / f"{name}.json").read_text() == to_json(board), "run: python -m gvm_stream.metrics.dashboards"
+
+
+def panels(name: str = "*") -> list[dict]:
+    boards = [json.loads(path.read_text()) for path in FOLDER.glob(f"{name}.json")]
+    return [panel for board in boards for panel in board["panels"] if panel["type"] != "row"]
+
+
+def test_the_overview_opens_with_throughput_variance_group_size_and_reasons() -> None:
+    first = [panel["title"] for panel in panels("overview") if panel["gridPos"]["y"] == 1]
+    assert first == ["Tokens a second", "Variance against target", "Rollouts a prompt", "Reasons for stopping"]
+
+
+def test_the_queries_of_a_panel_have_ids_of_their_own() -> None:
+    for panel in panels():
+        assert len({target["refId"] for target in panel["targets"]} - {""}) == len(panel["targets"])
+
+
+def test_legends_name_producers_and_show_a_category_once() -> None:
+    for panel in panels():
+        legends = "".join(target["legendFormat"] for target in panel["targets"])
+        assert "{{instance}}" not in legends
+        assert legends.count("{{category}}") <= 1

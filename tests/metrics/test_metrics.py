@@ -4,6 +4,7 @@ import math
 import os
 import re
 import socket
+import time
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
@@ -280,3 +281,14 @@ def test_parts_of_the_reward_are_those_of_the_last_batch_and_their_names_stay_te
     found = {labels: value for (name, labels), value in samples(metrics).items() if name == "gvm_reward_part_mean"}
     assert found == {(("part", odd),): -2.0}
     assert "gvm_reward_part_mean/gone" not in metrics.scalars()
+
+
+def test_a_wait_is_counted_while_it_lasts_and_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    metrics, now = Metrics("learner"), 0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    with metrics.timing("gvm_learner_wait_seconds"):
+        now = 60
+        assert metrics.scalars()["gvm_learner_wait_seconds_total"] == 60
+        now = 70
+    now = 100
+    assert metrics.scalars()["gvm_learner_wait_seconds_total"] == 70

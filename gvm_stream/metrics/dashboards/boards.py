@@ -1,6 +1,6 @@
 """All dashboards by name, and two of them: the overview, and the one that shows what allocation gains."""
 
-from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, number, quantiles
+from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, number, quantiles, side_by_side
 from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
 from gvm_stream.metrics.dashboards.shared import (
     DISK,
@@ -19,6 +19,7 @@ from gvm_stream.metrics.dashboards.shared import (
     VARIANCE,
     VERDICTS,
     ZERO_SIGNAL,
+    mean,
     rate,
     rate_by,
     spent,
@@ -29,6 +30,20 @@ OVERVIEW = dashboard(
     "overview",
     "Is it learning, is it healthy, where does the money go?",
     {
+        "At a glance": side_by_side(
+            SPEED,
+            graph(
+                "Variance against target",
+                "Of the gradient of the newest committed batch.",
+                "sci",
+                Curve("gvm_gradient_variance_predicted", "predicted"),
+                Curve("gvm_gradient_variance_target", "target"),
+            ),
+            graph("Rollouts a prompt", "Of the groups that closed.", "none", Curve(mean("gvm_group_rollouts"), "mean")),
+            graph(
+                "Reasons for stopping", "Groups a second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True
+            ),
+        ),
         "Is it learning?": [
             number("Progress", "Training batches done.", SHARE, "gvm_batches_settled / gvm_batches_planned"),
             number("Held-out accuracy", "Of the last evaluation.", SHARE, "gvm_heldout_accuracy"),
@@ -65,9 +80,16 @@ OVERVIEW = dashboard(
             LAG,
             VERDICTS,
             DISK,
-            graph("Processes", "1: its metrics can be read.", "none", Curve("up", "{{job}} {{instance}}")),
+            graph(
+                "Processes",
+                "1: its metrics can be read. Missing producers are gone without a goodbye.",
+                "none",
+                Curve("up", "{{job}} {{instance}}"),
+                Curve("sum(gvm_process_ended)", "ending cleanly"),
+                Curve("gvm_producers_missing", "missing producers"),
+            ),
         ],
-        "Where does the money go?": [TOKENS_BY_FATE, SPEED, GAIN, PRODUCERS_WAIT, LEARNER_WAIT, GPU_USE],
+        "Where does the money go?": [TOKENS_BY_FATE, GAIN, PRODUCERS_WAIT, LEARNER_WAIT, GPU_USE],
     },
 )
 
@@ -145,7 +167,7 @@ ALLOCATION = dashboard(
             graph(
                 "Budget spent",
                 "What a group takes over what the budget gives it. Empty for what the budget does not limit.",
-                SHARE,
+                "suffix: x budget",
                 Curve(spent("gvm_group_rollouts", "rollouts"), "rollouts"),
                 Curve(spent("gvm_group_tokens", "tokens"), "tokens"),
             ),
@@ -155,10 +177,17 @@ ALLOCATION = dashboard(
         "On whom": [
             graph(
                 "Share of rollouts, by category",
-                "Of each set or label, beside its share of the prompts. Empty if the data has neither.",
+                "Of each set or label. Empty if the data has neither.",
                 SHARE,
                 Curve("gvm_category_rollout_share", "{{category}}"),
-                Curve("gvm_category_prompt_share", "{{category}} (prompts)"),
+                stacked=True,
+            ),
+            graph(
+                "Share of prompts, by category",
+                "What uniform sampling would give each set or label.",
+                SHARE,
+                Curve("gvm_category_prompt_share", "{{category}}"),
+                stacked=True,
             ),
             graph(
                 "Held-out accuracy, by category",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from copy import deepcopy
+from string import ascii_uppercase
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from grafana_foundation_sdk.builders.common import ReduceDataOptions, StackingConfig, VizLegendOptions
@@ -79,8 +80,8 @@ def graph(title: str, about: str, unit: str, *series: Curve, stacked: bool = Fal
     )
     if stacked:
         panel.stacking(StackingConfig().mode(StackingMode.NORMAL).group("A"))
-    for each in series:
-        panel.with_target(_query(each))
+    for index, each in enumerate(series):
+        panel.with_target(_query(each, index))
     return panel
 
 
@@ -115,6 +116,11 @@ def quantiles(title: str, about: str, unit: str, metric: str) -> Timeseries:
     rates = f"sum by (le) (rate({metric}_bucket[$__rate_interval]))"
     series = [Curve(f"histogram_quantile({q}, {rates})", f"p{q * 100:g}") for q in (0.5, 0.9, 0.99)]
     return graph(title, about, unit, *series)
+
+
+def side_by_side(*panels: Panel) -> list[Panel]:
+    """Return copies of the panels that fill one line together."""
+    return [deepcopy(panel).span(24 // len(panels)) for panel in panels]
 
 
 def dashboard(name: str, title: str, about: str, rows: dict[str, list[Panel]]) -> Dashboard:
@@ -156,5 +162,19 @@ def _described(panel: P, title: str, about: str, size: str) -> P:
     return panel.title(title).description(about).datasource(SOURCE).span(SIZE[size]).height(SIZE[size])
 
 
-def _query(series: Curve) -> Dataquery:
-    return Dataquery().expr(scoped(series.expr)).legend_format(series.legend).datasource(SOURCE).range()
+def _named(series: Curve) -> Curve:
+    """Return a curve whose legend has the names of producers in place of their addresses."""
+    if "{{instance}}" not in series.legend:
+        return series
+    return Curve(
+        f"({series.expr}) * on (job, instance) group_left (producer) gvm_producer_info"
+        f' or on (job, instance) label_replace({series.expr}, "producer", "$1", "instance", "(.*)")',
+        series.legend.replace("{{instance}}", "{{producer}}"),
+    )
+
+
+def _query(series: Curve, index: int = 0) -> Dataquery:
+    expr, legend = _named(series)
+    return (
+        Dataquery().ref_id(ascii_uppercase[index]).expr(scoped(expr)).legend_format(legend).datasource(SOURCE).range()
+    )

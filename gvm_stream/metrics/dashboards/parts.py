@@ -21,6 +21,7 @@ from gvm_stream.metrics.dashboards.shared import (
     VERDICTS,
     rate,
     rate_by,
+    share,
 )
 
 ENGINES = dashboard(
@@ -181,7 +182,11 @@ LEARNER = dashboard(
                 "At the bound",
                 "Share of trained rollouts as old as allocation.max_lag admits.",
                 SHARE,
-                Curve(f"rate(gvm_rollouts_at_max_lag_total[{PER_S}]) / rate(gvm_lag_batches_count[{PER_S}])", "share"),
+                share(
+                    Curve(
+                        f"rate(gvm_rollouts_at_max_lag_total[{PER_S}]) / rate(gvm_lag_batches_count[{PER_S}])", "share"
+                    )
+                ),
             ),
             histogram(
                 "Dropped for age, by acceptance",
@@ -241,7 +246,7 @@ STREAM = dashboard(
                 "What the run waits for",
                 "Part of the time; several at once count each.",
                 SHARE,
-                rate_by("reason", "gvm_run_wait_seconds_total"),
+                share(rate_by("reason", "gvm_run_wait_seconds_total")),
             ),
             PRODUCERS_WAIT,
             LEARNER_WAIT,

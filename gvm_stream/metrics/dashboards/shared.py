@@ -17,10 +17,19 @@ def rate_by(label: str, counter: str) -> Curve:
     return Curve(f"sum by ({label}) (rate({counter}[{PER_S}]))", "{{" + label + "}}")
 
 
+def share(curve: Curve) -> Curve:
+    """Return a rate that is a share. Counters move once a heartbeat, and `rate` extrapolates, so it may overshoot 1."""
+    return Curve(f"clamp_max({curve.expr}, 1)", curve.legend)
+
+
+def mean(metric: str) -> str:
+    """Return the query for the mean of a histogram metric."""
+    return f"sum by (run) (rate({metric}_sum[{PER_S}])) / sum by (run) (rate({metric}_count[{PER_S}]))"
+
+
 def spent(metric: str, limit: str) -> str:
     """Return the query for the mean of a histogram metric, divided by a budget."""
-    mean = f"sum by (run) (rate({metric}_sum[{PER_S}])) / sum by (run) (rate({metric}_count[{PER_S}]))"
-    return f'{mean} / on (run) group_right () gvm_budget_per_prompt{{limit="{limit}"}}'
+    return f'{mean(metric)} / on (run) group_right () gvm_budget_per_prompt{{limit="{limit}"}}'
 
 
 PROGRESS = Curve("time() - gvm_last_progress_timestamp_seconds", "{{role}} {{instance}}")
@@ -105,11 +114,11 @@ PRODUCERS_WAIT = graph(
     "Producers' idle share",
     "Part of the time in which a producer had nothing to do, by what it waited for. Work: the learner is slower.",
     SHARE,
-    Curve(f"avg by (reason) (rate(gvm_producer_wait_seconds_total[{PER_S}]))", "{{reason}}"),
+    share(Curve(f"avg by (reason) (rate(gvm_producer_wait_seconds_total[{PER_S}]))", "{{reason}}")),
 )
 LEARNER_WAIT = graph(
     "Learner's idle share",
     "Part of the time in which the learner waited for a batch: sampling is the bottleneck.",
     SHARE,
-    rate("gvm_learner_wait_seconds_total", "batch"),
+    share(rate("gvm_learner_wait_seconds_total", "batch")),
 )
