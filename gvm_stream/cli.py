@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NoReturn
 from gvm_stream.commands.arguments import add_config_argument, config_path
 from gvm_stream.commands.compare.commands import add_command as add_compare_command
 from gvm_stream.commands.config import add_command as add_config_command
+from gvm_stream.commands.dashboards import add_command as add_dashboards_command
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
 from gvm_stream.commands.export import add_command as add_export_command
 from gvm_stream.commands.init import add_command as add_init_command
@@ -168,6 +169,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     add_prompts_command(verbs.add_parser("prompts", help="list the prompts of a run: active, solved or hopeless"))
     add_top_command(verbs.add_parser("top", help="watch a run in progress live", epilog=OVERRIDES))
+    add_dashboards_command(
+        verbs.add_parser("dashboards", help="write dashboards for Grafana and alerts for Prometheus")
+    )
 
     config = verbs.add_parser("config", help="print the resolved configuration and what it implies", epilog=OVERRIDES)
     add_config_command(config)

@@ -25,7 +25,7 @@ after it; its log says which. A learner on several GPUs is one process here: ran
 - Averages are over everything that their sentence names: response lengths over all scored responses, truncated ones
   included; the mean reward over scored rollouts, with what is not scored counted in `gvm_rollouts_total`.
 
-`ops/grafana/` has dashboards for them, `ops/prometheus/alerts.yml` alerts, and the [runbook](operating.md#runbook) says
+`gvm-stream dashboards DIR` writes dashboards and alerts for them, and the [runbook](operating.md#runbook) says
 what to do about those.
 """
 

@@ -13,6 +13,8 @@ WORKDIR /app
 COPY pyproject.toml README.md constraints-gpu.txt ./
 COPY gvm_stream gvm_stream
 COPY examples examples
+COPY ops/grafana ops/grafana
+COPY ops/prometheus ops/prometheus
 RUN pip install --no-cache-dir -c constraints-gpu.txt '.[reasoning-gym,vllm]'
 # Without nvcc, vLLM uses FlashInfer only if its kernels are there compiled. vLLM's own command for them needs a GPU.
 RUN PIP_NO_CACHE_DIR=1 python -m flashinfer download-kernels

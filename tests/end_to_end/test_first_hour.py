@@ -25,7 +25,7 @@ def command(tmp_path_factory):
     environment."""
     folder = tmp_path_factory.mktemp("installed")
     source, environment = folder / "source", folder / "environment"
-    for name in ("gvm_stream", "examples"):
+    for name in ("gvm_stream", "examples", "ops"):
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, source)
@@ -91,3 +91,13 @@ def test_an_unknown_example_is_answered_with_those_there_are(command):
     done = subprocess.run([command, "run", "--example", "sorting"], capture_output=True, text=True)
     assert done.returncode == 2
     assert done.stderr.startswith("error: there is no example 'sorting'; there are arithmetic, ")
+
+
+def test_an_installation_writes_dashboards_and_alerts_and_keeps_edited_settings(command, tmp_path):
+    subprocess.run([command, "dashboards", "."], cwd=tmp_path, check=True)
+    files = list(tmp_path.glob("*/*"))
+    assert len(files) == 7
+    assert all(path.read_bytes() == (ROOT / "ops" / path.relative_to(tmp_path)).read_bytes() for path in files)
+    (settings := tmp_path / "prometheus" / "prometheus.yml").write_text("mine")
+    subprocess.run([command, "dashboards", "."], cwd=tmp_path, check=True)
+    assert settings.read_text() == "mine"
