@@ -9,8 +9,10 @@ import logging
 import os
 import select
 import signal
+import socket
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -207,10 +209,14 @@ def _load(path: Path, overrides: list[str]) -> Resolved:
     return resolved
 
 
-def _logging(name: str, role: str, config: Config) -> None:
-    from gvm_stream.logs import set_up_logging
+def _logging(name: str, role: str, config: Config) -> AbstractContextManager[None]:
+    """Log to standard error from now on, and in the returned context also to the run directory."""
+    from gvm_stream.logs import also_logging_to, set_up_logging
 
-    set_up_logging(name, role, form=config.run.log_format)
+    set_up_logging(name or role, role, form=config.run.log_format)
+    stem = name if name.startswith(role) else f"{role}-{name or f'{socket.gethostname()}-{os.getpid()}'}"
+    path = Path(config.run.dir, "logs", f"{stem.replace('/', '-')}.log")
+    return also_logging_to(path, name or role, role, config.run.log_format)
 
 
 def _run(options: argparse.Namespace, overrides: list[str]) -> int:
@@ -239,28 +245,31 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
 
     config, origins = _load(config_path(options), overrides)
     require_access(Path(config.run.dir) / "allocator", write=True)
-    _logging("allocator", "allocator", config)
-    run_allocator(
-        config, resume=options.resume, supervised=options.supervised, origins=None if options.supervised else origins
-    )
+    with _logging("allocator", "allocator", config):
+        if options.supervised:
+            run_allocator(config, resume=options.resume, supervised=True)
+        else:
+            from gvm_stream.display.allocator_log import AllocatorLog
+
+            run_allocator(config, resume=options.resume, supervised=False, origins=origins, display=AllocatorLog())
     return 0
 
 
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _load(config_path(options), overrides).config
     require_access(Path(config.run.dir) / "checkpoints")
-    _logging("learner", "learner", config)
-    from gvm_stream.runner.launch import launch, ranks_to_start
-    from gvm_stream.runner.preflight import preflight
+    with _logging("learner", "learner", config):
+        from gvm_stream.runner.launch import launch, ranks_to_start
+        from gvm_stream.runner.preflight import preflight
 
-    if not options.supervised:  # or else the supervisor has done it, on this machine
-        preflight(config, learner_only=True)
-    if (ranks := ranks_to_start(config)) > 1:
-        resume = ["--resume"] * options.resume
-        return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])
-    from gvm_stream.learner.main import main as run_learner
+        if not options.supervised:  # or else the supervisor has done it, on this machine
+            preflight(config, learner_only=True)
+        if (ranks := ranks_to_start(config)) > 1:
+            resume = ["--resume"] * options.resume
+            return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])
+        from gvm_stream.learner.main import main as run_learner
 
-    run_learner(config, resume=options.resume)
+        run_learner(config, resume=options.resume)
     return 0
 
 
@@ -270,17 +279,22 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
 
         end_with_parent(signal.SIGTERM, options.parent)
     config = _load(config_path(options), overrides).config
-    _logging(options.name or "producer", "producer", config)
     if options.restarts < 0:
         raise ConfigError(f"--restarts {options.restarts}: expected 0 or more")
-    if options.restarts:
-        from gvm_stream.runner.launch import keep_running
+    with _logging(options.name, "producer", config):
+        if options.restarts:
+            from gvm_stream.runner.launch import keep_running
 
-        given = [f"--config={config_path(options)}", f"--name={options.name}", f"--parent={os.getpid()}", *overrides]
-        return keep_running(["producer", *given], options.restarts)
-    from gvm_stream.producers.main import main as run_producer
+            given = [
+                f"--config={config_path(options)}",
+                f"--name={options.name}",
+                f"--parent={os.getpid()}",
+                *overrides,
+            ]
+            return keep_running(["producer", *given], options.restarts)
+        from gvm_stream.producers.main import main as run_producer
 
-    run_producer(config, options.name)
+        run_producer(config, options.name)
     return 0
 
 

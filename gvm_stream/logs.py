@@ -9,16 +9,20 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import sys
 import time
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
-from gvm_stream.errors import plain
+from gvm_stream.errors import GvmStreamError, plain
 
 Format = Literal["human", "json"]
 
@@ -27,6 +31,8 @@ NOT_FORKED = "GVM_STREAM_NOT_FORKED"
 BURST = 10
 """Number of lines from one place in the code that are written within `WINDOW_S` seconds. More are only counted."""
 WINDOW_S = 10.0
+PROGRESS_S = 5.0
+"""Shortest time between two lines about progress."""
 NOISY = (
     "datasets", "filelock", "fsspec", "httpcore", "httpcore2", "httpx", "httpx2", "huggingface_hub", "matplotlib",
     "transformers", "urllib3",
@@ -101,6 +107,24 @@ class ProcessLog(logging.StreamHandler[Any]):
         super().close()
 
 
+class _FileLog(ProcessLog):
+    def handleError(self, record: logging.LogRecord) -> None:
+        """Say nothing, as on a full disk: standard error has the same line."""
+
+
+class Throttle:
+    """Says when the next line about progress is due."""
+
+    def __init__(self) -> None:
+        self._next = -math.inf
+
+    def due(self) -> bool:
+        if (now := time.monotonic()) < self._next:
+            return False
+        self._next = now + PROGRESS_S
+        return True
+
+
 class _Place:
     """The number of recent and of left-out lines from one place in the code."""
 
@@ -130,6 +154,35 @@ def set_up_logging(process: str, role: str, *, form: Format = "human", verbose: 
         logging.getLogger(name).setLevel(logging.NOTSET if verbose else logging.WARNING)
     if reason := os.environ.pop(NOT_FORKED, ""):
         logging.getLogger(__name__).info("this process is not forked: %s", reason)
+
+
+@contextmanager
+def also_logging_to(path: Path, process: str, role: str, form: Format) -> Iterator[None]:
+    """Append the log, and the error that ends the block, to a file, unless standard error goes there already."""
+    file = None
+    try:
+        if not (path.exists() and os.path.samestat(path.stat(), os.fstat(2))):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            file = path.open("a", encoding="utf-8", errors="backslashreplace")
+    except OSError as error:
+        logging.getLogger(__name__).info("the log is not kept in %s: %s", path, error.strerror)
+    if file is None:
+        yield
+        return
+    handler = _FileLog(process, role, form)
+    handler.setStream(file)
+    logging.getLogger().addHandler(handler)
+    try:
+        yield
+    except Exception as error:
+        trace = None if isinstance(error, GvmStreamError) else sys.exc_info()
+        handler.handle(logging.LogRecord(__name__, logging.ERROR, __file__, 0, "%s", (error,), trace))
+        raise
+    finally:
+        logging.getLogger().removeHandler(handler)
+        handler.close()
+        with suppress(OSError):
+            file.close()
 
 
 def set_version(version: int) -> None:

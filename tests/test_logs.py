@@ -4,11 +4,12 @@ import json
 import logging
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from gvm_stream.logs import BURST, WINDOW_S, Format, ProcessLog, set_up_logging, set_version
+from gvm_stream.logs import BURST, WINDOW_S, Format, ProcessLog, also_logging_to, set_up_logging, set_version
 
 log = logging.getLogger("gvm_stream.test")
 
@@ -142,3 +143,17 @@ def test_libraries_that_chatter_are_heard_from_warnings_on(capsys: pytest.Captur
     logging.getLogger("httpx").info("GET")
     logging.getLogger("httpx").warning("refused")
     assert [line.split(" W ")[-1] for line in lines(capsys)] == ["refused"]
+
+
+def test_the_file_of_a_log_gets_the_error_that_ends_the_process(tmp_path: Path) -> None:
+    with pytest.raises(KeyError), also_logging_to(tmp_path / "logs" / "p.log", "p", "producer", "human"):
+        raise KeyError("lost")
+    assert (tmp_path / "logs" / "p.log").read_text().endswith("KeyError: 'lost'\n")
+
+
+@pytest.mark.parametrize("path", ["/dev/null/p.log", "/dev/full", "/dev/stderr"])
+def test_a_line_is_shown_once_if_the_file_is_unusable_or_standard_error(path: str, capfd) -> None:
+    set_up_logging("p", "producer")
+    with also_logging_to(Path(path), "p", "producer", "human"):
+        log.info("a line")
+    assert capfd.readouterr().err.count("a line") == 1

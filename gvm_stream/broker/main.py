@@ -7,6 +7,7 @@ import os
 import subprocess
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 import trio
@@ -32,25 +33,39 @@ from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, sa
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
 from gvm_stream.files import write_atomically
 from gvm_stream.forks.client import fork_module
+from gvm_stream.logs import PROGRESS_S
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.process import run_process, set_on_signal
 from gvm_stream.program import module_command
 from gvm_stream.system import PARENT
+from gvm_stream.wire.messages import Status
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
 log = logging.getLogger(__name__)
 
 
-def main(config: Config, *, resume: bool, supervised: bool, origins: Origins | None = None) -> None:
+class RunDisplay(Protocol):
+    def show(self, status: Status) -> None:
+        """Show the progress of the run."""
+
+    def ended(self, folder: Path) -> None:
+        """Show the result, from the report.json in `folder`."""
+
+
+def main(
+    config: Config, *, resume: bool, supervised: bool, origins: Origins | None = None, display: RunDisplay | None = None
+) -> None:
     """Run the allocator process. If it is `supervised`, it also stops when its standard input is closed."""
     tune()
-    run_process(partial(allocate, config, resume=resume, supervised=supervised, origins=origins))
+    run_process(partial(allocate, config, resume=resume, supervised=supervised, origins=origins, display=display))
 
 
-async def allocate(config: Config, *, resume: bool, supervised: bool, origins: Origins | None = None) -> None:
+async def allocate(
+    config: Config, *, resume: bool, supervised: bool, origins: Origins | None = None, display: RunDisplay | None = None
+) -> None:
     """Run the allocator until the run ends, then write report.json. Raise StreamError if the run failed."""
     folder = Path(config.run.dir)
     check_user_classes(config)
@@ -106,6 +121,8 @@ async def allocate(config: Config, *, resume: bool, supervised: bool, origins: O
                         tables = CompletionTables(config, prompts, track)
                         nursery.start_soon(track_batches, broker, metrics, track, tables)
                         nursery.start_soon(keep_samples, broker, folder)
+                        if display:
+                            nursery.start_soon(show_progress, broker, display)
                         await serve_until_done(broker, socket, spool, supervised=supervised)
                         nursery.cancel_scope.cancel()
             finally:
@@ -116,6 +133,8 @@ async def allocate(config: Config, *, resume: bool, supervised: bool, origins: O
             except OSError as error:
                 unwritten = f"{folder / 'report.json'} cannot be written: {error.strerror}"
                 raise StreamError(broker.failure or unwritten) from error
+            if display:
+                await trio.to_thread.run_sync(display.ended, folder)
             if broker.failure:
                 raise StreamError(broker.failure)
 
@@ -137,6 +156,12 @@ async def serve_until_done(broker: Broker, socket: ZmqSocket, spool: Spool, *, s
             nursery.start_soon(stop_with_stdin, stop)
         await serve(broker, socket, spool, stop)
         nursery.cancel_scope.cancel()
+
+
+async def show_progress(broker: Broker, display: RunDisplay) -> None:
+    while True:
+        display.show(broker.status(trio.current_time()))
+        await trio.sleep(PROGRESS_S)
 
 
 async def track_batches(broker: Broker, metrics: Metrics, track: Log, tables: CompletionTables | None = None) -> None:
@@ -199,7 +224,7 @@ def prepare(config: Config, folder: Path) -> PromptSet:
         if not sampled:
             save_prompt_set(msgspec.structs.replace(load_prompt_set(out), sampled=False), out)
     prompts = load_prompt_set(out)
-    log.info("%s", describe(prompts, config.eval.prompts))
+    log.info("%s", describe(prompts, config.eval.prompts).replace("\n", "; "))
     return prompts
 
 

@@ -42,7 +42,7 @@ from gvm_stream.learner.model_card import trained_files
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import StepResult, Trainer
-from gvm_stream.logs import set_version
+from gvm_stream.logs import Throttle, set_version
 from gvm_stream.memory_needs import copy_bytes
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
@@ -252,6 +252,7 @@ class Learner:
         )
         self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.published)
         self._step = self._saved = 0
+        self._progress = Throttle()
         self._history: list[StepStats] = []
         self._changed = False
         """True if the weights have changed since the newest version was published."""
@@ -318,6 +319,9 @@ class Learner:
         report_working()
         self._step += 1
         self._history.append(result.stats)
+        if self._progress.due() or self._at_the_end:
+            figures = result.stats.reward_mean, result.stats.grad_norm, result.stats.seconds, waited_s
+            log.info("batch %d: reward %.3f, grad norm %.3g, took %.1f s after a wait of %.1f s", self._step, *figures)
         if batch.step >= self._committed:
             self._changed |= result.trained
             due = self._changed and self._step % self._config.learner.publish_every == 0

@@ -20,6 +20,7 @@ from gvm_stream.allocator.types import Cancelled, Failed
 from gvm_stream.config import Config
 from gvm_stream.config.sampling import Sampling
 from gvm_stream.errors import ModelError
+from gvm_stream.logs import Throttle
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S, Health
 from gvm_stream.producers.credits import Credits
@@ -104,6 +105,7 @@ class Session:
         self._leaving = ""
         """Why the producer leaves and returns its work; empty while it stays."""
         self._shown_tokens = 0
+        self._progress = Throttle()
         self._began_at = trio.current_time()
         metrics.set("gvm_engine_cache_recomputed", config.producer.kv_policy == "recompute")
         link.heartbeat, link.in_flight = self._heartbeat, lambda: dict(self._delivery.in_flight)
@@ -378,6 +380,9 @@ class Session:
         self._health.waiting_for = waiting if reason == "weights" else ""
         if waiting:
             self._metrics.count("gvm_producer_wait_seconds", self._config.stream.heartbeat_s, label=reason)
+        if self._progress.due():
+            doing = f"waits for {waiting}" if waiting else f"{len(self._requests)} rollouts running"
+            log.info("%s tokens sampled, %s", f"{generated:,}", doing)
         tokens = self._engine.progress
         loading_since = self._began_at if waiting == "weights" else self._updates.loading_since
         return m.Heartbeat(

@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 LOAD_ATTEMPTS = 5
 """Number of failed weight updates in a row after which the producer gives up. Those within one heartbeat count once,
 or a fast learner would make a short fault the last."""
+NO_VERSION = "no version is in force: "
 TOLERANCE = {"float32": 1e-3, "bfloat16": 0.1}
 """Largest accepted mean difference of the canary's log-probs in nats, by `model.dtype`. It is above the difference
 between two correct programs and below the difference that one wrong tensor makes."""
@@ -85,7 +86,7 @@ class WeightUpdates:
 
     async def run(self) -> None:
         """Load new weights whenever there are some. Raise `ModelError` after `LOAD_ATTEMPTS` failures in a row."""
-        failures, counted_at = 0, -math.inf
+        failures, counted_at, first = 0, -math.inf, True
         while True:
             wanted = self.wanted
             if wanted is None or (wanted.version == self.version and not self._again):
@@ -98,6 +99,12 @@ class WeightUpdates:
                 failures = 0
                 await self._take_up(wanted.version)
                 continue
+            if first and problem.startswith(NO_VERSION):
+                # The learner may have deleted them while the engine started. Newer ones are then in unread messages.
+                first = False
+                await trio.sleep(self._config.stream.heartbeat_s)
+                if self.wanted != wanted:
+                    continue
             self._again = True  # also if it is the version in force, which the engine has asked for
             if trio.current_time() >= counted_at + self._config.stream.heartbeat_s:
                 failures, counted_at = failures + 1, trio.current_time()
@@ -138,7 +145,7 @@ class WeightUpdates:
     async def _load(self, info: m.WeightsInfo) -> str:
         """Load these weights and return what went wrong, or an empty string."""
         started = trio.current_time()
-        kept = f"version {self.version} stays in force: " if self.version >= 0 else "no version is in force: "
+        kept = f"version {self.version} stays in force: " if self.version >= 0 else NO_VERSION
         try:
             async with self._weights.local(info) as path:
                 self._engine.load_weights(path, info.version, info.canary)

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from gvm_stream.config import StreamSection
-from gvm_stream.errors import ModelError
+from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.producers.weight_updates import WeightUpdates
 
@@ -20,3 +20,18 @@ async def test_an_update_is_awaited_as_long_as_the_engine_computes(active_s, tes
     with pytest.raises(ModelError, match="has not taken the weights of version 1"):
         await updates._loaded_or_not(1)
     assert trio.current_time() == pytest.approx(waited_s + stream.progress_s, abs=stream.heartbeat_s)
+
+
+@pytest.mark.parametrize("newest", [0, 9])
+async def test_a_late_producer_warns_of_missing_weights_only_if_they_are_the_newest(newest, autojump_clock, caplog):
+    def local(info):
+        if info.version < newest:
+            updates.want(SimpleNamespace(version=newest, canary=None))
+        raise WeightsError(f"version {info.version} is gone")
+
+    config = SimpleNamespace(stream=StreamSection(), sends_adapters=False)
+    updates = WeightUpdates(config, None, SimpleNamespace(local=local), None, ready=None, loaded=None, quarantine=None)
+    updates.want(SimpleNamespace(version=0, canary=None))
+    with pytest.raises(ModelError):
+        await updates.run()
+    assert set(caplog.messages) == {f"no version is in force: version {newest} is gone"}

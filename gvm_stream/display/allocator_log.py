@@ -1,0 +1,34 @@
+"""Progress and report of an allocator that is started on its own. In `gvm-stream run`, the supervisor shows them."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+from gvm_stream.display import terminal
+from gvm_stream.display.report.file import load_report
+from gvm_stream.errors import GvmStreamError
+from gvm_stream.files import write_atomically
+from gvm_stream.wire.messages import Status
+
+log = logging.getLogger(__name__)
+
+
+class AllocatorLog:
+    def __init__(self) -> None:
+        self._rates = terminal.Rates()
+
+    def show(self, status: Status) -> None:
+        self._rates.see(status)
+        log.info("%s", terminal.line(status, self._rates).strip())
+
+    def ended(self, folder: Path) -> None:
+        from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
+
+        page = folder / "report.html"
+        try:
+            write_atomically(page, render(load_report(folder), folder.name, folder).encode())
+        except (OSError, GvmStreamError) as error:
+            log.warning("%s cannot be written: %s", page, error)
+        else:
+            log.info("the report is in %s", page)
