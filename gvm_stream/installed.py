@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import platform
+import shlex
 from collections.abc import Iterable
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, packages_distributions, version
+from importlib.metadata import PackageNotFoundError, distribution, packages_distributions, version
 from importlib.util import find_spec
 
+NAME = "gvm-stream"
 NEEDED = ("psutil", "safetensors", "torch", "transformers", "trio", "xxhash", "zmq")
 """Some of the packages of the extra `run`, enough to tell it from the allocator library alone."""
 TESTED_ADVICE = "install the tested releases, with pip's -c and constraints-cpu.txt or -gpu.txt of the repository"
@@ -26,6 +29,12 @@ def unsupported_system() -> str:
 
 def install_advice(extra: str) -> str:
     """Return how to install an extra. The package is on no index, so its name would find nothing, or another's."""
+    with suppress(PackageNotFoundError, ValueError, KeyError):
+        origin = json.loads(distribution(NAME).read_text("direct_url.json") or "")  # PEP 610
+        if not origin.get("dir_info", {}).get("editable"):
+            vcs = origin.get("vcs_info")
+            url = f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}" if vcs else origin["url"]
+            return f"pip install {shlex.quote(f'{NAME}[{extra}] @ {url}')}"
     return f"pip install -e '.[{extra}]' in the checkout of gvm-stream"
 
 

@@ -32,6 +32,11 @@ AGGREGATES = {"grpo": "seq_mean", "dr_grpo": "seq_const", "luspo": "seq_sum"}
 """`learner.aggregate` by `loss_type`; all others have `token_mean`."""
 SET_BY_TRL = ("accelerator_config", "dataloader_pin_memory", "do_eval")
 """Fields that differ from their defaults in a `GRPOConfig` that was given none of them."""
+ON_ANYWAY = (
+    *("shuffle_dataset", "disable_dropout", "vllm_importance_sampling_correction", "greater_is_better"),
+    *("do_train", "do_eval", "eval_on_start", "save_safetensors", "tf32", "vllm_enable_prefix_caching"),
+)
+"""Ignored fields for which False asks for something that a run does not do. For the others it needs no note."""
 NO_CLIPPING = 1e30
 STD_EPSILON = 1e-4
 """What TRL adds to the standard deviation of a group's rewards."""
@@ -129,7 +134,7 @@ class GrpoTranslation:
                 if value not in (None, {}, [], "", *neutral):
                     self._findings.refuse(f"{name} = {shown(value)} is not supported: {reason}")
             elif name in IGNORED:
-                if value is not None:
+                if value is not None and (value is not False or name in ON_ANYWAY):
                     self._findings.ignore(name, IGNORED[name])
             elif name not in types:
                 self._findings.refuse(f"{name} = {shown(value)} is not a field of GRPOConfig that is known here")

@@ -23,6 +23,9 @@ from gvm_stream.wire.report import AllocationReport, RunReport
 if TYPE_CHECKING:
     from gvm_stream.broker.broker import Broker
 
+PACE_BATCHES = 200
+"""Number of recent batches from which the time left is estimated. They span evaluations and checkpoints."""
+
 
 class Waiting(NamedTuple):
     """The run or a process waits for something. `who` and `why` stay the same as long as the wait lasts."""
@@ -117,6 +120,7 @@ def status(broker: Broker, now: float) -> Status:
     allocator, record = state.allocator, state.record
     ledgers = allocator.ledger, state.evaluation.ledger
     gain = comparable_gain(allocator)
+    recent = record.steps[-PACE_BATCHES:]
     return Status(
         run=broker.run,
         phase=phase(broker),
@@ -152,6 +156,9 @@ def status(broker: Broker, now: float) -> Status:
         left_out=tuple(entry["text"] for entry in broker.left_out),
         selects_prompts=allocator.planner.capabilities.draws_prompts,
         batch_seconds=costs.batch_seconds if (costs := broker.dispatcher.state.costs) else {},
+        sampled=sum(ledger.ended["scored"] + ledger.ended["unscorable"] for ledger in ledgers),
+        pace_s=(recent[-1].seconds - recent[0].seconds) / (len(recent) - 1) if len(recent) > 1 else 0.0,
+        reward_note=record.rewards.note(broker.config),
     )
 
 

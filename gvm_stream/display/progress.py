@@ -145,6 +145,7 @@ class Progress:
             self._checkable.set()
         notes = [*status.left_out, *[terminal.SELECTED_REWARD] * status.selects_prompts]
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
+        notes += filter(None, [status.reward_note])
         if status.last_step and (tokens := status.last_step.lowered_tokens):
             notes.append(f"the learner has run out of memory, and goes on with passes of at most {tokens} tokens")
         for note in notes + [f"likely wrong: {status.diagnosis}"] * bool(status.diagnosis):

@@ -51,6 +51,8 @@ def _figures(status: Status) -> Table:
         table.add_row("no verdict", Text(missing, "bold red"))
     if status.lost_batches:
         table.add_row("lost", Text(f"results of {status.lost_batches} batches, with a part of the spool", "bold red"))
+    if status.reward_note:
+        table.add_row("reward", status.reward_note)
     if status.diagnosis:
         table.add_row("problem", Text(plain(status.diagnosis), "bold red"))
     last = status.last_step

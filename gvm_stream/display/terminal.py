@@ -20,6 +20,8 @@ from gvm_stream.wire.messages import PeerStatus, Status
 
 UNKNOWN = "-"
 RATE_WINDOW_S = 10.0
+QUIET_S = 3.0
+"""Time without a token or a message that is no sign of trouble."""
 BLOCKS = "▁▂▃▄▅▆▇█"
 SELECTED_REWARD = (
     "The training reward can stay flat while the model improves, because prompt selection favours prompts with mixed "
@@ -143,7 +145,7 @@ class Rates:
         self._seen: deque[tuple[float, int, int]] = deque()
 
     def see(self, status: Status) -> None:
-        now = (status.seconds, status.tokens["generated"], status.rollouts)
+        now = (status.seconds, status.tokens["generated"], status.sampled or status.rollouts)
         if self._seen and any(new < old for new, old in zip(now, self._seen[-1], strict=True)):
             self._seen.clear()  # the allocator was restarted and continues from an earlier saved state
         self._seen.append(now)
@@ -166,11 +168,12 @@ def of_steps(step: int, steps: int, between: str = " of ") -> str:
 
 
 def left(status: Status) -> str:
-    """Return the estimated time until the end of the run at the average speed so far, or an empty string if there is no
+    """Return the estimated time until the end of the run at its recent pace, or an empty string if there is no
     estimate."""
     if not 0 < status.step < status.steps or status.steps == UNLIMITED_STEPS:
         return ""
-    return f"about {duration(status.seconds / status.step * (status.steps - status.step))} left"
+    pace_s = status.seconds / status.step if status.pace_s is None else status.pace_s
+    return f"about {duration(pace_s * (status.steps - status.step))} left" if pace_s else ""
 
 
 def line(status: Status, rates: Rates, width: float = math.inf) -> str:
@@ -252,8 +255,9 @@ SortKey = tuple[float, float, float, str]
 
 
 def in_trouble(peer: PeerStatus) -> SortKey:
-    """Sort key that puts the processes that need attention first."""
-    return (peer.connected, -peer.versions_behind, -max(peer.oldest_s, peer.silent_s), label(peer))
+    """Sort key that puts the processes that need attention first, and then the busy ones."""
+    quiet_s = max(peer.oldest_s, peer.silent_s)
+    return (peer.connected, -peer.versions_behind, -quiet_s if quiet_s > QUIET_S else not peer.in_flight, label(peer))
 
 
 def label(peer: PeerStatus) -> str:

@@ -122,12 +122,15 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
     lines = [_gain(status), *_census(view, status), _books(status)]
     rows += len(lines)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
-    waits = min(len(status.waits), max(1, left - len(status.peers), left // 2))
+    tokens: list[RenderableType] = [table, dispositions]
+    if not wide and dispositions.row_count > 1 and left < len(status.peers) + min(len(status.waits), 2):
+        tokens[1] = _tokens(status)
+        left += dispositions.row_count - 1
+    waits = min(len(status.waits), max(1, left - len(status.peers), left // 3))
     room = max(1, left - waits)
     peers = sorted(status.peers, key=list(terminal.SORTS.values())[view.order])
     shown = peers if len(peers) <= room else peers[: room - 1]
     spare = max(0, left - waits - min(len(peers), room))
-    tokens: list[RenderableType] = [table, dispositions]
     if wide:
         side_by_side = Table.grid(padding=(0, 4))
         side_by_side.add_column()
@@ -216,6 +219,13 @@ def _learning(view: TopView, status: Status) -> Table:
         "noise/signal", f"{n(ratio)}, grad norm {n(last.grad_norm if last else None)}",
     )  # fmt: skip
     return table
+
+
+def _tokens(status: Status) -> Text:
+    """Return the dispositions in one row, for a screen whose processes need the others."""
+    total = status.tokens["generated"]
+    shares = ", ".join(f"{n / total:.0%} {name.replace('_', ' ')}" for name, n in terminal.dispositions_of(status))
+    return Text.assemble((f"{'tokens':10}", "dim"), plain(shares), no_wrap=True, overflow="ellipsis")
 
 
 def _gain(status: Status) -> Text:

@@ -655,6 +655,12 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """(step, held-out reward) of every evaluation; empty if progress is measured by accuracy."""
     superseded: str = ""
     """A sentence about the evaluations that do not compete with later ones; empty if all do."""
+    sampled: int = 0
+    """Number of responses that have come back from the verifier, those of evaluations included."""
+    pace_s: float | None = None
+    """Mean time from one recent batch to the next; 0 before the second batch, and None from an earlier release."""
+    reward_note: str = ""
+    """A sentence about how the rewards are read, which names no fault; empty if there is nothing to say."""
 
 
 ToAllocator = (

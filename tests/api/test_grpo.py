@@ -371,3 +371,8 @@ def test_the_arguments_of_a_trainer_train_the_model_object_and_go_on_with_it(tmp
     assert AutoTokenizer.from_pretrained(saved).chat_template == tokenizer.chat_template
     assert not torch.allclose(model(tokens).logits, before, atol=1e-3)
     assert torch.allclose(model(tokens).logits, AutoModelForCausalLM.from_pretrained(saved)(tokens).logits)
+
+
+def test_switching_off_what_a_run_never_does_gets_no_note(translated):
+    assert "Ignored" not in translated(push_to_hub=False, fp16=False)[1]
+    assert "Ignored: shuffle_dataset" in translated(shuffle_dataset=False)[1]

@@ -8,7 +8,7 @@ import pytest
 
 from gvm_stream.broker.history.record import MAX_REASONS, OTHER_REASONS, Record
 from gvm_stream.broker.status import Reason
-from gvm_stream.display.terminal import gain
+from gvm_stream.display.terminal import gain, left
 from gvm_stream.wire import messages as m
 from tests.support.scripted_peers import Learner, Producer, Stage, config, ready, weights
 
@@ -116,3 +116,12 @@ def test_a_producer_is_missing_from_its_death_until_it_is_replaced_but_not_after
     assert missing() == 1
     Producer(stage, "r")
     assert missing() == 0
+
+
+def test_the_time_left_goes_by_the_pace_and_not_by_the_start() -> None:
+    stage, _, _ = ready(config(steps=10), p=4)
+    for step, seconds in ((1, 20), (2, 3)):
+        assert left(stage.broker.status(stage.now)) == ""
+        stage.now += seconds
+        stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
+    assert left(stage.broker.status(stage.now)) == "about 24 s left"

@@ -340,3 +340,16 @@ async def test_without_a_terminal_it_writes_lines() -> None:
         nursery.cancel_scope.cancel()
     assert "\x1b" not in text
     assert max(map(len, text.splitlines())) <= 120
+
+
+def test_rollouts_count_for_the_rate_before_they_are_trained_on() -> None:
+    view = view_of(*(status(seconds=s, sampled=40 * s, tokens={"generated": 900 * s}) for s in (1, 2)))
+    assert "900, 40.0 rollouts/s" in "\n".join(drawn(view))
+
+
+@pytest.mark.parametrize("idle", [2, 20])
+def test_a_small_screen_shows_the_busy_producer(idle: int) -> None:
+    peers = (*(peer("producer", f"p{i}", in_flight=0, silent_s=1.5) for i in range(idle)), peer("producer", "working"))
+    lines = drawn(view_of(status(peers=peers, tokens={"generated": 7, **dict.fromkeys("abcdefg", 1)})))
+    assert len(lines) == 24
+    assert any(line.startswith("producer working") for line in lines)

@@ -32,7 +32,7 @@ from gvm_stream.data.store import save_prompt_set
 from gvm_stream.display.report import charts, file
 from gvm_stream.display.report.charts import Series
 from gvm_stream.display.report.objective import POINTS, implied
-from gvm_stream.display.report.page import render
+from gvm_stream.display.report.page import _curves, render
 from gvm_stream.display.report.verdicts import allocation_helps, bottleneck, collapsed, learned, sound
 from tests.support import ROOT
 from tests.support.browser import check_looks
@@ -550,3 +550,19 @@ def test_the_page_opens_offline_in_light_and_dark_on_desks_and_phones(tmp_path: 
 def test_rows_that_are_left_out_are_on_the_page_as_text() -> None:
     entry = {"reason": "conflict", "split": "train", "rows": 2, "text": "2 train rows left out (<b>)"}
     assert "<li>2 train rows left out (&lt;b&gt;)</li>" in render(report(left_out=[entry]), "run")
+
+
+@pytest.mark.parametrize("values", [(0.9985, 1.0), (1000.1, 1000.2), (-5.001, -5.0), (2e6, 2e6 + 9)])
+def test_no_two_ticks_have_the_same_label(values: tuple[float, float]) -> None:
+    svg = ElementTree.fromstring(charts.line_chart("", "", [1, 2], [Series("", values)], shares=True).svg)
+    labels = [tick.text for tick in svg.findall("text[@class='tick y']")]
+    assert len(set(labels)) == len(labels) > 1
+
+
+def test_the_start_of_a_run_is_in_neither_throughput_nor_the_time_of_a_batch() -> None:
+    content = report()
+    for row in content["history"]["steps"]:
+        row.update(seconds=300 + 2 * row["step"], generated=500 * row["step"])
+        row["stats"]["wait_seconds"] = 1 if row["step"] else 300
+    last_column = {chart.title: {row[-1] for row in chart.rows} for chart in _curves(content)}
+    assert (last_column["Throughput"], last_column["Time of a batch"]) == ({"-", "250"}, {"-", "1"})

@@ -221,6 +221,9 @@ def _axis(
         margin = abs(low) / 10 or 0.5
         low, high = max(floor, low - margin), min(ceiling, high + margin)
     marks = ticks(low, high, whole=whole)
+    while len(set(map(_short, marks))) < len(marks):  # labels have no room for more digits, so the axis grows
+        low, high = max(floor, low - (high - low) / 2), min(ceiling, high + (high - low) / 2)
+        marks = ticks(low, high, whole=whole)
     return Axis(marks[0], marks[-1], start, end, marks)
 
 

@@ -38,6 +38,8 @@ ENDS = {
 }
 """Labels of the ways in which an attempt can end other than with a scored rollout."""
 MAX_THUMBNAILS = 4
+RATE_BATCHES = 5
+"""Number of batches over which throughput is taken, since several are sampled at a time."""
 DAMAGED = (
     msgspec.ValidationError,
     jinja2.UndefinedError,
@@ -49,8 +51,8 @@ DAMAGED = (
 )
 """What a report causes whose values are missing or of other types."""
 Figure = Literal[
-    "reward_mean", "loss", "grad_norm", "effective_sample_size", "mismatch", "mean_lag", "max_lag", "seconds",
-    "wait_seconds", "response_tokens", "cut_share", "unsolved_groups",
+    "reward_mean", "loss", "grad_norm", "effective_sample_size", "mismatch", "mean_lag", "max_lag",
+    "response_tokens", "cut_share", "unsolved_groups",
 ]  # fmt: skip
 """The learner's figures that have a curve."""
 
@@ -160,8 +162,28 @@ def _curves(report: RunReport) -> list[Chart]:
             [Series("variance / signal", [variance[i] / signal[i] if signal[i] > 0 else math.nan for i in measured])],
             note="Batches to average for as much signal as noise. A gap: the signal is lost in the noise.",
         ),
-        curve("Time of a batch", ("training", "seconds"), ("waiting for rollouts", "wait_seconds"), note="Seconds."),
+        _throughput(batch, steps),
+        _times(batch, steps),
     ]  # fmt: skip
+
+
+def _throughput(batch: list[int], steps: list[BatchReport]) -> Chart:
+    rates = []
+    for index, row in enumerate(steps):
+        since = steps[max(0, index - RATE_BATCHES)]
+        seconds = row["seconds"] - since["seconds"]
+        rates.append((row["generated"] - since["generated"]) / seconds if seconds > 0 else math.nan)
+    note = f"Generated over the last {RATE_BATCHES} batches, evaluations included."
+    return charts.line_chart("Throughput", "batches", batch, [Series("tokens/s", rates)], include=(0.0,), note=note)
+
+
+def _times(batch: list[int], steps: list[BatchReport]) -> Chart:
+    series = [
+        Series("training", floats(row["stats"]["seconds"] for row in steps)),
+        Series("waiting for rollouts", floats(row["stats"]["wait_seconds"] if row["step"] else None for row in steps)),
+    ]
+    note = "Seconds. The first wait is the start of the run, and is left out."
+    return charts.line_chart("Time of a batch", "batches", batch, series, note=note)
 
 
 def _reward_parts(batch: list[int], steps: list[BatchReport]) -> list[Chart]:

@@ -138,7 +138,7 @@ def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
     steps, share = plan.work.steps, plan.total / (plan.total + plan.training)
     length = f"{'an estimated ' * (steps != draft.given('run.steps'))}{steps:,} batch{'es' * (steps > 1)}"
     during = f"every {plan.every_steps:,} batches" if plan.every_steps > 1 else "after every batch"
-    draft.notes.append(
+    cost = (
         f"Evaluations take about {max(1, round(100 * share))} % of a run of {length}: before and after training"
         f"{f', and {during}' * bool(plan.points)}."
     )
@@ -152,11 +152,4 @@ def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
         )
     else:
         used = f"all held-out prompts ({plan.evaluated:,}); {error}"
-    draft.notes.append(f"Evaluations use {used}.")
-    if share > 1.5 * SHARE and "eval.prompts" not in draft.fixed and plan.prompts == SIZES[0]:
-        given = [
-            f" with {key} = {draft.given(key)}" for key in ("eval.every_steps", "eval.samples") if key in draft.fixed
-        ]
-        draft.notes.append(
-            f"Evaluations exceed a tenth of this run{' and'.join(given)}; fewer prompts would say next to nothing."
-        )
+    draft.notes.append(f"{cost} They use {used}.")

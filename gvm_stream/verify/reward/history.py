@@ -26,6 +26,11 @@ def warns_of_guess(settings: VerifierSection) -> bool:
     return MODEL_KINDS.isdisjoint(used_kinds(settings))
 
 
+def _trains_on_successes(config: Config) -> bool:
+    advantage = config.learner.advantage
+    return advantage == "raft" or (advantage == "allocated" and config.allocation.coefficient != "rloo")
+
+
 class PartMeans(msgspec.Struct):
     sums: dict[str, tuple[float, int]] = {}
 
@@ -58,12 +63,18 @@ class RewardHistory(msgspec.Struct):
             self.first[success] = reward
         self.graded |= self.first[success] != reward
 
+    def note(self, config: Config) -> str:
+        """Return how successes are told, if that is a guess and not part of `problem`."""
+        return GUESSED * (self.guessed and warns_of_guess(config.verifier) and not _trains_on_successes(config))
+
     def problem(self, config: Config) -> str:
         """Return what the user should know, as a sentence without its full stop, or an empty string."""
         advantage, coefficient = config.learner.advantage, config.allocation.coefficient
-        problems = [GUESSED] if self.guessed and warns_of_guess(config.verifier) else []
+        problems = (
+            [GUESSED] if self.guessed and warns_of_guess(config.verifier) and _trains_on_successes(config) else []
+        )
         problems += [COMPARED_LATE] * self.compared_late
-        if self.graded and (advantage == "raft" or (advantage == "allocated" and coefficient != "rloo")):
+        if self.graded and _trains_on_successes(config):
             key = 'learner.advantage = "raft"' if advantage == "raft" else f'allocation.coefficient = "{coefficient}"'
             problems.append(
                 f"{key} trains on all successes alike and ignores the size of graded rewards: to learn from it, use "
