@@ -1,18 +1,20 @@
-"""A real Prometheus scrapes a real run; every query of the dashboards and alerts is put to it and must return series.
+"""A real Prometheus scrapes a run from separate commands, in which one producer leaves and another is killed.
 
-`python ops/check_prometheus.py`: about a minute; exit status 1 and the list of what failed otherwise. Needs the
-programs `prometheus` and `promtool`.
+Every query of the dashboards and alerts must return series, no share may exceed 1, and only the kill may make an alert
+pending, up to the run's end and after it. Exit status 1 and the list of what failed otherwise. Takes about a minute,
+and needs the programs `prometheus` and `promtool`. Further arguments, as --section.key=value, go to every process.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
+import os
 import signal
 import socket
 import sys
 import tempfile
 import time
-from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -25,16 +27,22 @@ from gvm_stream.metrics.dashboards.queries import Query, alerts, of_dashboards, 
 
 ROOT = Path(__file__).resolve().parents[1]
 PROMETHEUS = ROOT / "ops" / "prometheus"
-PROCESSES = 3
-"""Of the run: allocator, learner, one producer."""
+GRAFANA = ROOT / "ops" / "grafana"
+PRODUCERS = ("stays", "leaves", "killed")
+PROCESSES = ("allocator", "learner", *PRODUCERS)
+EVER = "12h"
 RATE_INTERVAL = "15s"
-START_S = 150.0
+START_S = 600.0
 """Time the run has until it trains and Prometheus sees it."""
 HISTORY_S = 5.0
 """How long it is then watched: queries of rates need some samples."""
+NOTICED_S = 3.0
+"""Time for a heartbeat, a scrape and an evaluation of the rules."""
+DEAD_S = 60.0
+"""Time in which a kill must show."""
 EXAMPLES = ROOT / "examples"
 RUN = (
-    *("run", str(EXAMPLES / "arithmetic.toml"), "--plain", "--run.steps=100000", "--eval.prompts=20"),
+    *(str(EXAMPLES / "arithmetic.toml"), "--eval.prompts=20"),
     "--verifier.weights={exact=1.0}",  # the parts of a reward have a metric
     "--data.heldout=",  # several held-out sets have metrics of their own
     f"--data.heldout_sets.chains.path={EXAMPLES / 'arithmetic' / 'heldout.jsonl'}",
@@ -42,46 +50,94 @@ RUN = (
 )
 
 
-async def main() -> int:
-    first_port = free_ports(PROCESSES + 2)
-    stream_port, web_port = first_port + PROCESSES, first_port + PROCESSES + 1
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        targets = [f"127.0.0.1:{first_port + i}" for i in range(PROCESSES)]
-        write_config(folder, targets)
-        run = [
-            *(sys.executable, "-m", "gvm_stream", *RUN),
-            f"--run.dir={folder / 'run'}",
-            f"--metrics.port={first_port}",
-            f"--stream.address=tcp://127.0.0.1:{stream_port}",
-        ]
+async def main(options: argparse.Namespace, overrides: list[str]) -> int:
+    first_port = free_ports(len(PROCESSES) + 2)
+    ports = {name: port for port, name in enumerate((*PROCESSES, "stream", "web"), first_port)}
+    targets = {name: f"127.0.0.1:{ports[name]}" for name in PROCESSES}
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = options.keep or Path(scratch)
+        write_config(folder, list(targets.values()))
+        given = [*([options.file] if options.file else RUN), f"--run.steps={options.batches or 100000}", *overrides]
+        given += [f"--run.dir={folder / 'run'}", f"--stream.address=tcp://127.0.0.1:{ports['stream']}"]
         prometheus = [
             *("prometheus", f"--config.file={folder / 'prometheus.yml'}", f"--storage.tsdb.path={folder / 'tsdb'}"),
-            *(f"--web.listen-address=127.0.0.1:{web_port}", "--log.level=warn"),
+            *(f"--web.listen-address=127.0.0.1:{ports['web']}", "--log.level=warn"),
         ]
         async with trio.open_nursery() as nursery:
-            running: trio.Process = await nursery.start(partial(trio.run_process, run, check=False))
             await nursery.start(trio.run_process, prometheus)
-            server = Prometheus(f"http://127.0.0.1:{web_port}")
-            async with trio.open_nursery() as watch:
-                watch.start_soon(fail_when_it_ends, running)
-                with trio.fail_after(START_S):
-                    await server.until(f"sum(up) == {PROCESSES}")
-                    await server.until('gvm_learner_batches_total{result="trained"} >= 3')
-                await trio.sleep(HISTORY_S)
-                watch.cancel_scope.cancel()
-            failures = await check(server)
-            for target in targets:
-                failures += await lint(target)
-            running.send_signal(signal.SIGINT)
-            await running.wait()
+            server = Prometheus(f"http://127.0.0.1:{ports['web']}")
+            running = {name: await nursery.start(process, name, given, ports[name]) for name in PROCESSES}
+            with trio.fail_after(START_S):
+                await server.until(f"count(gvm_engine_version >= 0) == {len(PRODUCERS)}")
+                await server.until('gvm_learner_batches_total{result="trained"} >= 3')
+            await trio.sleep(HISTORY_S)
+            failures = await check(server, complete=not options.file)
+            for name in ("allocator", "learner", "stays"):
+                failures += await lint(targets[name])
+            failures += await leave_kill_and_end(server, running, targets["killed"], options.batches)
+            failures += await shares_above_one(server)
             nursery.cancel_scope.cancel()
     sys.stderr.writelines(f"{failure}\n" for failure in failures)
     return 1 if failures else 0
 
 
-async def fail_when_it_ends(run: trio.Process) -> None:
-    raise SystemExit(f"the run ended early, with status {await run.wait()}")
+async def process(name: str, given: list[str], port: int, task_status: trio.TaskStatus[trio.Process]) -> None:
+    """Run one of `PROCESSES`, in a process group of its own."""
+    verb = ["producer", f"--name={name}"] if name in PRODUCERS else [name]
+    done = await trio.run_process(
+        [sys.executable, "-m", "gvm_stream", *verb, *given, f"--metrics.port={port}"],
+        env={"OMP_WAIT_POLICY": "PASSIVE", **os.environ},
+        start_new_session=True,
+        check=False,
+        task_status=task_status,
+    )
+    if done.returncode != (-signal.SIGKILL if name == "killed" else 0):
+        raise SystemExit(f"the process `{name}` ended early, with status {done.returncode}")
+
+
+async def leave_kill_and_end(
+    server: Prometheus, running: dict[str, trio.Process], killed: str, batches: int
+) -> list[str]:
+    """The alerts that are wrong or missing. `killed` is the address of that producer."""
+    await server.until(f"gvm_batches_settled >= {batches // 4}")
+    running["leaves"].terminate()
+    await running["leaves"].wait()
+    await trio.sleep(NOTICED_S)
+    await server.until(f"gvm_batches_settled >= {batches // 2}")
+    failures = [f"alert {alert} on a healthy run" for alert in await server.query(f"count_over_time(ALERTS[{EVER}])")]
+
+    os.killpg(running["killed"].pid, signal.SIGKILL)
+    process_down = f'ALERTS{{alertname="GvmProcessDown", instance="{killed}"}}'
+    producer_down = 'ALERTS{alertname="GvmProducerDown"}'
+    with trio.move_on_after(DEAD_S) as waited:
+        await server.until(f"{process_down} and on () {producer_down}")
+    failures += ["the killed producer has not raised both of its alerts"] * waited.cancelled_caught
+
+    if not batches:
+        running["allocator"].terminate()
+    for each in running.values():
+        await each.wait()
+    await trio.sleep(NOTICED_S)
+    others = " unless ".join(f"count_over_time({of}[{EVER}])" for of in ("ALERTS", process_down, producer_down))
+    return failures + [f"alert {alert} is not about the kill" for alert in await server.query(others)]
+
+
+async def shares_above_one(server: Prometheus) -> list[str]:
+    """The panels of shares that were ever above 1, and the counters of waits that outran the clock."""
+    limits = {
+        target["expr"].replace("$run", ".*").replace("$__rate_interval", RATE_INTERVAL): 1 + 1e-6
+        for path in GRAFANA.glob("*.json")
+        for panel in json.loads(path.read_text())["panels"]
+        if panel.get("fieldConfig", {}).get("defaults", {}).get("unit") == "percentunit"
+        for target in panel["targets"]
+    }
+    # Panels cut these off at 1, which must not hide more than a late heartbeat.
+    limits |= {f"rate(gvm_{who}_wait_seconds_total[{RATE_INTERVAL}])": 1.3 for who in ("run", "learner", "producer")}
+    return [
+        f"{found['value'][1]} is no share: {expr}"
+        for expr, limit in limits.items()
+        for found in await server.query(f"max(max_over_time(({expr})[{EVER}:1s])) > {limit}")
+    ]
 
 
 class Prometheus:
@@ -108,11 +164,11 @@ class Prometheus:
         return dict(json.loads(text)["data"])
 
 
-async def check(server: Prometheus) -> list[str]:
-    """What does not return series, and what is wrong with the rules."""
+async def check(server: Prometheus, *, complete: bool) -> list[str]:
+    """What does not return series, and what is wrong with the rules. Only a `complete` run has all metrics."""
     now = time.time()
     rules = alerts(PROMETHEUS / "alerts.yml")
-    panels = of_dashboards(ROOT / "ops" / "grafana")
+    panels = of_dashboards(GRAFANA)
     asked = [Query(q.source, q.expr.replace("$__rate_interval", RATE_INTERVAL)) for q in panels]
     # An alert on a healthy run returns nothing, by intent; each metric in it must be there.
     asked += [Query(f"alert {rule.alert}", s.text) for rule in rules for s in selectors(rule.expr)]
@@ -123,15 +179,16 @@ async def check(server: Prometheus) -> list[str]:
         except OSError as error:
             failures.append(f"{source}: {error} for {expr}")
             continue
-        if not series:
+        if complete and not series:
             failures.append(f"{source}: no series for {expr}")
         unknown += all(result["value"][1] == "NaN" for result in series)
     for group in (await server.get("rules"))["groups"]:
         for rule in group["rules"]:
             if rule["health"] != "ok":
                 failures.append(f"alert {rule['name']}: {rule['health']} {rule.get('lastError', '')}")
-            if rule["state"] == "firing":
-                failures.append(f"alert {rule['name']} fires on a healthy run")
+    for panel in (query for query in asked if query.source == "overview.json: Processes" and "(up)" in query.expr):
+        if not {found["metric"]["producer"] for found in await server.query(panel.expr)} >= set(PRODUCERS):
+            failures.append(f"{panel.source}: producers lack their names")
     series = await server.query('count by (instance) ({__name__=~"gvm_.+"})', now)
     sizes = ", ".join(result["value"][1] for result in series)
     metrics = len(asked) - len(panels)
@@ -166,6 +223,7 @@ def write_config(folder: Path, targets: list[str]) -> None:
     config["rule_files"] = [str(PROMETHEUS / "alerts.yml")]
     (job,) = config["scrape_configs"]
     config["scrape_configs"] = [{"job_name": job["job_name"], "static_configs": [{"targets": targets}]}]
+    folder.mkdir(parents=True, exist_ok=True)
     (folder / "prometheus.yml").write_bytes(msgspec.yaml.encode(config))
 
 
@@ -183,4 +241,8 @@ def free_ports(count: int) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(trio.run(main))
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("file", nargs="?", help="configuration of the run (default: the arithmetic example)")
+    parser.add_argument("--batches", type=int, default=0, help="train so many, with the kill halfway (default: a few)")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="new folder for the run and Prometheus's data")
+    sys.exit(trio.run(main, *parser.parse_known_args()))

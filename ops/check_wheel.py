@@ -119,7 +119,7 @@ def main(uv: str, kind: str, *arguments: str) -> int:
         folder, python = Path(name), Path(sys.executable)
         folder.chmod(0o755)  # some tests run as another user
         source, work = folder / "source", folder / "work"
-        for place, parts in ((source, ("gvm_stream", "examples")), (work, ("tests", "examples", "benchmarks"))):
+        for place, parts in ((source, ("gvm_stream", "examples", "ops")), (work, ("tests", "examples", "benchmarks"))):
             for part in parts:
                 shutil.copytree(ROOT / part, place / part, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
             for file in ("pyproject.toml", "README.md"):

@@ -17,9 +17,13 @@ log = logging.getLogger(__name__)
 class AllocatorLog:
     def __init__(self) -> None:
         self._rates = terminal.Rates()
+        self._reward_note = ""
 
     def show(self, status: Status) -> None:
         self._rates.see(status)
+        if status.reward_note != self._reward_note:
+            self._reward_note = status.reward_note
+            log.info("%s", status.reward_note)
         log.info("%s", terminal.line(status, self._rates).strip())
 
     def ended(self, folder: Path) -> None:

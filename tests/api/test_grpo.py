@@ -376,3 +376,8 @@ def test_the_arguments_of_a_trainer_train_the_model_object_and_go_on_with_it(tmp
 def test_switching_off_what_a_run_never_does_gets_no_note(translated):
     assert "Ignored" not in translated(push_to_hub=False, fp16=False)[1]
     assert "Ignored: shuffle_dataset" in translated(shuffle_dataset=False)[1]
+
+
+def test_a_dict_as_args_takes_the_fields_of_an_older_trl(translated):
+    config, _ = translated(args={"max_prompt_length": 40, "warmup_ratio": 0.1, "max_steps": 50})
+    assert (config.data.max_prompt_tokens, config.learner.warmup_steps) == (40, 5)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import get_args
 
 import pytest
+from msgspec.structs import replace
 
 from gvm_stream.broker.history.record import MAX_REASONS, OTHER_REASONS, Record
 from gvm_stream.broker.status import Reason
@@ -120,8 +121,19 @@ def test_a_producer_is_missing_from_its_death_until_it_is_replaced_but_not_after
 
 def test_the_time_left_goes_by_the_pace_and_not_by_the_start() -> None:
     stage, _, _ = ready(config(steps=10), p=4)
-    for step, seconds in ((1, 20), (2, 3)):
+    for step, seconds in ((1, 10), (2, 3)):
         assert left(stage.broker.status(stage.now)) == ""
         stage.now += seconds
         stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
-    assert left(stage.broker.status(stage.now)) == "about 24 s left"
+    first, second = stage.broker.dispatcher.state.record.steps
+    assert left(stage.broker.status(stage.now)) == f"about {8 * (second.seconds - first.seconds):.0f} s left"
+
+
+@pytest.mark.parametrize(("advantage", "wrong"), [("grpo", False), ("raft", True)])
+def test_a_graded_reward_is_likely_wrong_only_if_training_goes_by_successes(advantage: str, wrong: bool) -> None:
+    usual = config(policy="uniform")
+    stage = Stage(replace(usual, learner=replace(usual.learner, advantage=advantage)))
+    rewards = stage.broker.dispatcher.state.record.rewards
+    rewards.observe(0.7, success=True, guessed=True)
+    assert bool(rewards.problem(stage.broker.config)) == wrong
+    assert bool(stage.broker.status(stage.now).reward_note) != wrong

@@ -295,7 +295,7 @@ def wait_for(log: Path, line: str, running: subprocess.Popen[bytes]) -> None:
 
 
 @pytest.mark.stream
-def test_the_commands_of_compose_make_a_run(tmp_path: Path) -> None:
+def test_the_commands_of_compose_make_a_run_with_progress_logs_and_a_report(tmp_path: Path) -> None:
     services = documents(OPS / "compose" / "compose.yaml")[0]["services"]
     address = free_address()
     filled_in = {
@@ -320,3 +320,10 @@ def test_the_commands_of_compose_make_a_run(tmp_path: Path) -> None:
         gate.open()
         assert [process.wait(TIMEOUT_S) for process in processes] == [0, 0, 0, 0], forks.written(log)
     assert (tmp_path / "run" / "report.json").exists()
+    assert "Throughput" in (tmp_path / "run" / "report.html").read_text()
+    allocator, learner, *producers = (path.read_text() for path in sorted(tmp_path.glob("run/logs/[alp]*.log")))
+    assert "batch 0/2" in allocator
+    assert "\\n" not in allocator
+    assert "batch 2: reward" in learner
+    assert len(producers) == 2
+    assert "tokens sampled" in "".join(producers)

@@ -51,7 +51,7 @@ def test_names_are_unique_and_say_their_unit() -> None:
 
 
 def test_labels_come_from_closed_sets() -> None:
-    configured = {"set", "part", "category"}
+    configured = {"set", "part", "category", "producer"}
     assert all(bool(spec.label) == bool(spec.values) for spec in TABLE if spec.label not in configured)
     assert all(bool(spec.buckets) == (spec.kind == "histogram") for spec in TABLE)
     assert all(not spec.label for spec in TABLE if spec.kind == "histogram")

@@ -138,6 +138,9 @@ def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
     steps, share = plan.work.steps, plan.total / (plan.total + plan.training)
     length = f"{'an estimated ' * (steps != draft.given('run.steps'))}{steps:,} batch{'es' * (steps > 1)}"
     during = f"every {plan.every_steps:,} batches" if plan.every_steps > 1 else "after every batch"
+    if share > 1.5 * SHARE:
+        given = [key for key in ("eval.every_steps", "eval.samples") if key in draft.fixed]
+        length += " and".join(f" with {key} = {draft.given(key)}" for key in given)
     cost = (
         f"Evaluations take about {max(1, round(100 * share))} % of a run of {length}: before and after training"
         f"{f', and {during}' * bool(plan.points)}."

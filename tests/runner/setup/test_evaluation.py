@@ -61,7 +61,7 @@ def test_given_keys_hold_and_the_others_exceed_a_tenth_only_at_their_cheapest():
 def test_a_short_run_gets_the_floor_and_an_interval_that_suits_its_extension():
     draft = drafted("run.steps=2")
     assert draft.config().eval.prompts == 32
-    assert "exceed a tenth" in draft.notes[-1]
+    assert len(draft.notes) == 1
     assert 0.08 < share(draft.config().eval, 500) < 0.12
 
 
