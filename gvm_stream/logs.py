@@ -108,8 +108,28 @@ class ProcessLog(logging.StreamHandler[Any]):
 
 
 class _FileLog(ProcessLog):
+    """Creates its file with the first line, so that a command that is refused at once leaves nothing behind."""
+
+    def __init__(self, path: Path, process: str, role: str, form: Format) -> None:
+        super().__init__(process, role, form)
+        self._path, self.stream = path, None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(OSError):
+            if self.stream is None:
+                self._path.parent.mkdir(parents=True, exist_ok=True)
+                self.stream = self._path.open("a", encoding="utf-8", errors="backslashreplace")
+            super().emit(record)
+
     def handleError(self, record: logging.LogRecord) -> None:
         """Say nothing, as on a full disk: standard error has the same line."""
+
+    def close(self) -> None:
+        super().close()
+        file, self.stream = self.stream, None
+        if file:
+            with suppress(OSError):
+                file.close()
 
 
 class Throttle:
@@ -159,30 +179,27 @@ def set_up_logging(process: str, role: str, *, form: Format = "human", verbose: 
 @contextmanager
 def also_logging_to(path: Path, process: str, role: str, form: Format) -> Iterator[None]:
     """Append the log, and the error that ends the block, to a file, unless standard error goes there already."""
-    file = None
-    try:
-        if not (path.exists() and os.path.samestat(path.stat(), os.fstat(2))):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            file = path.open("a", encoding="utf-8", errors="backslashreplace")
-    except OSError as error:
-        logging.getLogger(__name__).info("the log is not kept in %s: %s", path, error.strerror)
-    if file is None:
+    if _is_standard_error(path):
         yield
         return
-    handler = _FileLog(process, role, form)
-    handler.setStream(file)
+    handler = _FileLog(path, process, role, form)
     logging.getLogger().addHandler(handler)
     try:
         yield
     except Exception as error:
-        trace = None if isinstance(error, GvmStreamError) else sys.exc_info()
-        handler.handle(logging.LogRecord(__name__, logging.ERROR, __file__, 0, "%s", (error,), trace))
+        if handler.stream:
+            trace = None if isinstance(error, GvmStreamError) else sys.exc_info()
+            handler.handle(logging.LogRecord(__name__, logging.ERROR, __file__, 0, "%s", (error,), trace))
         raise
     finally:
         logging.getLogger().removeHandler(handler)
         handler.close()
-        with suppress(OSError):
-            file.close()
+
+
+def _is_standard_error(path: Path) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(path.stat(), os.fstat(2))
+    return False
 
 
 def set_version(version: int) -> None:

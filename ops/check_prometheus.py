@@ -31,6 +31,11 @@ GRAFANA = ROOT / "ops" / "grafana"
 PRODUCERS = ("stays", "leaves", "killed")
 PROCESSES = ("allocator", "learner", *PRODUCERS)
 EVER = "12h"
+RAISED = (
+    'count_over_time((ALERTS unless (ALERTS{alertname="GvmProcessDown", alertstate="pending"}'
+    f" and on (instance) max_over_time(scrape_duration_seconds[4s]) >= 1))[{EVER}:1s])"
+)
+"""All alerts, but for scrapes that time out: they have 1 s here in place of 10, and vLLM can block for longer."""
 RATE_INTERVAL = "15s"
 START_S = 600.0
 """Time the run has until it trains and Prometheus sees it."""
@@ -104,7 +109,7 @@ async def leave_kill_and_end(
     await running["leaves"].wait()
     await trio.sleep(NOTICED_S)
     await server.until(f"gvm_batches_settled >= {batches // 2}")
-    failures = [f"alert {alert} on a healthy run" for alert in await server.query(f"count_over_time(ALERTS[{EVER}])")]
+    failures = [f"alert {alert} on a healthy run" for alert in await server.query(RAISED)]
 
     os.killpg(running["killed"].pid, signal.SIGKILL)
     process_down = f'ALERTS{{alertname="GvmProcessDown", instance="{killed}"}}'
@@ -118,7 +123,9 @@ async def leave_kill_and_end(
     for each in running.values():
         await each.wait()
     await trio.sleep(NOTICED_S)
-    others = " unless ".join(f"count_over_time({of}[{EVER}])" for of in ("ALERTS", process_down, producer_down))
+    if len({alert["metric"]["alertname"] for alert in await server.query(RAISED)}) < 2:
+        failures.append("the history lacks the alerts of the kill")
+    others = " unless ".join([RAISED, *(f"count_over_time({of}[{EVER}])" for of in (process_down, producer_down))])
     return failures + [f"alert {alert} is not about the kill" for alert in await server.query(others)]
 
 

@@ -4,6 +4,7 @@ import json
 import logging
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -146,7 +147,8 @@ def test_libraries_that_chatter_are_heard_from_warnings_on(capsys: pytest.Captur
 
 
 def test_the_file_of_a_log_gets_the_error_that_ends_the_process(tmp_path: Path) -> None:
-    with pytest.raises(KeyError), also_logging_to(tmp_path / "logs" / "p.log", "p", "producer", "human"):
+    with suppress(KeyError), also_logging_to(tmp_path / "logs" / "p.log", "p", "producer", "human"):
+        log.warning("at work")
         raise KeyError("lost")
     assert (tmp_path / "logs" / "p.log").read_text().endswith("KeyError: 'lost'\n")
 

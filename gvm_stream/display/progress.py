@@ -24,6 +24,7 @@ from gvm_stream.display.completions import RecentCompletions, completions_table,
 from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
+from gvm_stream.verify.reward.history import RewardHistory
 from gvm_stream.wire.measure import (
     Measure,
     change_in_words,
@@ -183,6 +184,9 @@ class Progress:
             table.add_row("no verdict", missing)
         if problem := report["diagnosis"]:
             table.add_row("likely wrong", problem)
+        note = RewardHistory(guessed=report.get("success_guessed", False)).note(self._config)
+        if note and note not in self._told:  # a short run may end between two looks at its status
+            table.add_row("reward", note)
         table.add_row("responses", _lengths(report["history"]["steps"]))
         table.add_row("training", f"{report['steps']} batches, {report['policy_versions']} policy updates")
         if report["outcome"] == "finished" and report["reason"] != ALL_DONE:

@@ -380,7 +380,7 @@ class Session:
         self._health.waiting_for = waiting if reason == "weights" else ""
         if waiting:
             self._metrics.count("gvm_producer_wait_seconds", self._config.stream.heartbeat_s, label=reason)
-        if self._progress.due():
+        if not self._leaving and self._progress.due():
             doing = f"waits for {waiting}" if waiting else f"{len(self._requests)} rollouts running"
             log.info("%s tokens sampled, %s", f"{generated:,}", doing)
         tokens = self._engine.progress

@@ -131,7 +131,7 @@ def test_the_time_left_goes_by_the_pace_and_not_by_the_start() -> None:
 
 @pytest.mark.parametrize(("advantage", "wrong"), [("grpo", False), ("raft", True)])
 def test_a_graded_reward_is_likely_wrong_only_if_training_goes_by_successes(advantage: str, wrong: bool) -> None:
-    usual = config(policy="uniform")
+    usual = config(policy="uniform", coefficient="raft" if wrong else "rloo")
     stage = Stage(replace(usual, learner=replace(usual.learner, advantage=advantage)))
     rewards = stage.broker.dispatcher.state.record.rewards
     rewards.observe(0.7, success=True, guessed=True)

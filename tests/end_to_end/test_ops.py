@@ -317,6 +317,7 @@ def test_the_commands_of_compose_make_a_run_with_progress_logs_and_a_report(tmp_
             for command in commands
         ]
         wait_for_status([f"--stream.address={address}"], lambda status: len(status.peers) == 3)
+        wait_for_status([f"--stream.address={address}"], lambda _: "tokens sampled" in (tmp_path / "log").read_text())
         gate.open()
         assert [process.wait(TIMEOUT_S) for process in processes] == [0, 0, 0, 0], forks.written(log)
     assert (tmp_path / "run" / "report.json").exists()
