@@ -40,7 +40,10 @@ if TYPE_CHECKING:
     from gvm_stream.config import Config
     from gvm_stream.config.file import Resolved
 
-OVERRIDES = "any key of the configuration can be overridden by --section.key=value, for example --run.steps=50"
+OVERRIDES = (
+    "any key of the configuration can be overridden by --section.key=value, for example --run.steps=50, or "
+    "--allocation.variance_target=0.5 for half the sampling variance of equal groups"
+)
 
 
 class Parser(argparse.ArgumentParser):

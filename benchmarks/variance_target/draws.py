@@ -3,19 +3,20 @@ for a variance: an error is the distance between the estimate from its coefficie
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import count
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from benchmarks.variance_target.frozen import Responses
-from gvm_stream.allocator import Disposition, Features, OnlineAllocator, Scored, Settings
-from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator import ClosedGroup, Disposition, Features, OnlineAllocator, Scored, Settings
+from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.coefficients import raft, rloo
 from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 
 UNIFORM = 8
-EPOCHS = 6
+EPOCHS = 5
+MAX_GROUP = 512
 
 
 class Exact:
@@ -33,9 +34,17 @@ class Exact:
     def squared(self, factors: Floats) -> float:
         return float(factors @ self.products @ factors)
 
-    def stream(self, rng: np.random.Generator) -> Iterator[int]:
-        while True:
-            yield from rng.choice(len(self.gradient), 64, p=self.responses.probabilities).tolist()
+    def estimate(self, responses: Ints, coefficients: Floats) -> Floats:
+        return np.bincount(responses, coefficients, len(self.gradient))
+
+    def errors(self, responses: Ints, group: ClosedGroup | None, size: int) -> tuple[float, float, float, Floats]:
+        """Return the first fields of `Epochs`, for a group whose rollouts were `responses`."""
+        members, rewards = group.members if group else (), self.responses.rewards
+        used = responses[[member.index for member in members]]
+        error = self.estimate(used, [member.coefficient for member in members]) - self.gradient
+        uniform = self.estimate(responses[:size], rloo(rewards[responses[:size]])) - self.gradient
+        accepted = self.estimate(used, raft(rewards[used])) - self.log_gradient
+        return self.squared(error), self.squared(uniform), self.squared(accepted), error @ self.scores
 
 
 def fixed_variance(prompts: Sequence[Exact], sizes: Floats | float) -> float:
@@ -45,48 +54,44 @@ def fixed_variance(prompts: Sequence[Exact], sizes: Floats | float) -> float:
 
 
 class Epochs(NamedTuple):
-    """Sums over the prompts for each epoch, [EPOCHS, ...]."""
+    """Sums over the prompts, [seeds, epochs]. Groups are independent, so their squared errors add up."""
 
     error: Floats
-    """Squared errors. Groups are independent, so these add up."""
-    tokens: Floats
-    rollouts: Floats
+    luck: Floats
+    """Squared error of equal groups of the same rollouts, less its expectation: a control variate for `error`."""
+    raft_error: Floats
+    """Squared error of GVM's estimator on the same groups: the mean score of the accepted rollouts, for grad log p."""
     deviation: Floats
-    """The estimate less the exact gradient, [EPOCHS, D]."""
+    """The estimate less the exact gradient, [seeds, epochs, D]."""
+    tokens: Floats
 
 
-def draw(prompts: Sequence[Exact], settings: Settings, seed: int) -> Epochs:
-    """Run a new allocator. It gets what it gets in a run: labels, token ids, rewards, lengths and proxies of norms."""
-    allocator, rng = OnlineAllocator(settings, seed=seed), np.random.default_rng(seed)
-    allocator.add(ids := [*map(str, range(len(prompts)))])
-    if settings.learns:
-        labels, tokens = zip(*(prompt.responses[:2] for prompt in prompts), strict=True)
-        allocator.describe(ids, Features(labels={"kind": labels}, tokens=tokens))
-    streams, steps, rows = (
-        [prompt.stream(child) for prompt, child in zip(prompts, rng.spawn(len(ids)), strict=True)],
-        count(),
-        [],
-    )
-    for _ in range(EPOCHS):
-        errors = [-(one.log_gradient if settings.coefficient == "raft" else one.gradient) for one in prompts]
-        drawn, before = {}, allocator.account.generated
-        for _ in range(len(prompts) // settings.prompts_per_step):
-            step = next(steps)
-            while (groups := allocator.batch(step)) is None:
-                for item in allocator.ask(4096, step):
-                    prompt, k = prompts[int(item.prompt)], next(streams[int(item.prompt)])
-                    reward, length = float(prompt.responses.rewards[k]), int(prompt.responses.tokens[k])
-                    outcome = Scored(
-                        reward=reward, tokens=length, seconds=0, oldest_version=step, energy=prompt.proxies[k]
-                    )
-                    allocator.tell(item.rollout_id, item.attempt, outcome)
-                    drawn[item.rollout_id] = k
-            for group in groups:
-                for member in group.members:
-                    errors[int(group.prompt)][drawn[member.rollout_id]] += group.weight * member.coefficient
-            allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in groups for m in g.members]})
-        deviation = sum(error @ prompt.scores for prompt, error in zip(prompts, errors, strict=True))
-        rows.append(
-            (sum(map(Exact.squared, prompts, errors)), allocator.account.generated - before, len(drawn), deviation)
-        )
+def draw(prompts: Sequence[Exact], settings: Settings, seeds: Sequence[int]) -> Epochs:
+    """Run new allocators. They get what they get in a run: labels, token ids, rewards, lengths and proxies of norms."""
+    rows = []
+    for seed in seeds:
+        allocator, rng = OnlineAllocator(settings, seed=seed), np.random.default_rng(seed)
+        allocator.add(ids := [*map(str, range(len(prompts)))])
+        if settings.learns:
+            labels, tokens = zip(*(prompt.responses[:2] for prompt in prompts), strict=True)
+            allocator.describe(ids, Features(labels={"kind": labels}, tokens=tokens))
+        rows.append([*zip(*(_epoch(prompts, allocator, rng) for _ in range(EPOCHS)), strict=True)])
     return Epochs(*map(np.array, zip(*rows, strict=True)))
+
+
+def _epoch(prompts: Sequence[Exact], allocator: OnlineAllocator, rng: np.random.Generator) -> tuple:
+    drawn = [rng.choice(len(one.gradient), MAX_GROUP, p=one.responses.probabilities) for one in prompts]
+    closed, before, size = {}, allocator.account.generated, round(allocator.settings.control_rollouts)
+    for _ in range(len(prompts) // allocator.settings.prompts_per_step):
+        step = allocator.committed_steps
+        while (groups := allocator.batch(step)) is None:
+            for item in allocator.ask(4096, step):
+                prompt, k = prompts[int(item.prompt)], drawn[int(item.prompt)][item.index]
+                reward, tokens = float(prompt.responses.rewards[k]), int(prompt.responses.tokens[k])
+                outcome = Scored(reward=reward, tokens=tokens, seconds=0, oldest_version=step, energy=prompt.proxies[k])
+                allocator.tell(item.rollout_id, item.attempt, outcome)
+        closed |= {int(group.prompt): group for group in groups}
+        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in groups for m in g.members]})
+    errors = (prompt.errors(drawn[i], closed.get(i), size) for i, prompt in enumerate(prompts))
+    error, uniform, *others = map(sum, zip(*errors, strict=True))
+    return error, uniform - fixed_variance(prompts, size), *others, allocator.account.generated - before

@@ -247,3 +247,5 @@ class OpenBatch(msgspec.Struct):
     variance_target: float | None = None
     draws: int = 1
     """Number of times that the batch has drawn prompts."""
+    relative_target: float | None = None
+    """`Settings.relative_target` when the batch was planned. A resumed run may have another."""

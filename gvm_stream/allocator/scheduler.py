@@ -88,6 +88,7 @@ class GroupScheduler:
     def open_batch(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
         batch = self.batches[number] = OpenBatch(number=number, min_version=min_version)
         batch.variance_target = self._planner.variance_target
+        batch.relative_target = self._settings.relative_target if self._settings.coefficient == "rloo" else None
         self._open_all(batch, planned)
 
     def next_to_launch(self) -> OpenGroup | None:
@@ -402,7 +403,7 @@ class GroupScheduler:
         complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
         variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
         self._monitor.observe_stops([(group, self._closed[group.number]) for group in groups])
-        if target := self._settings.variance_target:
+        if (target := self._settings.variance_target) and target == batch.relative_target:
             self._planner.shares.observe(target, [(one, self.groups[n].progress()) for n, one in variances.items()])
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))

@@ -21,7 +21,6 @@ from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.history.record import SUPERSEDED
 from gvm_stream.broker.joining import check_hello, first_batch
 from gvm_stream.broker.peers import Peer, PeerTable, absent_producer
-from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.spool import Saved
 from gvm_stream.broker.status import WaitClock
 from gvm_stream.config import Config
@@ -74,7 +73,7 @@ class Broker:
         if problem := self.dispatcher.judge_groups(prompts.comparing):
             raise ConfigError(problem)
         self.left_out, self.sampled = left_out(prompts, config.eval.prompts), prompts.sampled
-        self.samples = RolloutReservoir(config.run.seed)
+        self.samples = self.dispatcher.samples
         self.peers = PeerTable()
         self.outbox: deque[tuple[bytes, m.ToPeer]] = deque()
         self.replays: deque[tuple[bytes, int]] = deque()

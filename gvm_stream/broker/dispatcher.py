@@ -41,6 +41,7 @@ from gvm_stream.broker.journal import (
 from gvm_stream.broker.outgoing import OutgoingMessages
 from gvm_stream.broker.peers import Lease, Peer
 from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.broker.rollout_log import RolloutReservoir
 from gvm_stream.broker.run_state import Effects
 from gvm_stream.broker.skipped_batches import LEARNED, skipped_problem
 from gvm_stream.broker.spool import Changes, Saved
@@ -83,6 +84,7 @@ class Dispatcher:
         """Running rollouts to cancel because their group has closed, as (rollout id, attempt)."""
         self._batch: m.Batch | None = None
         """The last complete batch."""
+        self.samples = RolloutReservoir(config.run.seed)
         self.tally = Tally()
         self._missing = MissingVerdicts()
         self._incoming = IncomingRollouts(config, self.state, self._missing)
@@ -341,6 +343,7 @@ class Dispatcher:
         self._changes.forget += effects.unused
         self.cancel.update(effects.cancel)
         self.tally.ended(effects.closed)
+        self.samples.closed(effects.closed)
         for group in effects.closed:
             if not group.members and not group.unused:
                 log.warning("prompt %s: none of its %d rollouts has a verdict", group.prompt, group.planned)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config.shared import MODEL, OPEN_DTYPE, OPTIONAL_KEYS
+from gvm_stream.config.shared import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL_KEYS
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
@@ -26,6 +28,9 @@ def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) ->
     if hello.role == "observer":
         return
     content = {key: text for key, text in hello.agreed.items() if key.startswith(MODEL)}
+    if hello.role == "producer":  # it samples what it is asked for, whatever the target is
+        own = {key: text for key, text in hello.agreed.items() if key not in OF_TARGET}
+        hello = replace(hello, agreed=own | {key: shared_config[key] for key in OF_TARGET if key in shared_config})
     follows = hello.role == "producer" and OPEN_DTYPE in hello.agreed
     for key, ours in shared_config.items():
         if key == OPEN_DTYPE or (key == "model.dtype" and (follows or OPEN_DTYPE in shared_config)):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from gvm_stream.allocator.types import PromptId, Scored, Unscorable
+from gvm_stream.allocator.types import ClosedGroup, PromptId, Scored, Unscorable
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.errors import DataError
 from gvm_stream.files import write_atomically
@@ -55,6 +55,8 @@ class LoggedRollout(msgspec.Struct, frozen=True, kw_only=True):
     """Reward components before their weights."""
     explanation: str = ""
     """The reason that a judge or a reward function has given."""
+    stop_reason: str = ""
+    """Why the sampling of its group has stopped; empty until then, and for evaluations."""
 
 
 class LoggedRound(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,6 +103,16 @@ class RolloutReservoir:
                 insort(kept, (rank, sample), key=itemgetter(0))
                 del kept[EACH:]
                 self._changed.add((item.step, evaluation))
+
+    def closed(self, groups: Iterable[ClosedGroup]) -> None:
+        """Give the kept rollouts of these groups the reason for their stop."""
+        for group in groups:
+            for kind in ("complete", "cut", "unscorable"):
+                kept = self._kept.get((group.step, False, kind), [])
+                for place, (rank, sample) in enumerate(kept):
+                    if sample.prompt == group.prompt and not sample.stop_reason:
+                        kept[place] = rank, msgspec.structs.replace(sample, stop_reason=group.reason)
+                        self._changed.add((group.step, False))
 
     def take(self, state: RunState) -> list[LoggedRound]:
         """Return the batches and evaluations with new samples since the last call, and forget those that are over."""

@@ -39,6 +39,7 @@ from gvm_stream.broker.history.flaky import FlakyPrompts
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.history.rejected import RejectedAnswers
 from gvm_stream.broker.history.rewards import watch_reward, watch_verdict
+from gvm_stream.broker.history.stops import LastStops
 from gvm_stream.broker.journal import (
     Asked,
     AttemptResult,
@@ -116,6 +117,7 @@ class RunState:
         self.flaky = FlakyPrompts(config.verifier.flaky_share)
         self.record = Record()
         self.rejected = RejectedAnswers()
+        self.stops = LastStops(len(self.allocator.prompts.ids))
         self.categories = CategoryShares(prompts, config.data)
         self.owners: dict[int, str] = {}
         """Maps the id of each work item in flight to the identity of its producer."""
@@ -273,6 +275,7 @@ class RunState:
             generated=allocator.account.generated,
             rollouts=self.rollouts_trained,
             census=allocator.census(),
+            meter=allocator.monitor.variance_meter,
         )
         if collapse is not None and not again:
             fall = f"from {collapse.first:.2g} to {collapse.last:.2g} nats per token"
@@ -391,6 +394,7 @@ class RunState:
             "revision": self.revision,
             "comparing": list(self.comparing),
             "rejected": msgspec.to_builtins(self.rejected),
+            "stops": self.stops.state_dict(),
             "categories": self.categories.state_dict(),
             **self.methods.state_dict(PromptMethod),
         }
@@ -422,6 +426,7 @@ class RunState:
         self.comparing = tuple(state.get("comparing", ()))
         self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
+        self.stops.load_state_dict(state.get("stops", {}))
         self.categories.load_state_dict(state.get("categories", {}))
 
     def continue_from(self, before: RunState) -> None:
@@ -500,8 +505,9 @@ class RunState:
                     method.rollout_scored(item, outcome)
                 if result.rejected:
                     self.rejected.observe(item.prompt, result.rejected)
-            if method:
-                for group in tell_result.closed:
+            for group in tell_result.closed:
+                self.stops.observe(self.allocator.prompts.position[group.prompt], group.reason)
+                if method:
                     method.group_closed(group)
             if tell_result.closed:
                 effects.cancel += tell_result.cancel

@@ -16,7 +16,7 @@ from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.history.record import SUPERSEDED, build_report, environment
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
-from gvm_stream.metrics.table import OUTCOMES, by_acceptance
+from gvm_stream.metrics.table import OUTCOMES, VARIANCES, by_acceptance
 from gvm_stream.wire.messages import RewardOutage, Status, Wait
 from gvm_stream.wire.report import AllocationReport, RunReport
 
@@ -158,6 +158,7 @@ def status(broker: Broker, now: float) -> Status:
         batch_seconds=costs.batch_seconds if (costs := broker.dispatcher.state.costs) else {},
         sampled=sum(ledger.ended["scored"] + ledger.ended["unscorable"] for ledger in ledgers),
         pace_s=(recent[-1].seconds - recent[0].seconds) / (len(recent) - 1) if len(recent) > 1 else 0.0,
+        variance=record.steps[-1].variance if record.steps else None,
         reward_note=record.rewards.note(broker.config),
     )
 
@@ -206,6 +207,7 @@ def report(broker: Broker, now: float) -> RunReport:
         final_version=state.newest_version,
         allocation={
             **allocation(allocator),
+            "variance": msgspec.to_builtins(state.record.variance.overall()),
             "categories": state.categories.table(superseded=state.record.superseded >= 0),
         },
         costs=msgspec.to_builtins(state.costs),
@@ -284,11 +286,16 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
             metrics.set("gvm_pace_share", share, label=side)
     for row in state.record.steps[-1:]:
         metrics.set_all("gvm_reward_part_mean", row.parts)
+        for source in VARIANCES:
+            value = getattr(row.variance, source, None)
+            metrics.set("gvm_relative_variance", math.nan if value is None else value, label=source)
     metrics.set("gvm_price", allocator.price)
     metrics.set("gvm_gradient_variance_predicted", allocator.variance)
     metrics.set("gvm_prompts_retired", len(allocator.retired))
     metrics.set("gvm_prompts_quarantined", len(allocator.quarantined))
-    for limit, value in per_prompt(allocator.settings.budget).items():
+    settings = allocator.settings
+    budget = Rollouts(rollouts=settings.control_rollouts) if settings.relative_target else settings.budget
+    for limit, value in per_prompt(budget).items():
         metrics.set("gvm_budget_per_prompt", value, label=limit)
     _export_difficulty(allocator, broker.version, metrics)
     _export_census(allocator.census(), metrics)

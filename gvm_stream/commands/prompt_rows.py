@@ -36,6 +36,8 @@ class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
     rejected_count: int
     answer: str
     prompt: str
+    stop_reason: str = ""
+    """Why its newest group has stopped."""
 
 
 def read_prompt_rows(run: Path) -> list[PromptRow]:
@@ -52,7 +54,7 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
     allocator, positions, version = state.allocator, np.arange(len(prompts.train)), max(state.newest_version, 0)
     view, states = allocator.planner.view(positions, version), states_of(allocator.planner, positions, version)
     a, b = view.posterior.matched()
-    rows = []
+    rows, reasons = [], state.stops.reasons()
     for i, prompt in enumerate(prompts.train):
         successes, failures = allocator.evidence(prompt.id)
         rejected, count = state.rejected.most_frequent(prompt.id)
@@ -71,6 +73,7 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
                 rejected_count=count,
                 answer=prompt.answer,
                 prompt=prompt.text,
+                stop_reason=reasons[i],
             )
         )
     return rows

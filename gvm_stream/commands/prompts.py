@@ -4,7 +4,7 @@ command.
 With `--json`, a line has `id`, `prompt`, `answer` and `state`; `pass_rate`, and as `strength` the number of rollouts
 that this estimate is worth; the counts `visits` (groups), `successes` and `failures`; the expected `tokens` and
 `energy` (squared gradient norm) of a rollout; and the first 80 characters of the most frequent `rejected_answer`, with
-`rejected_count` as a lower bound.
+`rejected_count` as a lower bound. `stop_reason` says why its newest group has stopped.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 SHOWN = 20
 STATES = ("active", "solved", "hopeless", "quarantined")
-HEADER = ("id", "state", "estimate", "accepted", "tokens", "gold", "most rejected", "prompt")
+HEADER = ("id", "state", "estimate", "accepted", "tokens", "gold", "most rejected", "prompt", "last group")
 LEGEND = (
     "estimate: posterior mean of the pass rate. Its prior comes from the other prompts, so after a few rollouts it\n"
     "can be far from the share that was accepted.\n"
@@ -78,7 +78,7 @@ def _table(rows: Sequence[PromptRow]) -> Iterator[str]:
 def _cells(row: PromptRow) -> tuple[str, ...]:
     rejected = "-" if row.rejected_answer is None else f"{_short(row.rejected_answer, 16)} ({row.rejected_count}x)"
     numbers = f"{row.pass_rate:.3f}", f"{row.successes} of {row.successes + row.failures}", f"{row.tokens:,.0f}"
-    return row.id, row.state, *numbers, _short(row.answer, 16), rejected, _short(row.prompt, 40)
+    return row.id, row.state, *numbers, _short(row.answer, 16), rejected, _short(row.prompt, 40), plain(row.stop_reason)
 
 
 def _short(text: str, width: int) -> str:

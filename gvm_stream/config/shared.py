@@ -45,6 +45,8 @@ OPTIONAL_KEYS = (
     *("sampling.top_p", "sampling.top_k", "sampling.min_p", "allocation.variance_target"),
 )
 """Shared keys that a process names only if it uses them, since those of earlier releases do not know them."""
+OF_TARGET = ("allocation.variance_target", "allocation.rollouts_per_prompt")
+"""With a target, these set the learner's estimator and the unit of its measurements. Producers need not have them."""
 OPEN_DTYPE = "model.dtype as given"
 """Name under which a process says that its `model.dtype` is only what `auto` stands for on its host."""
 MODEL = "model: "
@@ -67,10 +69,8 @@ def shared_config_of(config: Config) -> dict[str, str]:
             values |= {f"verifier.{kind}.{name}": str(own[name]) for name in names}
     if config.sampling.truncates:
         values |= {f"sampling.{name}": str(built["sampling"][name]) for name in ("top_p", "top_k", "min_p")}
-    if config.allocation.variance_target:  # it sets the learner's estimator, and the unit of what that measures
-        values |= {
-            f"allocation.{key}": str(built["allocation"][key]) for key in ("variance_target", "rollouts_per_prompt")
-        }
+    if config.allocation.variance_target:
+        values |= {key: str(built["allocation"][key.partition(".")[2]]) for key in OF_TARGET}
     if config.model.quantized:
         values["model.quantization"] = config.model.quantized
     if config.sends_adapters:

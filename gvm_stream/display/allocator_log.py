@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from gvm_stream.display import terminal
+from gvm_stream.display import allocation, terminal
 from gvm_stream.display.report.file import load_report
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.files import write_atomically
@@ -17,13 +17,13 @@ log = logging.getLogger(__name__)
 class AllocatorLog:
     def __init__(self) -> None:
         self._rates = terminal.Rates()
-        self._reward_note = ""
+        self._told = {""}
 
     def show(self, status: Status) -> None:
         self._rates.see(status)
-        if status.reward_note != self._reward_note:
-            self._reward_note = status.reward_note
-            log.info("%s", status.reward_note)
+        for note in {status.reward_note, allocation.advice(status.variance)} - self._told:
+            self._told.add(note)
+            log.info("%s", note)
         log.info("%s", terminal.line(status, self._rates).strip())
 
     def ended(self, folder: Path) -> None:
@@ -31,7 +31,9 @@ class AllocatorLog:
 
         page = folder / "report.html"
         try:
-            write_atomically(page, render(load_report(folder), folder.name, folder).encode())
+            for label, text in allocation.summary_rows(report := load_report(folder)):
+                log.info("%s: %s", label, text)
+            write_atomically(page, render(report, folder.name, folder).encode())
         except (OSError, GvmStreamError) as error:
             log.warning("%s cannot be written: %s", page, error)
         else:

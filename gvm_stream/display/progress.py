@@ -19,7 +19,7 @@ from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.broker.completions.text import ShownRollout, as_text, shortened
 from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config
-from gvm_stream.display import terminal
+from gvm_stream.display import allocation, terminal
 from gvm_stream.display.completions import RecentCompletions, completions_table, spread
 from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
@@ -146,7 +146,7 @@ class Progress:
             self._checkable.set()
         notes = [*status.left_out, *[terminal.SELECTED_REWARD] * status.selects_prompts]
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
-        notes += filter(None, [status.reward_note])
+        notes += filter(None, [status.reward_note, allocation.advice(status.variance)])
         if status.last_step and (tokens := status.last_step.lowered_tokens):
             notes.append(f"the learner has run out of memory, and goes on with passes of at most {tokens} tokens")
         for note in notes + [f"likely wrong: {status.diagnosis}"] * bool(status.diagnosis):
@@ -192,6 +192,8 @@ class Progress:
         if report["outcome"] == "finished" and report["reason"] != ALL_DONE:
             table.add_row("ended", report["reason"])
         table.add_row("rollouts", f"{report['rollouts']:,}")
+        for row in allocation.summary_rows(report):
+            table.add_row(*row)
         table.add_row("tokens", f"{tokens['generated']:,} generated: {dispositions}")
         if (judge := report.get("judge")) and judge["calls"]:
             table.add_row("judge", f"{judge['calls']:,} calls, {judge['tokens']:,} tokens")

@@ -7,7 +7,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gvm_stream.allocator.monitoring.census import Census
-from gvm_stream.display import terminal
+from gvm_stream.display import allocation, terminal
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import Status
 
@@ -65,7 +65,11 @@ def _figures(status: Status) -> Table:
     if census := status.census:
         table.add_row("prompts", ", ".join(f"{number:,} {state}" for state, number in census.prompts.items()))
         table.add_row("not spent", f"{not_spent(census)} on skipped prompts; others took their place")
-        table.add_row("estimates", f"{calibration(census)}; variance {against_target(census)}")
+        table.add_row("estimates", calibration(census) + plan_of(status, census))
+        if census.sampling:
+            table.add_row("groups", f"{allocation.sizes(census.sampling)}; {allocation.stops(census.sampling)}")
+    if status.variance:
+        table.add_row("variance", f"{allocation.variances(status.variance)}. {allocation.advice(status.variance)}")
     if status.price is not None:
         table.add_row("price", f"{terminal.number(status.price)} of variance per token")
     table.add_row("spool", spool(status))
@@ -84,6 +88,11 @@ def not_spent(census: Census) -> str:
 
 def calibration(census: Census) -> str:
     return f"off by {terminal.share(census.calibration_error)}"
+
+
+def plan_of(status: Status, census: Census) -> str:
+    """Return the variance of the newest batch against its plan, where no relative variance is shown."""
+    return f"; variance {against_target(census)}" if census.variance_target and not status.variance else ""
 
 
 def against_target(census: Census) -> str:

@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gvm_stream.config import UNLIMITED_STEPS
+from gvm_stream.display import allocation
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import PeerStatus, Status
 
@@ -191,6 +192,8 @@ def line(status: Status, rates: Rates, width: float = math.inf) -> str:
         (5, f"lag {last.mean_lag:.2f}" if last else ""),
         (8, responses(measured.response_tokens, measured.cut_share) if measured else ""),
         (9, f"{measured.unsolved_groups} of {measured.groups} unsolved" if measured else ""),
+        (5, allocation.newest_batch(status)),
+        (3, f"variance {number(v.predicted)} (target {v.target:g})" if (v := status.variance) else ""),
         (1, f"held-out {newest_heldout(status)}" if status.accuracy else ""),
     ]
     while len(text := "  ".join(part for _, part in ranked if part)) > width and len(ranked) > 1:

@@ -12,8 +12,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gvm_stream.display import terminal
-from gvm_stream.display.status_view import against_target, calibration, not_spent, spool
+from gvm_stream.display import allocation, terminal
+from gvm_stream.display.status_view import calibration, not_spent, plan_of, spool
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import NoiseStats, Status
 
@@ -38,7 +38,7 @@ no signal    groups whose advantages are all 0; unsolved: without a success
 lag          batches between the policy that sampled and the one trained
 ESS          effective sample size of the importance weights; 1 is on-policy
 mismatch     mean |log-prob of the learner - log-prob at sampling|
-variance     gradient variance of a batch
+variance     of the gradient; with a target, equal groups have 1
 noise/signal gradient variance over the squared norm of the mean gradient
 gain         reward variance or gradient precision per token, over that of
              uniform sampling; it is not the speed of learning
@@ -119,7 +119,7 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
     taken = sum(max(cell_len(str(cell)) for cell in column.cells) + 2 for column in table.columns) - 2
     dispositions = terminal.fates(status, bar=min(20, width - taken - BESIDE_BARS) if wide else 20)
     rows = max(table.row_count, dispositions.row_count) if wide else table.row_count + dispositions.row_count
-    lines = [_gain(status), *_census(view, status), _books(status)]
+    lines = [*_allocation(status), _gain(status), *_census(view, status), _books(status)]
     rows += len(lines)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
     tokens: list[RenderableType] = [table, dispositions]
@@ -174,8 +174,7 @@ def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
 
 
 def figures(view: TopView, status: Status) -> RenderableType:
-    """Return the figures of a run, in eight rows."""
-    return Group(_learning(view, status), _gain(status), _books(status))
+    return Group(_learning(view, status), *_allocation(status), _gain(status), _books(status))
 
 
 def _learning(view: TopView, status: Status) -> Table:
@@ -213,12 +212,27 @@ def _learning(view: TopView, status: Status) -> Table:
         "lag", f"{last.mean_lag:.2f}, most {last.max_lag} of {status.max_lag}" if last else terminal.UNKNOWN,
         "ESS", f"{n(last.effective_sample_size)}, mismatch {n(last.mismatch, 2)}" if last else terminal.UNKNOWN,
     )  # fmt: skip
+    if status.variance:  # it has a row of its own, in the unit of the target
+        return table
     ratio = noise.variance / noise.signal if noise and noise.signal > 0 else None
     add_row(
         "variance", f"{n(noise.variance if noise else None)} {terminal.sparkline(view.variances, 8)}",
         "noise/signal", f"{n(ratio)}, grad norm {n(last.grad_norm if last else None)}",
     )  # fmt: skip
     return table
+
+
+def _allocation(status: Status) -> list[Text]:
+    sampling = status.census.sampling if status.census else None
+    rows = {
+        "variance": status.variance and allocation.variances(status.variance),
+        "groups": sampling and f"{allocation.newest_batch(status)}; {allocation.stops(sampling)}",
+    }
+    return [
+        Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis")
+        for label, text in rows.items()
+        if text
+    ]
 
 
 def _tokens(status: Status) -> Text:
@@ -248,7 +262,7 @@ def _census(view: TopView, status: Status) -> list[Text]:
         f"{terminal.count(number)} {plain(state)} {terminal.sparkline([then[state] for then in seen], TREND)}"
         for state, number in census.prompts.items()
     )
-    saved = f"{not_spent(census)}; estimates {calibration(census)}; variance {against_target(census)}"
+    saved = f"{not_spent(census)}; estimates {calibration(census)}{plan_of(status, census)}"
     return [
         Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis")
         for label, text in (("prompts", "  ".join(states)), ("not spent", saved))

@@ -44,6 +44,8 @@ from gvm_stream.models.sharing import hook_attention
 from gvm_stream.sample import Sample, SampleKey, SampleKind
 
 T = TypeVar("T")
+MAX_SCORE_WEIGHT = 10.0
+"""Largest importance weight in `add_score`, so that no single token decides a measurement."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -198,12 +200,14 @@ class ForwardBackward:
         return sum(self._ranks.gather(distance)) / sum(row.num_loss_tokens for row in sampled)
 
     def add_score(self, sample: Sample, on_progress: Callable[[], None]) -> None:
-        """Add grad log pi of one response to the gradient."""
+        """Add grad log pi of one response to the gradient, with the importance weight of each token. Without these,
+        its mean would not be 0 for off-policy rollouts."""
         step = self.within_limit(self._pack([Part([*sample.contexts()], 1.0, 0, shadow=False)]))
         for batch in step.micro_batches:
             with self._autocast():
                 logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
-            torch.autograd.backward(logprobs[batch.mask].sum() * (batch is not step.idle))
+            ratios = (logprobs.detach() - batch.logprobs).exp().clamp(max=MAX_SCORE_WEIGHT)
+            torch.autograd.backward((ratios * logprobs)[batch.mask].sum() * (batch is not step.idle))
             on_progress()
 
     def _has_room_for_gradients(self) -> bool:

@@ -1,7 +1,7 @@
 """Measures what a variance target is about, from the gradients of single responses in all trained parameters.
 
 Each distinct response takes a backward pass of its own, so only a random part of a batch is measured. The gradient is
-the plain policy gradient, without importance weights, clipping or penalties.
+the policy gradient with importance weights, but without clipping or penalties.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Sequence
 
 import numpy as np
+import torch
 from torch.nn import Module
 
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
@@ -22,10 +23,15 @@ RESPONSES = 64
 
 
 def measure_variance(
-    groups: Sequence[SampleGroup], uniform_size: float, model: Module, backward: Callable[[Sample], None], seed: int
+    groups: Sequence[SampleGroup],
+    uniform_size: float,
+    model: Module,
+    backward: Callable[[Sample], None],
+    seed: int,
+    proceed: Callable[[], None] = lambda: None,
 ) -> MeasuredVariance | None:
     """Return None if no group has a gradient. `backward` adds a response's grad log pi to the gradient of `model`,
-    which is empty before and afterwards."""
+    which is empty before and afterwards. `proceed` is that of `Ranks`."""
     sketch, gradients, totals, passes, count = GradientSketch(model.parameters(), seed), [], np.zeros(2), 0, 0
     for group in random.Random(seed).sample(groups, len(groups)):
         if passes >= RESPONSES and count > 1:
@@ -35,19 +41,24 @@ def measure_variance(
         if not any(sample.score_weight for sample in rollouts):
             continue
         distinct = {}
-        for response, sample in {sample.response_ids.tobytes(): sample for sample in rollouts}.items():
+        for response, sample in {_identity(sample): sample for sample in rollouts}.items():
             backward(sample)
             distinct[response] = group.weight * sketch()
             model.zero_grad()
         passes += len(distinct)
-        scores = [distinct[sample.response_ids.tobytes()] for sample in rollouts]
+        proceed()
+        scores = [distinct[_identity(sample)] for sample in rollouts]
         coefficients, rewards, won = np.array([(s.score_weight, s.reward, s.success) for s in rollouts], float).T
         totals += SampledGroup(coefficients, rewards, won > 0, group.prior).by_products(
             sketch.products(scores), uniform_size
         )
-        gradients.append(sum(c * score for c, score in zip(coefficients.tolist(), scores, strict=True)))
+        gradients.append(scores[0].new_tensor(coefficients) @ torch.stack(scores))
     if not gradients or not np.isfinite(totals).all():
         return None
     (sampling, uniform), products = totals.tolist(), sketch.products(gradients)
     total = float(count * products.trace() - products.sum()) / (count - 1) if count > 1 else sampling
     return MeasuredVariance(sampling=sampling, uniform=uniform, between_prompts=total - sampling)
+
+
+def _identity(sample: Sample) -> bytes:
+    return sample.response_ids.tobytes() + sample.versions.tobytes()

@@ -232,10 +232,11 @@ class Trainer:
         def backward(sample: Sample) -> None:
             with fast_products(self._device, self._config.model.dtype, self._model):
                 self._gradient.add_score(sample, on_progress)
-            self._ranks.proceed()
 
         return self._guard.run(
-            lambda: measure_variance(groups, allocation.rollouts_per_prompt, self._model, backward, step)
+            lambda: measure_variance(
+                groups, allocation.rollouts_per_prompt, self._model, backward, step, self._ranks.proceed
+            )
         )
 
     def _mini_batch(

@@ -22,6 +22,8 @@ from gvm_stream.verify.verdict import Cause
 Role = Literal["allocator", "producer", "learner"]
 ROLES: tuple[Role, ...] = get_args(Role)
 
+VARIANCES = ("target", "predicted", "measured", "between_prompts")
+
 UNKNOWN = math.nan
 """Start value of a gauge whose value must be measured first. 0 would be a false measurement, and an absent series would
 look like a typing error in a query. Comparisons with NaN are false, so no alert fires on it."""
@@ -253,8 +255,19 @@ TABLE: tuple[Spec, ...] = (
     Spec(
         "allocator",
         "gauge",
+        "gvm_relative_variance",
+        "Variance of the gradient over the sampling variance of equal groups: the target, the allocator's prediction, "
+        "the learner's measurement, and the further variance between prompts. NaN without a variance target.",
+        "of",
+        VARIANCES,
+        start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "gauge",
         "gvm_budget_per_prompt",
-        "Mean budget of a group, by what the budget limits. NaN for what it does not limit.",
+        "Mean budget of a group, by what the budget limits. NaN for what it does not limit. Under a variance target, "
+        "the size of equal groups that would meet it.",
         "limit",
         ("rollouts", "tokens"),
         start=UNKNOWN,
@@ -324,7 +337,7 @@ TABLE: tuple[Spec, ...] = (
         "allocator",
         "gauge",
         "gvm_gradient_variance_target",
-        "What `elimination` has planned `gvm_gradient_variance_predicted` to be.",
+        "What `gvm_gradient_variance_predicted` should be, under a variance target or by the plan of `elimination`.",
         start=UNKNOWN,
     ),
     Spec(

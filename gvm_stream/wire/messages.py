@@ -291,6 +291,20 @@ class MeasuredVariance(Message, frozen=True, kw_only=True):
     """The part from drawing the prompts."""
 
 
+class RelativeVariance(Message, frozen=True, kw_only=True):
+    """Variances of the gradient in the unit of the target: the sampling variance of equal groups is 1."""
+
+    target: float
+    predicted: float | None
+    """Sampling variance by the allocator's coefficients and squared norms."""
+    measured: float | None = None
+    """Sampling variance by the learner's gradients."""
+    margin: float | None = None
+    """Half the 95 % interval of `measured`; None with fewer than three measurements."""
+    between_prompts: float | None = None
+    """Variance from drawing the prompts, which rollouts cannot lower."""
+
+
 class StepStats(Message, frozen=True, kw_only=True):
     """Figures of one training batch. Log-probs are in nats, and norms are those before clipping."""
 
@@ -661,6 +675,8 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """Mean time from one recent batch to the next; 0 before the second batch, and None from an earlier release."""
     reward_note: str = ""
     """A sentence about how the rewards are read, which names no fault; empty if there is nothing to say."""
+    variance: RelativeVariance | None = None
+    """That of the recent batches; None without a variance target."""
 
 
 ToAllocator = (

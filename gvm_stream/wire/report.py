@@ -84,6 +84,34 @@ class NoiseReport(TypedDict):
     """Variance times tokens of the uniformly allocated control groups, scaled to the whole batch."""
 
 
+class VarianceReport(TypedDict):
+    """Variances of the gradient in the unit of the target: the sampling variance of equal groups is 1."""
+
+    target: float
+    """`allocation.variance_target`, or `allocation.relative_variance`."""
+    predicted: float | None
+    """Sampling variance by the allocator's coefficients and squared norms."""
+    measured: float | None
+    """Sampling variance by the learner's gradients."""
+    margin: float | None
+    """Half the 95 % interval of `measured`; null with fewer than three measurements."""
+    between_prompts: float | None
+    """Variance from drawing the prompts, which rollouts cannot lower."""
+
+
+class SamplingReport(TypedDict):
+    """The groups of a batch."""
+
+    rollouts: int
+    """Number of rollouts in all of them."""
+    fewest: int
+    """Size of the smallest."""
+    most: int
+    """Size of the largest."""
+    stops: dict[str, int]
+    """Number of groups by [why they stopped](allocation.md#why-a-prompt-stopped)."""
+
+
 class LearnerReport(TypedDict):
     """The learner's figures of one batch."""
 
@@ -137,6 +165,8 @@ class LearnerReport(TypedDict):
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: NotRequired[str]
     """Which fast paths the learner has turned off or could not check, and why."""
+    variance: NotRequired[dict[str, float] | None]
+    """One measurement under a variance target, in squared gradient: `sampling`, `uniform` and `between_prompts`."""
 
 
 class CensusReport(TypedDict):
@@ -151,7 +181,9 @@ class CensusReport(TypedDict):
     variance: float | None
     """Variance of the batch's gradient, estimated from the gradient norms of its rollouts."""
     variance_target: float | None
-    """Variance that prompt selection planned for."""
+    """What that should be, under a variance target or by the plan of prompt selection."""
+    sampling: NotRequired[SamplingReport]
+    """Sizes of the batch's groups, and why they stopped."""
 
 
 class BatchReport(TypedDict):
@@ -173,6 +205,8 @@ class BatchReport(TypedDict):
     """The learner's figures."""
     census: NotRequired[CensusReport | None]
     """The allocator's estimates."""
+    variance: NotRequired[VarianceReport | None]
+    """Variance of the recent batches; null without a variance target."""
     parts: NotRequired[dict[str, float]]
     """Mean of each reward component, before its weight."""
 
@@ -250,6 +284,8 @@ class AllocationReport(TypedDict):
     """The 64 largest categories, as `set NAME` or `COLUMN: VALUE`."""
     effective_prompts: NotRequired[float]
     """Number of equally often sampled prompts that would be as diverse: (sum of groups)^2 / sum of groups^2."""
+    variance: NotRequired[VarianceReport | None]
+    """Variance of all batches since the target was last changed; null without one."""
 
 
 class CostsReport(TypedDict):

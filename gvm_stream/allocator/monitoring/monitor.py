@@ -51,7 +51,7 @@ class Monitor:
         return their variances by group number."""
         planner, variance, drawn, timed = self._planner, 0.0, [], []
         time = self.costs and planner.time_model(self.costs)
-        unit, variances, target = planner.estimates.rewards.unit or 1, {}, self._target
+        unit, variances, target = planner.estimates.rewards.unit or 1, {}, batch.relative_target
         for group, closed in complete:
             norms = _norms(group, closed, late_norm)
             error = sum([member.coefficient**2 * norm for member, norm in zip(closed.members, norms, strict=True)])
@@ -75,7 +75,7 @@ class Monitor:
             self._timed[1].observe_batch(timed, graded=graded, uniform=uniform)
         self.variance = variance / len(batch.groups) ** 2 if batch.groups else math.nan
         self.variance_target = batch.variance_target
-        self.variance_meter.observe([*variances.values()])
+        self.variance_meter.observe(target, [*variances.values()])
         if target and planner.settings.variance_target and batch.groups:
             uniform = sum(sum(one.uniform) for one in variances.values())
             self.variance_target = target * uniform / unit / len(batch.groups) ** 2
@@ -90,15 +90,7 @@ class Monitor:
             fewest=min(sizes, default=0),
             most=max(sizes, default=0),
             stops=dict(stops + Counter(no_signal=len(replaced))),
-            target=self._target,
-            predicted=self.variance_meter.relative if self._target else None,
         )
-
-    @property
-    def _target(self) -> float | None:
-        """The relative variance to reach, if it can be measured."""
-        settings = self._planner.settings
-        return settings.relative_target if settings.coefficient == "rloo" else None
 
     def gain(self) -> Gain:
         return (self.signal_meter if self._planner.gain_measure == "signal" else self.gain_meter).estimate()
@@ -131,7 +123,7 @@ class Monitor:
             "timed": msgspec.to_builtins([self.costs, *self._timed]),
             "calibration": msgspec.to_builtins(self.calibration),
             "by_acceptance": msgspec.to_builtins(self.by_acceptance),
-        } | ({"variance": msgspec.to_builtins(self.variance_meter)} if self._target else {})
+        } | ({"variance": msgspec.to_builtins(self.variance_meter)} if self.variance_meter.target else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.gain_meter = msgspec.convert(state["gain"], GainMeter)

@@ -13,18 +13,13 @@ MEMORY = 256
 """Number of groups after which the weight of one in the relative variance has decayed to 1/e."""
 
 
-class BatchSampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Variances are relative to the sampling variance of uniform groups. They are None without a target."""
-
+class BatchSampling(msgspec.Struct, frozen=True, kw_only=True):
     rollouts: int
     fewest: int
     most: int
     """Numbers of rollouts in all groups, in the smallest and in the largest."""
     stops: dict[str, int]
     """Number of groups by `ClosedGroup.stop`."""
-    target: float | None = None
-    predicted: float | None = None
-    """Sampling variance of the recent batches, from coefficients and squared norms."""
 
     @property
     def mean(self) -> float:
@@ -32,13 +27,15 @@ class BatchSampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class VarianceMeter(msgspec.Struct):
-    """Discounted sums of the variances of groups, and of those that uniform groups would have had."""
+    """Discounted sums of the variances of groups, and of those that uniform groups would have had. They begin anew
+    with another target."""
 
+    target: float | None = None
     variance: float = 0.0
     uniform: float = 0.0
 
-    def observe(self, groups: Sequence[GroupVariance]) -> None:
-        keep = math.exp(-len(groups) / MEMORY)
+    def observe(self, target: float | None, groups: Sequence[GroupVariance]) -> None:
+        keep, self.target = math.exp(-len(groups) / MEMORY) * (target == self.target), target
         self.variance = keep * self.variance + sum(group.variance for group in groups)
         self.uniform = keep * self.uniform + sum(sum(group.uniform) for group in groups)
 

@@ -48,6 +48,8 @@ class ShownRollout(NamedTuple):
     """The reason that a judge or a reward function has given."""
     images: tuple[str, ...] = ()
     """Paths of the prompt's images."""
+    stop_reason: str = ""
+    """Why the sampling of its group has stopped."""
 
     @property
     def listed_parts(self) -> str:
@@ -93,6 +95,7 @@ class RolloutReader:
             version=sample.version,
             parts=sample.parts,
             explanation=sample.explanation,
+            stop_reason=sample.stop_reason,
             images=tuple(map(str, self._images.paths(prompt.tokens))) if self._images else (),
         )
 
@@ -137,7 +140,8 @@ def as_text(rollout: ShownRollout) -> str:
     shown = [plain(f"{when}, {rollout.prompt}: {rollout.verdict}, {rollout.length}")]
     texts = [("prompt", rollout.question), *(("image", path) for path in rollout.images)]
     texts += [("answer", rollout.answer), ("response", response)]
-    texts += [(name, text) for name, text in (("parts", rollout.listed_parts), ("reason", rollout.explanation)) if text]
+    further = ("parts", rollout.listed_parts), ("reason", rollout.explanation), ("group", rollout.stop_reason)
+    texts += [(name, text) for name, text in further if text]
     for name, content in texts:
         for number, line in enumerate(lines(content)):
             shown.append(f"  {'' if number else name:8}  {line}".rstrip())

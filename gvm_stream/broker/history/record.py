@@ -15,10 +15,12 @@ import zmq
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.monitoring.census import Census
+from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.entropy import EntropyTrend, entropy_trend
+from gvm_stream.broker.history.variance import VarianceHistory
 from gvm_stream.data.store import LeftOut
 from gvm_stream.diagnosis import (
     ALL_ACCEPTED,
@@ -33,7 +35,7 @@ from gvm_stream.diagnosis import (
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.verify.verdict import TIMEOUT
 from gvm_stream.wire.measure import Measure, choose_measure, is_complete, paired_change
-from gvm_stream.wire.messages import Evaluated, StepDone, StepStats
+from gvm_stream.wire.messages import Evaluated, RelativeVariance, StepDone, StepStats
 from gvm_stream.wire.report import AllocationReport, CostsReport, HeldoutChange, RunReport
 
 MAX_REASONS = 20
@@ -66,6 +68,7 @@ class StepRow(msgspec.Struct, frozen=True):
     census: Census | None = None
     parts: dict[str, float] = {}
     """Mean of each reward component."""
+    variance: RelativeVariance | None = None
 
 
 class SetRow(msgspec.Struct, frozen=True):
@@ -163,6 +166,7 @@ class Record(msgspec.Struct):
     first_scores: dict[str, dict[str, float]] = {}
     """`EvalRound.by_prompt` of the first valid evaluation."""
     heldout_floor: RewardFloor = msgspec.field(default_factory=RewardFloor)
+    variance: VarianceHistory = msgspec.field(default_factory=VarianceHistory)
 
     def __post_init__(self) -> None:
         self.groups = sum(row.stats.groups for row in self.steps)
@@ -217,16 +221,21 @@ class Record(msgspec.Struct):
         return f"{missing} of the first {judged} responses got no verdict, most of them because of: {reason}"
 
     def step_done(
-        self, done: StepDone, *, seconds: float, generated: int, rollouts: int, census: Census | None = None
+        self,
+        done: StepDone,
+        *,
+        seconds: float,
+        generated: int,
+        rollouts: int,
+        census: Census | None = None,
+        meter: VarianceMeter | None = None,
     ) -> EntropyTrend | None:
         """Add a batch to the history. Return the trend of the entropy if it collapses with this batch for the first
         time, and None otherwise."""
         parts = self.rewards.parts.pop(done.step, PartMeans()).means()
-        self.steps.append(
-            StepRow(
-                done.step, done.version, done.trained, round(seconds, 3), generated, rollouts, done.stats, census, parts
-            )
-        )
+        variance = self.variance.add(meter or VarianceMeter(), done.stats.variance)
+        figures = generated, rollouts, done.stats, census, parts, variance
+        self.steps.append(StepRow(done.step, done.version, done.trained, round(seconds, 3), *figures))
         self.groups += done.stats.groups
         if self.collapsed or not done.stats.entropy:
             return None

@@ -7,7 +7,7 @@ from typing import Literal
 
 from gvm_stream.allocator.policies.elimination import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
-from gvm_stream.display.report.verdicts import Z95
+from gvm_stream.display.report.verdicts import Z95, selects_prompts
 from gvm_stream.display.terminal import share
 from gvm_stream.wire.report import RunReport
 
@@ -33,23 +33,16 @@ def census_charts(report: RunReport) -> list[Chart]:
         ),
         _calibration(report["allocation"]["calibration"]),
     ]
-    if any(row["variance_target"] is not None for row in rows):
+    if selects_prompts(report):
+        note = "Expected tokens of the prompts skipped so far. Others took their place, so this is no saving."
+        charts.append(chart("Tokens not spent", by_state("skipped_tokens"), note))
+    if any(row["variance_target"] is not None for row in rows) and not report["allocation"].get("variance"):
         variances = [
             Series("variance", floats(row["variance"] for row in rows)),
             Series("target", floats(row["variance_target"] for row in rows)),
         ]
-        charts += [
-            chart(
-                "Tokens not spent",
-                by_state("skipped_tokens"),
-                "Expected tokens of the prompts skipped so far. Others took their place, so this is no saving.",
-            ),
-            chart(
-                "Variance and its target",
-                variances,
-                "Gradient variance of a batch, estimated from per-rollout gradient norms.",
-            ),
-        ]
+        note = "Gradient variance of a batch, estimated from per-rollout gradient norms, and what its plan expected."
+        charts.append(chart("Variance and its target", variances, note))
     return charts
 
 

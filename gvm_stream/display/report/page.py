@@ -20,6 +20,7 @@ from gvm_stream.display.report import charts
 from gvm_stream.display.report.census import category_rows, census_charts
 from gvm_stream.display.report.charts import Chart, ChartBin, Series, floats
 from gvm_stream.display.report.objective import POINTS, implied
+from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_verdicts
 from gvm_stream.display.report.template import fill
 from gvm_stream.display.report.thumbnails import thumbnail
 from gvm_stream.display.report.verdicts import Z95, selects_prompts, verdicts
@@ -67,11 +68,11 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             name=name,
             report=report,
             tiles=_tiles(report),
-            conclusions=verdicts(report),
+            conclusions=[*verdicts(report), *target_verdicts(report)],
             left_out=report.get("left_out", []),
             curves=_curves(report),
             tokens=_tokens(report),
-            census=census_charts(report),
+            census=sampling_charts(report) + census_charts(report),
             categories=category_rows(report),
             difficulty=_difficulty(report),
             objective=_objective(report, config),
@@ -156,6 +157,7 @@ def _curves(report: RunReport) -> list[Chart]:
         charts.line_chart(
             "Gradient variance", "batches", measured_batch,
             [Series("trace of the covariance", [variance[i] for i in measured], [Z95 * error[i] for i in measured])],
+            note="From sampling rollouts and from drawing prompts together, in the unit of the squared gradient.",
         ),
         charts.line_chart(
             "Noise scale", "batches", measured_batch,
@@ -262,7 +264,8 @@ def _samples(run: Path, config: Config) -> dict[str, Any]:
     try:
         if not (run / FOLDER).is_dir():
             return {"samples": [], "no_samples": "Not kept: by an earlier version, or because of run.rollouts_mib = 0."}
-        rounds = [found for found in read_samples(run) if found.evaluation]
+        kept = read_samples(run)
+        rounds = [found for found in kept if found.evaluation]
         rollouts = iter(decoded(run, config, [(found, sample) for found in rounds for sample in found.samples]))
     except (GvmStreamError, OSError) as error:
         return {"samples": [], "no_samples": str(error)}
@@ -274,7 +277,7 @@ def _samples(run: Path, config: Config) -> dict[str, Any]:
         )
         for found in rounds
     ]
-    return {"samples": samples, "no_samples": "There was no evaluation."}
+    return {"samples": samples, "no_samples": "There was no evaluation.", "stops": stop_rows(kept)}
 
 
 def _cells(rollout: ShownRollout, shown: Callable[[str], Markup]) -> tuple[Markup, ...]:

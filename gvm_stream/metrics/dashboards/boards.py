@@ -16,13 +16,20 @@ from gvm_stream.metrics.dashboards.shared import (
     SPEED,
     TOKENS_BY_FATE,
     TOKENS_PER_S,
-    VARIANCE,
     VERDICTS,
     ZERO_SIGNAL,
     mean,
     rate,
     rate_by,
     spent,
+)
+
+AGAINST_TARGET = graph(
+    "Variance against target",
+    "Sampling variance of the gradient; equal groups have 1. Only more prompts lower the variance between prompts. "
+    "Empty without allocation.variance_target.",
+    "none",
+    Curve("gvm_relative_variance", "{{of}}"),
 )
 
 OVERVIEW = dashboard(
@@ -32,13 +39,7 @@ OVERVIEW = dashboard(
     {
         "At a glance": side_by_side(
             SPEED,
-            graph(
-                "Variance against target",
-                "Of the gradient of the newest committed batch.",
-                "sci",
-                Curve("gvm_gradient_variance_predicted", "predicted"),
-                Curve("gvm_gradient_variance_target", "target"),
-            ),
+            AGAINST_TARGET,
             graph("Rollouts a prompt", "Of the groups that closed.", "none", Curve(mean("gvm_group_rollouts"), "mean")),
             graph(
                 "Reasons for stopping", "Groups a second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True
@@ -119,13 +120,12 @@ ALLOCATION = dashboard(
                 Curve("gvm_pace_share", "{{side}}"),
                 stacked=True,
             ),
-            VARIANCE,
+            AGAINST_TARGET,
             graph(
-                "Predicted gradient variance",
-                "Of the newest committed batch, from its rollouts' squared gradient norms and coefficients.",
-                "sci",
-                Curve("gvm_gradient_variance_predicted", "predicted"),
-                Curve("gvm_gradient_variance_target", "target"),
+                "Variance of a batch over its plan",
+                "From squared gradient norms and coefficients. Empty without a variance target or prompt selection.",
+                "suffix: x plan",
+                Curve("gvm_gradient_variance_predicted / gvm_gradient_variance_target", "newest batch"),
             ),
             graph(
                 "Noise scale",

@@ -73,7 +73,7 @@ ESS = graph(
 )
 VARIANCE = graph(
     "Gradient variance",
-    "Measured by the learner: trace of the covariance, and the squared norm of the expected gradient.",
+    "Measured by the learner: trace of the covariance, from rollouts and prompts, and the squared expected gradient.",
     "sci",
     Curve("gvm_gradient_variance", "variance"),
     Curve("gvm_gradient_signal", "signal"),

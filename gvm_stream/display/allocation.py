@@ -1,0 +1,87 @@
+"""What the allocator did, in words: group sizes, reasons for stopping, and the variance against its target."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import msgspec
+
+from gvm_stream.allocator.monitoring.sampling import BatchSampling
+from gvm_stream.allocator.stop_reasons import STOPS
+from gvm_stream.errors import plain
+from gvm_stream.wire.messages import RelativeVariance, Status
+from gvm_stream.wire.report import RunReport
+
+MORE_PROMPTS = (
+    "Most of the gradient's variance is between prompts, where more rollouts do not help. For the same tokens, take "
+    "more prompts (allocation.prompts_per_step) and a higher target."
+)
+
+
+def sizes(sampling: BatchSampling) -> str:
+    if sampling.fewest == sampling.most:
+        return f"{sampling.most} rollout{'s' * (sampling.most != 1)} a prompt"
+    return f"{sampling.mean:.1f} rollouts a prompt ({sampling.fewest} to {sampling.most})"
+
+
+def stops(sampling: BatchSampling) -> str:
+    return ", ".join(f"{n:,} {STOPS.get(stop, plain(stop))}" for stop, n in Counter(sampling.stops).most_common())
+
+
+def variances(variance: RelativeVariance) -> str:
+    """Return the figures that are known. The measurement has its 95 % interval."""
+    text = f"target {variance.target:g}"
+    if variance.predicted is not None:
+        text += f", predicted {variance.predicted:.2g}"
+    if variance.measured is not None:
+        margin = "(rough)" if variance.margin is None else f"± {variance.margin:.2g}"
+        text += f", measured {variance.measured:.2g} {margin}, between prompts {variance.between_prompts or 0:.2g}"
+    return text
+
+
+def advice(variance: RelativeVariance | None) -> str:
+    if variance is None or variance.margin is None:
+        return ""
+    return MORE_PROMPTS * ((variance.between_prompts or 0) > (variance.measured or 0))
+
+
+def newest_batch(status: Status) -> str:
+    """Return the group sizes of the newest batch, and what selection makes of the prompts; empty before the first."""
+    if not (status.census and status.census.sampling):
+        return ""
+    prompts = status.census.prompts
+    active = f", {prompts.get('active', 0):,} of {sum(prompts.values()):,} prompts active"
+    return sizes(status.census.sampling) + active * status.selects_prompts
+
+
+def sampling_by_batch(report: RunReport) -> dict[int, BatchSampling]:
+    counted = {row["step"] + 1: census for row in report["history"]["steps"] if (census := row.get("census"))}
+    return {n: msgspec.convert(one["sampling"], BatchSampling) for n, one in counted.items() if "sampling" in one}
+
+
+def overall_variance(report: RunReport) -> RelativeVariance | None:
+    found = report["allocation"].get("variance")
+    return msgspec.convert(found, RelativeVariance) if found else None
+
+
+def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
+    """Yield labels and texts about the whole run."""
+    if not (batches := sampling_by_batch(report).values()):
+        return
+    whole = BatchSampling(
+        rollouts=sum(one.rollouts for one in batches),
+        fewest=min(one.fewest for one in batches),
+        most=max(one.most for one in batches),
+        stops=sum((Counter(one.stops) for one in batches), Counter()),
+    )
+    yield "allocation", f"{report['allocation']['policy']}: {sizes(whole)}"
+    yield "groups stopped", stops(whole)
+    if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
+        states = ", ".join(f"{n:,} {state}" for state, n in census["prompts"].items())
+        yield "selection", f"prompts with mixed outcomes were drawn more often; at the end {states}"
+    if variance := overall_variance(report):
+        uniform = report["config"]["allocation"]["rollouts_per_prompt"]
+        yield "variance", f"{variances(variance)}; equal groups of {uniform:g} have 1"
+        if text := advice(variance):
+            yield "advice", text
