@@ -130,7 +130,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def __post_init__(self) -> None:
         largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
         if (target := self.variance_target) is not None:
-            if not (is_amount(target) and low <= target <= high):
+            if target is True or not (is_amount(target) and low <= target <= high):
                 raise ValueError(f"variance_target = {target!r:.40} must be a number from {low:g} to {high:g}")
             budgets.check(self.budget)
             msgspec.structs.force_setattr(self, "variance_target", float(target))
@@ -208,7 +208,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def relative_target(self) -> float | None:
         """The variance to reach, relative to equal groups: `variance_target`, or that of the budget `Variance`."""
-        if isinstance(self.budget, Variance) and not self.capabilities.counts_rollouts:
+        does = self.capabilities
+        if isinstance(self.budget, Variance) and not (does.counts_rollouts or does.sets_prompt_count):
             return self.budget.relative
         return self.variance_target
 

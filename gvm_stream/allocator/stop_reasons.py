@@ -31,6 +31,6 @@ def _cause(group: OpenGroup, exit: Exit, variance_ratio: float | None) -> str:
     if exit != "rule" or group.rule is None:
         return STOPS["control" if group.shadow and exit == "all_ended" else exit]
     counts = f"{group.successes} right and {group.failures} wrong"
-    if not group.rule.enough((group.successes, group.failures)):
+    if group.rounds == group.rule.max_rounds:
         return f"{counts} at the last round"
     return f"{counts} are enough" if isinstance(group.rule, Rule) else f"with {counts}, more are not worth their tokens"

@@ -295,7 +295,12 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         ),
     ] = "off"
     measure_every: Annotated[
-        int, Meta(ge=0, description="Number of batches between measurements of the gradient's variance. 0 means never.")
+        int,
+        Meta(
+            ge=0,
+            description="Number of batches between measurements of the gradient's variance. Under a variance target, "
+            "each takes a backward pass for each of about 64 responses. 0 means never.",
+        ),
     ] = 10
     max_grad_norm: Annotated[
         float,

@@ -19,6 +19,7 @@ CHANGES = [
     {"allocation.design": "sequential"},
     {"allocation.policy": "uniform"},
     {"allocation.keep": 2},
+    {"allocation.variance_target": 0.25},
     {"allocation.options.min_signal_groups": 8},
     {"allocation.options.unbiased": True},
     {"learner.advantage": "rloo"},

@@ -52,8 +52,12 @@ PLANS = [
     for coefficient in ("rloo", "raft")
     if coefficient == ("raft" if name == "raft_risk" else "rloo") or (name, design) == ("gvm", "planned")
 ]
+PLANS += [
+    {"policy": name, "options": {}, "design": design, "coefficient": "rloo", "variance_target": 0.8}
+    for name, design in (("neyman", "sequential"), ("elimination", "planned"))
+]
 OBJECTIVES: list[Objective] = [Own(), Log(), Power()]
-NAMES = ["-".join(str(plan[key]) for key in ("policy", "design", "coefficient")) for plan in PLANS]
+NAMES = ["-".join(str(value) for key, value in plan.items() if key != "options") for plan in PLANS]
 BUDGETS: list[AnyBudget] = [
     Rollouts(rollouts=4.0),
     Rollouts(rollouts=3.5),
@@ -64,13 +68,14 @@ BUDGETS: list[AnyBudget] = [
 
 
 def some_settings(plan: dict[str, Any], chance: random.Random) -> Settings:
+    free = "variance_target" not in plan
     return Settings(
         **plan,
-        budget=chance.choice(BUDGETS),
+        budget=chance.choice(BUDGETS if free else BUDGETS[:2]),
         objective=chance.choice(OBJECTIVES),
         prompts_per_step=chance.randint(1, 4),
         max_rollouts=6,
-        keep=chance.choice([None, 2]),
+        keep=chance.choice([None, 2]) if free else None,
         shadow_uniform=chance.choice([0.0, 0.3, 0.99]),
         retire_alpha=chance.choice([0.0, 0.5]),
         dead_below=0.3,
@@ -78,7 +83,7 @@ def some_settings(plan: dict[str, Any], chance: random.Random) -> Settings:
         readmit_versions=2,
         reward_range=(0.0, 1.0),
         on_close=chance.choice(["cancel", "drain"]),
-        rounds_ahead=chance.randint(0, 2),
+        rounds_ahead=chance.randint(0, 2) * free,
         max_lag=chance.randint(0, 2),
         max_attempts=chance.randint(1, 3),
         steps=5,

@@ -78,6 +78,8 @@ SELECTING = [
     Row("Qwen2", "bfloat16", "vllm", "lora", ranks=2, policy="seconds"),
     Row("Mistral", engine="vllm-server", source="environment", policy="seconds"),
     Row("Gemma-3", "bfloat16", policy="sequential", extra="prefix"),
+    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="target", reward="shaped"),
+    Row("Gemma-2", source="environment", policy="target"),
 ]
 SHAPED = [
     Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
@@ -127,11 +129,13 @@ IMAGES = [
     Row("Qwen3-VL", source="images", average="ema", extra="prefix"),
     Row("Qwen3-VL", "bfloat16", "vllm", "lora", ranks=2, source="images", extra="pgpo"),
     Row("Qwen3-VL", engine="vllm-server", ranks=2, source="images", extra="encoder"),
+    Row("Qwen3-VL", weights="lora", source="images", policy="target", extra="offload"),
 ]
 EPISODES = [
     Row("Gemma-3", weights="lora", ranks=2, source="agent", policy="seconds", extra="top_p"),
     Row("Qwen3", "bfloat16", "vllm", source="agent", policy="elimination", reward="shaped"),
     Row("Mistral", "bfloat16", "vllm-server", "lora", source="tools"),
+    Row("Qwen2", "bfloat16", ranks=2, source="agent", policy="target", extra="top_p"),
 ]
 
 
@@ -250,6 +254,9 @@ def write_config(row: Row, folder: Path) -> Path:
         config["model"]["quantization"] = QUANTIZATION
     if row.extra == "top_p":
         config["sampling"] |= {"top_p": 0.9, "top_k": 16, "min_p": 0.02}
+    if row.policy == "target":
+        config["allocation"] |= {"policy": "neyman", "variance_target": 0.8}
+        config["learner"]["measure_every"] = 3
     if row.policy == "unbiased":
         config["allocation"] |= {"policy": "elimination", "options": {"unbiased": True}}
     if row.policy in ("seconds", "sequential"):

@@ -16,6 +16,7 @@ METHODS = [
     {"run.recipe": "recommended", "allocation.design": "sequential"},
     {"run.recipe": "single", "allocation.policy": "gvm_two_stage", "allocation.rollouts_per_prompt": 12},
     {"run.recipe": "rloo"},
+    {"run.recipe": "recommended", "allocation.variance_target": 0.7},
 ]
 KILLS = ("kill_producer", "kill_learner", "kill_allocator", "kill_all")
 FAULTS = (*KILLS, "interrupt", "change_settings", "lose_messages", "hang_engine", "slow_engine", "outage", "no_credit")

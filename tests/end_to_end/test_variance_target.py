@@ -1,0 +1,67 @@
+"""A run under a variance target, and everything that shows it."""
+
+import json
+import re
+
+import pytest
+from msgspec.structs import replace
+from rich.console import Console
+
+import gvm_stream
+from gvm_stream.cli import main
+from gvm_stream.display import allocation, status_view, terminal, top_view
+from gvm_stream.wire.messages import RelativeVariance
+from tests.support import ROOT
+from tests.support import scripted_peers as peers
+
+ARITHMETIC = ROOT / "examples" / "arithmetic"
+REASON = r"stopped after \d+ rollouts: variance \d\.\d\d of its target"
+
+
+def test_one_keyword_sets_the_target_and_every_reader_says_why_prompts_stopped(tmp_path, capsys):
+    rows = [json.loads(line) for line in (ARITHMETIC / "train.jsonl").read_text().splitlines()[:72]]
+    keys = {"steps": 6, "max_tokens": 48, "measure_every": 2, "answer_marker": "####", "config": {"metrics.port": 0}}
+    result = gvm_stream.train(
+        ARITHMETIC / "model",
+        rows[8:],
+        "exact",
+        eval_data=rows[:8],
+        output_dir=tmp_path / "run",
+        variance_target=0.5,
+        **keys,
+    )
+    assert result.report["allocation"]["variance"]["predicted"] == pytest.approx(0.5, rel=0.4)
+    summary = " ".join(capsys.readouterr().out.split())
+    assert re.search(r"rollouts a prompt .* \d+ variance target met.* target 0.5, predicted .*, measured", summary)
+    page = (result.run_dir / "report.html").read_text()
+    for text in (REASON, "Variance and its target", "between prompts", "Reasons for stopping", "variance target met"):
+        assert re.search(text, page)
+    for command in ("prompts", "rollouts"):
+        for form in ([], ["--json"]):
+            assert main([command, str(result.run_dir), "--number=99", *form]) == 0
+            assert re.search(REASON, capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    "keys", [{"variance_target": 0.5}, {"budget": "variance", "relative_variance": 0.5}, {}], ids=str
+)
+def test_progress_status_and_top_say_what_the_allocator_did(keys):
+    config = peers.config(steps=2)
+    own = replace(config.allocation, policy="neyman", max_rollouts=32, **keys)
+    stage, _, _ = peers.ready(replace(config, allocation=own), p=64)
+    stage.play()
+    status, console, view = stage.broker.status(stage.now), Console(width=80), top_view.TopView("-")
+    view.saw(status, 0)
+    for screen in (terminal.line(status, view.rates), status_view.picture(status), top_view.picture(view, 0, 80, 24)):
+        with console.capture() as shown:
+            console.print(screen)
+        text = " ".join(shown.get().split())
+        assert "rollouts a prompt" in text
+        assert ("target 0.5" in text) == bool(keys)
+
+
+def test_more_prompts_are_advised_once_the_variance_between_them_dominates():
+    variance = RelativeVariance(target=0.5, predicted=0.5, measured=0.5, margin=0.1, between_prompts=2.0)
+    assert "prompts_per_step" in allocation.advice(variance)
+    assert not allocation.advice(replace(variance, between_prompts=0.3))
+    assert not allocation.advice(replace(variance, margin=None))

@@ -1,0 +1,52 @@
+"""The learner's measurement under a variance target, against gradients from plain autograd."""
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from gvm_stream.allocator.coefficients import rloo
+from gvm_stream.broker.history.variance import pooled
+from gvm_stream.config import AllocationSection, LearnerSection
+from gvm_stream.learner.trainer import Trainer
+from tests.support.training import PROMPT, bits, good_and_bad, group, make_config, make_model, rollout, train
+
+
+def trainer_of(model, target=0.5, **learner):
+    allocation = AllocationSection(variance_target=target, rollouts_per_prompt=3)
+    return Trainer(replace(make_config(LearnerSection(**learner)), allocation=allocation), model)
+
+
+@pytest.mark.parametrize("off_policy", [0.0, 1.0])
+def test_the_measured_variance_is_that_of_repeated_groups(off_policy):
+    model, rng, rewards = make_model(), np.random.default_rng(0), (np.arange(12) < 5) * 1.0
+    logprobs = model(input_ids=torch.tensor([PROMPT])).logits[0, -1].log_softmax(0)
+    sampler = (logprobs.detach().double() + off_policy * torch.from_numpy(rewards)).log_softmax(0)
+    chances, off_by = sampler.exp().numpy(), (sampler - logprobs).tolist()
+    gradients = [torch.autograd.grad(one, model.parameters(), retain_graph=True) for one in (logprobs - sampler).exp()]
+    scores = torch.stack([torch.cat([part.flatten() for part in parts]) for parts in gradients]).numpy()
+
+    def variance(size):
+        sums = [np.bincount(ks, rloo(rewards[ks]), 12) for ks in rng.choice(12, (4000, size), p=chances)]
+        return (np.cov(np.transpose(sums)) * (scores @ scores.T)).sum()
+
+    responses = [rollout(model, 0, [k], rewards[k], off_by=off_by[k]) for k in range(12)]
+    trainer, measured = trainer_of(model, lr=1e-12, max_logprob_mismatch=9.0), []
+    for batch in rng.choice(12, (8, 6, 24), p=chances):
+        groups = [
+            group(n, *(replace(responses[k], work=24 * n + j) for j, k in enumerate(ks))) for n, ks in enumerate(batch)
+        ]
+        measured.append(train(trainer, *groups).stats.variance)
+    found = pooled(0.5, None, measured)
+    assert found.measured == pytest.approx(variance(24) / variance(3), abs=found.margin)
+    assert found.margin < found.measured / 4
+    assert found.between_prompts < found.measured / 4  # all prompts are the same
+
+
+def test_measuring_changes_no_weight():
+    found = []
+    for target in (0.0, 0.5):
+        trainer = trainer_of(model := make_model(), target)
+        assert bool(train(trainer, good_and_bad(model), good_and_bad(model, 1)).stats.variance) == bool(target)
+        found.append(bits(trainer, model))
+    assert found[0] == found[1]
