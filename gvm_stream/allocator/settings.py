@@ -130,7 +130,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def __post_init__(self) -> None:
         largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
         if (target := self.variance_target) is not None:
-            if target is True or not (is_amount(target) and low <= target <= high):
+            if type(target) is bool or not (is_amount(target) and low <= target <= high):
                 raise ValueError(f"variance_target = {target!r:.40} must be a number from {low:g} to {high:g}")
             budgets.check(self.budget)
             msgspec.structs.force_setattr(self, "variance_target", float(target))

@@ -63,7 +63,7 @@ def test_the_list_shows_wrong_golds_and_the_next_run_starts_from_it(run, tmp_pat
     assert {prompt: rows[prompt]["rejected_answer"] for prompt in WRONG} == WRONG
     assert sum(row["visits"] for row in rows.values()) == 20 * 16
     assert cli.main(["prompts", str(run), "--number=62"]) == 0
-    assert re.search(r"0 of \d+ +\d+ +77 +6 \(\d+x\) +1\+2\+3=\n", capsys.readouterr().out)
+    assert re.search(r"0 of \d+ +\d+ +77 +6 \(\d+x\) +1\+2\+3= +stopped after", capsys.readouterr().out)
 
     mended = (run.parent / "train.jsonl").read_text().replace('"1+2+3=", "answer": "77"', '"1+2+3=", "answer": "6"')
     (tmp_path / "mended.jsonl").write_text("\n".join(reversed(mended.splitlines())))

@@ -151,7 +151,7 @@ def test_a_target_out_of_range_is_refused(target):
 
 
 def test_allocators_of_whole_batches_say_what_to_use_instead():
-    settings = Settings(variance_target=0.5, design="planned")
+    settings = Settings(variance_target=0.5, design="planned", prompts_per_step=1)
     for make in (lambda: BatchAllocator(settings, seed=0), lambda: FixedGroups(settings, 2, ["a"], seed=0)):
         with pytest.raises(ValueError, match="use OnlineAllocator"):
             make()

@@ -129,7 +129,7 @@ IMAGES = [
     Row("Qwen3-VL", source="images", average="ema", extra="prefix"),
     Row("Qwen3-VL", "bfloat16", "vllm", "lora", ranks=2, source="images", extra="pgpo"),
     Row("Qwen3-VL", engine="vllm-server", ranks=2, source="images", extra="encoder"),
-    Row("Qwen3-VL", weights="lora", source="images", policy="target", extra="offload"),
+    Row("Qwen3-VL", "bfloat16", weights="lora", source="images", policy="target", extra="offload"),
 ]
 EPISODES = [
     Row("Gemma-3", weights="lora", ranks=2, source="agent", policy="seconds", extra="top_p"),
