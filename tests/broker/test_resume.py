@@ -253,7 +253,7 @@ def test_any_policy_may_follow_any_other(until_now: str, now: dict[str, Any], sn
         producer.finish()
         stage.deliver()
     stage.commit(snapshot=snapshot)
-    resume(stage, config(**common, **now))
+    resume(stage, config(**common | {"rounds_ahead": int("variance_target" not in now)}, **now))
     stage.play(lambda: stage.broker.dispatcher.state.allocator.committed_steps == 4)
     stage.restart()  # what has been written down since then goes with the new configuration
     stage.wait(2)

@@ -52,7 +52,8 @@ def torment(stage: Stage, chance: random.Random) -> None:
 def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> None:
     chance = random.Random(7)
     chances = CHANCES | ({"change_point": 3.0, "estimates": "learned"} if plan["policy"] == "elimination" else {})
-    made = config(steps=4, every=2, **plan, **chances, rollouts_per_prompt=4, max_rollouts=6, max_lag=2, rounds_ahead=1)
+    chances |= {"rounds_ahead": int("variance_target" not in plan)}
+    made = config(steps=4, every=2, **plan, **chances, rollouts_per_prompt=4, max_rollouts=6, max_lag=2)
     stage = Stage(made)
     Learner(stage)
     for name in ("p", "q"):

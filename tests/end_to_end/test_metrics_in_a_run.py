@@ -35,6 +35,7 @@ DID_NOT_HAPPEN = {
     "gvm_producers_missing": "a producer dies",
     "gvm_prompts_quarantined": "a prompt fails too often",
     "gvm_prompts_retired": "a prompt is shown to be dead or solved",
+    "gvm_relative_variance": "there is a variance target",
     "gvm_reward_down": "the reward stops working",
     "gvm_reward_part_mean": "the reward has parts",
     "gvm_rollouts_duplicate": "a producer says something twice",

@@ -58,6 +58,8 @@ def test_progress_status_and_top_say_what_the_allocator_did(keys):
         text = " ".join(shown.get().split())
         assert "rollouts a prompt" in text
         assert ("target 0.5" in text) == bool(keys)
+    stage.broker.tick(stage.now)
+    assert (stage.metrics.registry.get_sample_value("gvm_relative_variance", {"of": "target"}) == 0.5) == bool(keys)
 
 
 def test_more_prompts_are_advised_once_the_variance_between_them_dominates():
