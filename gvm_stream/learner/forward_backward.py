@@ -44,7 +44,7 @@ from gvm_stream.models.sharing import hook_attention
 from gvm_stream.sample import Sample, SampleKey, SampleKind
 
 T = TypeVar("T")
-MAX_SCORE_WEIGHT = 10.0
+MAX_SCORE_WEIGHT = 3.0
 """Largest importance weight in `add_score`, so that no single token decides a measurement."""
 
 

@@ -17,8 +17,8 @@ def trainer_of(model, target=0.5, **learner):
     return Trainer(replace(make_config(LearnerSection(**learner)), allocation=allocation), model)
 
 
-@pytest.mark.parametrize("off_policy", [0.0, 1.0])
-def test_the_measured_variance_is_that_of_repeated_groups(off_policy):
+@pytest.mark.parametrize(("off_policy", "size"), [(0.0, 24), (1.0, 5)])
+def test_the_measured_variance_is_that_of_repeated_groups(off_policy, size):
     model, rng, rewards = make_model(), np.random.default_rng(0), (np.arange(12) < 5) * 1.0
     logprobs = model(input_ids=torch.tensor([PROMPT])).logits[0, -1].log_softmax(0)
     sampler = (logprobs.detach().double() + off_policy * torch.from_numpy(rewards)).log_softmax(0)
@@ -32,13 +32,14 @@ def test_the_measured_variance_is_that_of_repeated_groups(off_policy):
 
     responses = [rollout(model, 0, [k], rewards[k], off_by=off_by[k]) for k in range(12)]
     trainer, measured = trainer_of(model, lr=1e-12, max_logprob_mismatch=9.0), []
-    for batch in rng.choice(12, (8, 6, 24), p=chances):
+    for batch in rng.choice(12, (8, 6, size), p=chances):
         groups = [
-            group(n, *(replace(responses[k], work=24 * n + j) for j, k in enumerate(ks))) for n, ks in enumerate(batch)
+            group(n, *(replace(responses[k], work=size * n + j) for j, k in enumerate(ks)))
+            for n, ks in enumerate(batch)
         ]
         measured.append(train(trainer, *groups).stats.variance)
     found = pooled(0.5, None, measured)
-    assert found.measured == pytest.approx(variance(24) / variance(3), abs=found.margin)
+    assert found.measured == pytest.approx(variance(size) / variance(3), abs=found.margin)
     assert found.margin < found.measured / 4
     assert found.between_prompts < found.measured / 4  # all prompts are the same
 

@@ -16,6 +16,11 @@ from typing import NamedTuple
 import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats
+from gvm_stream.allocator.coefficients import rloo
+
+LARGE_GROUP = 6
+"""Size from which that estimate of S would be noisier than the variance is large. Such a group counts as one of a fixed
+size, times what its unequal weights add."""
 
 
 class GroupVariance(NamedTuple):
@@ -45,9 +50,13 @@ class SampledGroup(NamedTuple):
     def by_products(self, products: Floats, uniform_size: float) -> tuple[float, float]:
         """Return the variances of this group and of a uniform one, given the scores' inner products [n, n]."""
         c, n = self.coefficients, uniform_size
-        signal = -self._pair_weight() * (np.subtract.outer(self.rewards, self.rewards) ** 2 * products).sum() / 2
-        uniform = self._uniform_factors(n) @ products.diagonal() - signal * (n - 2) / (n * (n - 1))
-        return float(c @ products @ c - signal), float(uniform)
+        squared, norms = c @ products @ c, products.diagonal()
+        if len(c) >= LARGE_GROUP and (equal := rloo(self.rewards) ** 2 @ norms) > 0:
+            signal = squared - _variance_of_rloo(self.rewards, products) * (c**2 @ norms) / equal
+        else:
+            signal = -self._pair_weight() * (np.subtract.outer(self.rewards, self.rewards) ** 2 * products).sum() / 2
+        uniform = self._uniform_factors(n) @ norms - signal * (n - 2) / (n * (n - 1))
+        return float(squared - signal), float(uniform)
 
     def _pair_weight(self) -> float:
         """Return the weight of an ordered pair of rollouts, which is 1 / (n (n - 1)) in a group of a fixed size."""
@@ -65,3 +74,14 @@ class SampledGroup(NamedTuple):
         deviations = centred - gap * ((a + successes) / (a + b + size) - successes / size)
         pairs = self._pair_weight() * (size * centred**2 + centred @ centred)
         return np.asarray(((n - 2) * self.coefficients * deviations + pairs).clip(0) / (n * (n - 1)))
+
+
+def _variance_of_rloo(rewards: Floats, products: Floats) -> float:
+    """Return an unbiased estimate for a fixed size of four or more. The estimator is the mean over pairs of
+    (r - r') (g - g') / 2, so the products of pairs without a common rollout estimate S."""
+    n, differences, norms = len(rewards), np.subtract.outer(rewards, rewards), products.diagonal()
+    by_rollout = (np.diag(differences.sum(1)) - differences) / 2
+    overlaps = by_rollout @ products @ by_rollout.T
+    same = (differences**2 * (np.add.outer(norms, norms) - 2 * products)).sum() / 4
+    disjoint = overlaps.sum() - 4 * overlaps.trace() + 2 * same
+    return float(overlaps.sum() / (n * (n - 1)) ** 2 - disjoint / (n * (n - 1) * (n - 2) * (n - 3)))

@@ -45,7 +45,7 @@ def test_the_gradient_is_exact_although_rewards_lengths_and_norms_decide_when_to
     assert plain != pytest.approx(gradient, rel=0.01)
 
 
-@pytest.mark.parametrize(("size", "uniform_size"), [(2, 5), (3, 2), (5, 4)])
+@pytest.mark.parametrize(("size", "uniform_size"), [(2, 5), (3, 2), (6, 4)])
 @pytest.mark.parametrize("rewards", [(1, 0, 0), (3, 3, -1)])
 def test_groups_of_one_size_tell_their_own_variance_and_that_of_another_size(size, uniform_size, rewards):
     rewards = np.array(rewards, float)
