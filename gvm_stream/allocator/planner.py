@@ -99,6 +99,11 @@ class Planner:
         alike = self.capabilities.equal_sizes or (bound and not self.capabilities.sets_prompt_count)
         return None if alike and not self.capabilities.changes_groups else "variance"
 
+    def plan_whole_groups(self) -> None:
+        """Meet a variance target in one round from now on, for rewards that compare the responses of a group."""
+        if self.settings.variance_target:
+            self.capabilities = replace(self.capabilities, design="planned")
+
     def describe(self, prompts: Ints, features: Encoded) -> None:
         self.estimates.population.describe(prompts, features)
         if features.logits is not None:
@@ -168,7 +173,8 @@ class Planner:
         rules: list[StoppingRule | None] = [None] * len(prompts)
         rest, targets = np.flatnonzero(~shadow), list[TargetRule | None]([None] * len(prompts))
         if len(rest) and self.settings.variance_target:
-            shares = self.shares.rules(view.take(rest), self.estimates, self.settings)
+            rounds = self.capabilities.design == "sequential"
+            shares = self.shares.rules(view.take(rest), self.estimates, self.settings, rounds=rounds)
             for i, target in zip(rest.tolist(), shares, strict=True):
                 targets[i], rollouts[i] = target, target.read(()).wanted
         elif len(rest):

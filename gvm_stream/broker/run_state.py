@@ -188,7 +188,7 @@ class RunState:
                     replay.end_permanent_quarantine(self.allocator)
                 self._set_revision(entry.revision)
             case GroupsBegan():
-                self.comparing = entry.comparing
+                self._set_comparing(entry.comparing)
                 self.record.rewards.compared_late = self.record.judged > 0
                 if self._rules.groups_change_measure and self.record.rewards.compared_late:
                     self._change_measure()
@@ -423,7 +423,7 @@ class RunState:
         self._set_costs(msgspec.convert(state.get("costs"), MeasuredCosts | None))
         self._set_trends(state.get("trends", False))
         self._set_revision(state.get("revision", 0))
-        self.comparing = tuple(state.get("comparing", ()))
+        self._set_comparing(tuple(state.get("comparing", ())))
         self.methods.load_state_dict(PromptMethod, state)
         self.rejected = msgspec.convert(state.get("rejected", {}), RejectedAnswers)
         self.stops.load_state_dict(state.get("stops", {}))
@@ -455,6 +455,11 @@ class RunState:
     def _takes_prior(self) -> bool:
         """True if the first evaluation tells the acceptance rates of training."""
         return self.trends and self._learns and samples_alike(self._config) and not self.comparing
+
+    def _set_comparing(self, comparing: tuple[str, ...]) -> None:
+        self.comparing = comparing
+        if comparing:
+            self.allocator.planner.plan_whole_groups()
 
     def _set_trends(self, trends: bool) -> None:
         self.trends = trends

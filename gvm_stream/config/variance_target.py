@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 TARGET = "allocation.variance_target"
 UNBIASED = ("seq_sum", "seq_const")
 """The aggregates in which neither the size of a group nor the length of a response changes its weight."""
-ADAPTING_RECIPES = ("recommended", "rloo")
+ADAPTING_RECIPES = ("recommended", "single", "rloo")
 """The recipes that give way to a target. The others would no longer be the methods that they are named for."""
 
 
@@ -25,7 +25,9 @@ def under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, 
         return recipe
     selects = given.get("allocation.policy") == "elimination"
     selection = () if selects else ("allocation.policy", "allocation.options", "allocation.cost")
-    replaced = "learner.advantage", "learner.advantage_options", "learner.aggregate", *selection
+    replaced = ["learner.advantage", "learner.advantage_options", "learner.aggregate", *selection]
+    if recipe["allocation.coefficient"] != "rloo":
+        replaced += "allocation.coefficient", "allocation.rollouts_per_prompt", "allocation.min_rollouts"
     return {key: value for key, value in recipe.items() if key not in replaced}
 
 

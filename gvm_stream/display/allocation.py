@@ -41,9 +41,7 @@ def variances(variance: RelativeVariance) -> str:
 
 
 def advice(variance: RelativeVariance | None) -> str:
-    if variance is None or variance.margin is None:
-        return ""
-    return MORE_PROMPTS * ((variance.between_prompts or 0) > (variance.measured or 0))
+    return MORE_PROMPTS if variance and variance.mostly_between else ""
 
 
 def newest_batch(status: Status) -> str:

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -144,7 +145,6 @@ class Trainer:
         skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
         self.skipped_in_a_row = self.skipped_in_a_row + 1 if skipped else 0
         self._warn(step, metrics, skipped, skips)
-        rollouts = [sample for group in decoded for sample in group.rollouts]
         passes = [batch for d in done for batch in d.packed.micro_batches]
         computed, shared = map(
             sum, zip(*self._ranks.gather((computed_tokens(passes), shared_tokens(passes))), strict=True)
@@ -153,7 +153,7 @@ class Trainer:
             loss=_mean([d.metrics.total_loss for d in done]),
             grad_norm=_mean([d.norm for d in done]),
             lr=_mean([d.lr for d in done if not d.skipped]),
-            reward_mean=_mean([r.reward for r in rollouts]),
+            reward_mean=self._batch_mean(decoded, lambda r: r.reward),
             zero_signal_groups=plan.zero_signal_groups,
             groups=len(groups),
             mean_lag=_mean(plan.lags),
@@ -166,8 +166,8 @@ class Trainer:
             variance=None if skipped else variance,
             entropy=_entropy(metrics, plan),
             kl=metrics.kl,
-            response_tokens=_mean([r.num_loss_tokens for r in rollouts]),
-            cut_share=_mean([r.truncated for r in rollouts]),
+            response_tokens=self._batch_mean(decoded, lambda r: r.num_loss_tokens),
+            cut_share=self._batch_mean(decoded, lambda r: r.truncated),
             unsolved_groups=sum(not any(r.success for r in group.rollouts) for group in decoded),
             copies=sum(copies(group) for group in decoded),
             pass_seconds=sum(d.pass_seconds for d in done),
@@ -221,6 +221,12 @@ class Trainer:
         """Return a context in which the model has the average of its weights, if there is one."""
         with self._optimizers.averaged(), self._average.exchanged() if self._average else nullcontext():
             yield
+
+    def _batch_mean(self, groups: Sequence[SampleGroup], figure: Callable[[Sample], float]) -> float:
+        """Return the mean over rollouts. Under a variance target it is that over prompts, or it would drift towards
+        those that get many rollouts."""
+        values = [[*map(figure, group.rollouts)] for group in groups if group.rollouts]
+        return _mean([*(map(_mean, values) if self._config.allocation.variance_target else chain(*values))])
 
     def _measure_variance(
         self, groups: Sequence[SampleGroup], step: int, on_progress: Callable[[], None]

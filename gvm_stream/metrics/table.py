@@ -542,7 +542,13 @@ TABLE: tuple[Spec, ...] = (
         unit="tokens",
         start=UNKNOWN,
     ),
-    Spec("learner", "gauge", "gvm_reward_mean", "Mean reward of the last batch, over scored rollouts.", start=UNKNOWN),
+    Spec(
+        "learner",
+        "gauge",
+        "gvm_reward_mean",
+        "Mean reward of the last batch, over scored rollouts; under a variance target, over prompts.",
+        start=UNKNOWN,
+    ),
     Spec(
         "learner",
         "gauge",

@@ -303,6 +303,8 @@ class RelativeVariance(Message, frozen=True, kw_only=True):
     """Half the 95 % interval of `measured`; None with fewer than three measurements."""
     between_prompts: float | None = None
     """Variance from drawing the prompts, which rollouts cannot lower."""
+    mostly_between: bool = False
+    """Whether that exceeds the sampling variance by more than a standard error."""
 
 
 class StepStats(Message, frozen=True, kw_only=True):
@@ -311,7 +313,7 @@ class StepStats(Message, frozen=True, kw_only=True):
     loss: float
     grad_norm: float
     reward_mean: float
-    """Mean reward of the scored rollouts."""
+    """Mean reward of the scored rollouts. Under a variance target, all prompts count alike, also in lengths."""
     zero_signal_groups: int
     groups: int
     mean_lag: float

@@ -97,6 +97,8 @@ class VarianceReport(TypedDict):
     """Half the 95 % interval of `measured`; null with fewer than three measurements."""
     between_prompts: float | None
     """Variance from drawing the prompts, which rollouts cannot lower."""
+    mostly_between: bool
+    """Whether that exceeds the sampling variance by more than a standard error."""
 
 
 class SamplingReport(TypedDict):
@@ -120,7 +122,7 @@ class LearnerReport(TypedDict):
     grad_norm: float | None
     """Gradient norm before clipping."""
     reward_mean: float | None
-    """Mean reward of the scored rollouts."""
+    """Mean reward of the scored rollouts. Under a variance target, all prompts count alike, also in lengths."""
     zero_signal_groups: int
     """Number of groups whose advantages are all zero."""
     groups: int

@@ -13,7 +13,7 @@ from tests.support import ROOT
 EXAMPLE = ROOT / "examples" / "variance_target.toml"
 
 
-@pytest.mark.parametrize("recipe", ['""', "recommended", "rloo"])
+@pytest.mark.parametrize("recipe", ['""', "recommended", "single", "rloo"])
 @pytest.mark.parametrize("selects", [False, True])
 def test_rounds_priors_bounds_and_an_unbiased_estimator_follow_from_the_one_key(recipe, selects):
     given = [f"run.recipe={recipe}", "allocation.variance_target=0.05", *["allocation.policy=elimination"] * selects]
@@ -29,7 +29,7 @@ def test_rounds_priors_bounds_and_an_unbiased_estimator_follow_from_the_one_key(
 @pytest.mark.parametrize(
     "given",
     [
-        *("run.recipe=grpo", "run.recipe=single", "allocation.policy=dapo", "allocation.budget=variance"),
+        *("run.recipe=grpo", "allocation.policy=dapo", "allocation.budget=variance"),
         *("allocation.max_rollouts=14", "allocation.options.round_size=2", "allocation.rounds_ahead=1"),
         *("learner.aggregate=token_mean", "learner.advantage=grpo", "learner.advantage_options.failed=0.5"),
     ],
@@ -40,9 +40,9 @@ def test_a_conflicting_key_is_named(given):
         load_config(EXAMPLE, [given])
 
 
-def test_rewards_that_compare_responses_need_one_round():
-    assert 'expected allocation.design = "planned"' in group_problem(load_config(EXAMPLE), ["judge"])
-    assert not group_problem(load_config(EXAMPLE, ["allocation.design=planned"]), ["judge"])
+def test_rewards_that_compare_responses_are_refused_only_if_rounds_are_asked_for():
+    assert not group_problem(load_config(EXAMPLE), ["judge"])
+    assert "allocation.design" in group_problem(load_config(EXAMPLE, ["allocation.design=sequential"]), ["judge"])
 
 
 def test_the_budget_variance_warns_of_an_aggregate_that_it_does_not_plan_for():

@@ -3,16 +3,20 @@
 import json
 import re
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
 import gvm_stream
+from gvm_stream.broker.history.variance import pooled
 from gvm_stream.cli import main
-from gvm_stream.display import allocation, status_view, terminal, top_view
-from gvm_stream.wire.messages import RelativeVariance
+from gvm_stream.display import status_view, terminal, top_view
+from gvm_stream.display.report.sampling import target_verdicts
+from gvm_stream.wire.messages import MeasuredVariance
 from tests.support import ROOT
 from tests.support import scripted_peers as peers
+from tests.support.allocator_host import scored, tell_all
 
 ARITHMETIC = ROOT / "examples" / "arithmetic"
 REASON = r"stopped after \d+ rollouts: variance \d\.\d\d of its target"
@@ -62,8 +66,26 @@ def test_progress_status_and_top_say_what_the_allocator_did(keys):
     assert (stage.metrics.registry.get_sample_value("gvm_relative_variance", {"of": "target"}) == 0.5) == bool(keys)
 
 
-def test_more_prompts_are_advised_once_the_variance_between_them_dominates():
-    variance = RelativeVariance(target=0.5, predicted=0.5, measured=0.5, margin=0.1, between_prompts=2.0)
-    assert "prompts_per_step" in allocation.advice(variance)
-    assert not allocation.advice(replace(variance, between_prompts=0.3))
-    assert not allocation.advice(replace(variance, margin=None))
+@pytest.mark.parametrize(
+    ("sampling", "between", "answer", "advised"),
+    [
+        ((0.5, 0.51, 0.49), (2, 2.5, 3), "Yes", True),
+        ((0.3, 0.5, 0.7), (0.1, 0.6, 2), "Within the measurement's error", False),
+        ((0.9, 0.95, 1), (0.2, 0.2, 0.2), "No", False),
+        ((0.5, 0.5), (3, 3), "Too few measurements", False),
+    ],
+)
+def test_verdict_and_advice_go_by_the_error_of_the_measurements(sampling, between, answer, advised):
+    found = [MeasuredVariance(sampling=s, uniform=1, between_prompts=b) for s, b in zip(sampling, between, strict=True)]
+    (verdict,) = target_verdicts({"allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.5, found))}})
+    assert (verdict.answer, "prompts_per_step" in verdict.advice) == (answer, advised)
+
+
+def test_rewards_that_compare_responses_get_one_round_also_after_a_restart():
+    stage = peers.Stage(peers.config(steps=2, policy="neyman", variance_target=0.2, max_rollouts=64))
+    assert not stage.broker.dispatcher.judge_groups(("judge",))
+    stage.commit(snapshot=True)
+    stage.restart()
+    allocator = stage.broker.dispatcher.state.allocator
+    tell_all(allocator, allocator.ask(999, 0), scored())
+    assert allocator.batch(0)

@@ -51,3 +51,11 @@ def test_measuring_changes_no_weight():
         assert bool(train(trainer, good_and_bad(model), good_and_bad(model, 1)).stats.variance) == bool(target)
         found.append(bits(trainer, model))
     assert found[0] == found[1]
+
+
+def test_a_prompt_with_more_rollouts_does_not_count_more_in_the_training_reward():
+    model = make_model()
+    mixed = group(0, *(rollout(model, j, [4 + j % 2], j % 2) for j in range(8)))
+    unsolved = group(1, *(rollout(model, 8 + j, [6, 7, 8], 0.0) for j in range(2)))
+    stats = train(trainer_of(model), mixed, unsolved).stats
+    assert (stats.reward_mean, stats.response_tokens) == (0.25, 2)

@@ -36,11 +36,10 @@ class TargetShares(msgspec.Struct):
     norm_unit: float = 0.0
     """Usual squared gradient norm."""
 
-    def rules(self, view: PromptStats, estimates: Estimates, settings: Settings) -> list[TargetRule]:
+    def rules(self, view: PromptStats, estimates: Estimates, settings: Settings, *, rounds: bool) -> list[TargetRule]:
         evidence, slopes = self._evidence(view, estimates), self.model.slopes
         variance = view.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence])
         scale = math.exp(self.correction) * _scale(variance, np.array([one.cost for one in evidence]), settings)
-        rounds = settings.capabilities.design == "sequential"
         return [
             TargetRule(one, slopes, scale * weight, view.min_rollouts, view.max_rollouts, rounds)
             for one, weight in zip(evidence, view.weight.tolist(), strict=True)

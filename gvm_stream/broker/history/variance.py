@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
 
@@ -37,21 +38,24 @@ class VarianceHistory(msgspec.Struct):
 
 
 def pooled(target: float, predicted: float | None, measured: Sequence[MeasuredVariance]) -> RelativeVariance:
-    """Return ratios of sums, with the interval of the delta method."""
     if not sum(one.uniform for one in measured) > 0:
         return RelativeVariance(target=target, predicted=predicted)
     sampling, uniform, between = np.array([(one.sampling, one.uniform, one.between_prompts) for one in measured]).T
-    ratio, count = float(sampling.sum() / uniform.sum()), len(measured)
-    residuals = (sampling - ratio * uniform) / uniform.mean()
+    (ratio, margin), (excess, of_excess) = _ratio(sampling, uniform), _ratio(between - sampling, uniform)
     return RelativeVariance(
         target=target,
         predicted=predicted,
         measured=max(ratio, 0.0),
-        margin=_student(count - 1) * float(residuals.std(ddof=1) / count**0.5) if count > 2 else None,
-        between_prompts=max(float(between.sum() / uniform.sum()), 0.0),
+        margin=margin,
+        between_prompts=max(ratio + excess, 0.0),
+        mostly_between=of_excess is not None and excess > of_excess / 2,
     )
 
 
-def _student(freedom: int) -> float:
-    """Return the 97.5 % quantile of Student's t, within 2 % from two degrees of freedom on."""
-    return 1.96 + 2.4 / (freedom - 1)
+def _ratio(above: Floats, below: Floats) -> tuple[float, float | None]:
+    """Return a ratio of sums, and half its 95 % interval by the delta method."""
+    ratio, count = float(above.sum() / below.sum()), len(above)
+    if count < 3:
+        return ratio, None
+    quantile = 1.96 + 2.4 / (count - 2)  # Student's t within 2 %
+    return ratio, quantile * float((above - ratio * below).std(ddof=1) / below.mean() / count**0.5)

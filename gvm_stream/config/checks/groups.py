@@ -26,11 +26,8 @@ def group_problem(config: Config, parts: Sequence[str]) -> str:
         return ""
     allocation, does = config.allocation, capabilities_of(config.allocation)
     size = "rollouts_per_prompt" if does.is_control else "min_rollouts"
-    expected = 'planned groups of two or more, as in the recipe "recommended"'
-    if does.design == "sequential" and allocation.variance_target:
-        cause = f"allocation.variance_target = {allocation.variance_target:g} samples in rounds"
-        expected = 'allocation.design = "planned", which meets the target in one round'
-    elif does.design == "sequential" or does.own_rounds or does.two_stage:
+    gives_way = allocation.variance_target and allocation.design == "auto"  # it then takes one round
+    if (does.design == "sequential" and not gives_way) or does.own_rounds or does.two_stage:
         key = "design" if allocation.design == "sequential" else "policy"
         cause = f'allocation.{key} = "{getattr(allocation, key)}" samples in rounds'
     elif getattr(allocation, size) < MIN_GROUP:
@@ -39,6 +36,7 @@ def group_problem(config: Config, parts: Sequence[str]) -> str:
         cause = f'learner.advantage = "{config.learner.advantage}" or run.methods has extra answers judged one by one'
     else:
         return ""
+    expected = 'planned groups of two or more, as in the recipe "recommended"'
     if config.verifier.group == "auto" and "judge" not in parts:
         expected += ", or verifier.group = false if it compares nothing"
     return f"{in_words(parts)}, and {cause}; expected {expected}"

@@ -20,7 +20,7 @@ from gvm_stream.display.report import charts
 from gvm_stream.display.report.census import category_rows, census_charts
 from gvm_stream.display.report.charts import Chart, ChartBin, Series, floats
 from gvm_stream.display.report.objective import POINTS, implied
-from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_verdicts
+from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_charts, target_verdicts
 from gvm_stream.display.report.template import fill
 from gvm_stream.display.report.thumbnails import thumbnail
 from gvm_stream.display.report.verdicts import Z95, selects_prompts, verdicts
@@ -70,7 +70,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             tiles=_tiles(report),
             conclusions=[*verdicts(report), *target_verdicts(report)],
             left_out=report.get("left_out", []),
-            curves=_curves(report),
+            curves=target_charts(report) + _curves(report),
             tokens=_tokens(report),
             census=sampling_charts(report) + census_charts(report),
             categories=category_rows(report),

@@ -14,23 +14,26 @@ TOLERANCE = 0.15
 SHOWN_STOPS = 12
 
 
+def target_charts(report: RunReport) -> list[Chart]:
+    if not (variances := {row["step"] + 1: one for row in report["history"]["steps"] if (one := row.get("variance"))}):
+        return []
+    curves = [
+        Series(key.replace("_", " "), floats([one[key] for one in variances.values()]))
+        for key in ("target", "predicted", "measured", "between_prompts")
+    ]
+    note = "Sampling variance of the recent batches; equal groups have 1. The variance between prompts adds to it."
+    return [line_chart("Variance and its target", "batches", [*variances], curves, include=(0.0,), note=note)]
+
+
 def sampling_charts(report: RunReport) -> list[Chart]:
-    """Return the charts for which the report has figures."""
-    charts = []
-    if variances := {row["step"] + 1: one for row in report["history"]["steps"] if (one := row.get("variance"))}:
-        curves = [
-            Series(key.replace("_", " "), floats([one[key] for one in variances.values()]))
-            for key in ("target", "predicted", "measured", "between_prompts")
-        ]
-        note = "Sampling variance of the recent batches; equal groups have 1. The variance between prompts adds to it."
-        charts.append(line_chart("Variance and its target", "batches", [*variances], curves, include=(0.0,), note=note))
-    if batches := allocation.sampling_by_batch(report):
-        rows = batches.values()
-        sizes = [Series(key, [getattr(row, key) for row in rows]) for key in ("mean", "fewest", "most")]
-        stops = [Series(words, [row.stops.get(stop, 0) for row in rows]) for stop, words in STOPS.items()]
-        for title, series in (("Rollouts a prompt", sizes), ("Reasons for stopping", [s for s in stops if any(s.y)])):
-            charts.append(line_chart(title, "batches", [*batches], series, include=(0.0,)))
-    return charts
+    if not (batches := allocation.sampling_by_batch(report)):
+        return []
+    sizes = [Series(key, [getattr(row, key) for row in batches.values()]) for key in ("mean", "fewest", "most")]
+    stops = [Series(words, [row.stops.get(stop, 0) for row in batches.values()]) for stop, words in STOPS.items()]
+    return [
+        line_chart("Rollouts a prompt", "batches", [*batches], sizes, include=(0.0,)),
+        line_chart("Reasons for stopping", "batches", [*batches], [one for one in stops if any(one.y)], include=(0.0,)),
+    ]
 
 
 def stop_rows(rounds: list[LoggedRound]) -> list[tuple[str, str, str]]:
@@ -44,14 +47,14 @@ def target_verdicts(report: RunReport) -> list[Conclusion]:
         return []
     question, advice = "Was the variance target met?", allocation.advice(variance)
     text = f"Relative to equal groups: {allocation.variances(variance)}."
+    more = "A longer run measures more, and so does learner.measure_every = 1."
     if variance.measured is None or variance.margin is None:
-        return [
-            Conclusion(question, "Not measured", "unclear", text, "It takes three times learner.measure_every batches.")
-        ]
-    margin, limit = variance.margin, (1 + TOLERANCE) * variance.target
-    if variance.measured <= limit:
+        return [Conclusion(question, "Too few measurements", "unclear", text, more)]
+    limit = (1 + TOLERANCE) * variance.target
+    text += f" Up to {limit:.3g} counts as met."
+    if variance.measured + variance.margin <= limit:
         return [Conclusion(question, "Yes", "good", text, advice)]
-    if variance.measured - margin <= limit:
-        return [Conclusion(question, "Cannot be told", "unclear", text, advice)]
+    if variance.measured - variance.margin <= limit:
+        return [Conclusion(question, "Within the measurement's error", "unclear", text, advice or more)]
     remedy = "Raise allocation.max_rollouts if many groups have reached it, or else lower the target by this factor."
     return [Conclusion(question, "No", "bad", text, f"{remedy} {advice}")]

@@ -59,7 +59,7 @@ OVERVIEW = dashboard(
             ),
             graph(
                 "Reward",
-                "Mean over the scored rollouts of a batch, its parts before their weights, and the held-out mean.",
+                "Mean of a batch, its parts before their weights, and the held-out mean.",
                 "none",
                 Curve("gvm_reward_mean", "reward"),
                 Curve("gvm_reward_part_mean", "{{part}}"),

@@ -133,8 +133,6 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
             draft.revise(
                 "run.recipe", "recommended", "the rewards may be graded or compare responses, which takes groups"
             )
-        if config.allocation.variance_target and _may_compare(reader):
-            draft.decide("allocation.design", "planned", "one round, since the rewards may compare a group's responses")
         if "code" in used_kinds(reader):
             form = _decide_code(draft, tokenizer, prompts, tiny=size < TINY)
         else:
@@ -170,14 +168,10 @@ def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) 
     return fmean(len(tokenizer(text[common:], verbose=False)["input_ids"]) for text in texts)
 
 
-def _may_compare(verifier: VerifierSection) -> bool:
+def _may_need_groups(verifier: VerifierSection) -> bool:
     kinds = used_kinds(verifier)
     lists = "python" in kinds and verifier.group and function_forms(verifier).take_lists
-    return bool(lists or ("judge" in kinds and verifier.judge.mode == "rank"))
-
-
-def _may_need_groups(verifier: VerifierSection) -> bool:
-    return _may_compare(verifier) or not {"agent", *MODEL_KINDS}.isdisjoint(used_kinds(verifier))
+    return bool(lists or "agent" in kinds or MODEL_KINDS.intersection(kinds))
 
 
 def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:

@@ -82,7 +82,8 @@ class Scenario:
             load_s=rng.choice([0.01, 1.0]),
             silent_share=rng.choice([0.0, 0.2, 0.6]),
             reproducible=rng.random() < 0.5,
-            whole_groups=method["run.recipe"] in ("grpo", "rloo") and rng.random() < 0.5,
+            whole_groups=(method["run.recipe"] in ("grpo", "rloo") or "allocation.variance_target" in method)
+            and rng.random() < 0.5,
             bad_prompts=rng.random() < 0.3,
         )
 
