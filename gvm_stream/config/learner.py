@@ -299,7 +299,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Meta(
             ge=0,
             description="Number of batches between measurements of the gradient's variance. Under a variance target, "
-            "each takes a backward pass for each of about 64 responses. 0 means never.",
+            "each costs about as much as two batches. 0 means never.",
         ),
     ] = 10
     max_grad_norm: Annotated[

@@ -14,27 +14,36 @@ import torch
 from torch.nn import Module
 
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
+from gvm_stream.learner.passes import PassPlanner
 from gvm_stream.learner.variance import GradientSketch
 from gvm_stream.sample import Sample, SampleGroup
 from gvm_stream.wire.messages import MeasuredVariance
 
-RESPONSES = 64
-"""Number of distinct responses after which no further group is measured."""
+RESPONSES = (4, 64)
+"""Bounds on the number of distinct responses after which no further group is measured."""
+BATCHES = 2
+"""Cost of a measurement within these bounds, in batches. Single responses share no prefix, and leave ranks idle."""
+
+
+def affordable_responses(rows: Sequence[Sample], planner: PassPlanner) -> int:
+    typical = sorted(rows, key=lambda row: row.length)[len(rows) // 2]
+    return int(np.clip(BATCHES * planner.cost(rows) / planner.cost([typical]), *RESPONSES))
 
 
 def measure_variance(
     groups: Sequence[SampleGroup],
+    responses: int,
     uniform_size: float,
     model: Module,
     backward: Callable[[Sample], None],
     seed: int,
-    proceed: Callable[[], None] = lambda: None,
+    proceed: Callable[[], None],
 ) -> MeasuredVariance | None:
     """Return None if no group has a gradient. `backward` adds a response's grad log pi to the gradient of `model`,
     which is empty before and afterwards. `proceed` is that of `Ranks`."""
     sketch, gradients, totals, passes, count = GradientSketch(model.parameters(), seed), [], np.zeros(2), 0, 0
     for group in random.Random(seed).sample(groups, len(groups)):
-        if passes >= RESPONSES and count > 1:
+        if passes >= responses and count > 1:
             break
         count += 1
         rollouts = [sample for sample in group.rollouts if sample.num_loss_tokens]

@@ -27,7 +27,7 @@ from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_ave
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.learner.sampling_variance import measure_variance
+from gvm_stream.learner.sampling_variance import affordable_responses, measure_variance
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.methods import LearnerMethod, load_methods
@@ -129,7 +129,7 @@ class Trainer:
             else parts_of(mini_batch, plan, divided=bool(learner.gradient_agreement), seed=step)
             for k, mini_batch in enumerate(dealt)
         ]
-        variance = self._measure_variance(decoded, step, on_progress) if measured else None
+        variance = self._measure_variance(decoded, plan, step, on_progress) if measured and plan.rows else None
         done: list[_Done] = []
         for prepared in (packed := self._guard.run(lambda: self._gradient.prepare(parts, on_progress))):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
@@ -229,7 +229,7 @@ class Trainer:
         return _mean([*(map(_mean, values) if self._config.allocation.variance_target else chain(*values))])
 
     def _measure_variance(
-        self, groups: Sequence[SampleGroup], step: int, on_progress: Callable[[], None]
+        self, groups: Sequence[SampleGroup], plan: BatchPlan, step: int, on_progress: Callable[[], None]
     ) -> MeasuredVariance | None:
         allocation = self._config.allocation
         if not (allocation.variance_target or allocation.budget == "variance") or allocation.coefficient != "rloo":
@@ -239,10 +239,9 @@ class Trainer:
             with fast_products(self._device, self._config.model.dtype, self._model):
                 self._gradient.add_score(sample, on_progress)
 
+        sizes = affordable_responses(plan.rows, self._gradient.planner), allocation.rollouts_per_prompt
         return self._guard.run(
-            lambda: measure_variance(
-                groups, allocation.rollouts_per_prompt, self._model, backward, step, self._ranks.proceed
-            )
+            lambda: measure_variance(groups, *sizes, self._model, backward, step, self._ranks.proceed)
         )
 
     def _mini_batch(

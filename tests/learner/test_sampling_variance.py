@@ -18,7 +18,8 @@ def trainer_of(model, target=0.5, **learner):
 
 
 @pytest.mark.parametrize(("off_policy", "size"), [(0.0, 24), (1.0, 5)])
-def test_the_measured_variance_is_that_of_repeated_groups(off_policy, size):
+def test_the_measured_variance_is_that_of_repeated_groups(off_policy, size, monkeypatch):
+    monkeypatch.setattr("gvm_stream.learner.sampling_variance.RESPONSES", (64, 64))
     model, rng, rewards = make_model(), np.random.default_rng(0), (np.arange(12) < 5) * 1.0
     logprobs = model(input_ids=torch.tensor([PROMPT])).logits[0, -1].log_softmax(0)
     sampler = (logprobs.detach().double() + off_policy * torch.from_numpy(rewards)).log_softmax(0)
