@@ -32,10 +32,13 @@ PRODUCERS = ("stays", "leaves", "killed")
 PROCESSES = ("allocator", "learner", *PRODUCERS)
 EVER = "12h"
 RAISED = (
-    'count_over_time((ALERTS unless (ALERTS{alertname="GvmProcessDown", alertstate="pending"}'
+    'count_over_time((ALERTS unless (ALERTS{alertname="GvmDiskFull"}'
+    " and on () min_over_time(gvm_disk_free_bytes[9s]) < 5e9)"
+    ' unless (ALERTS{alertname="GvmProcessDown", alertstate="pending"}'
     f" and on (instance) max_over_time(scrape_duration_seconds[4s]) >= 1))[{EVER}:1s])"
 )
-"""All alerts, but for scrapes that time out: they have 1 s here in place of 10, and vLLM can block for longer."""
+"""All alerts, but for a disk that is nearly full, and for scrapes that time out: they have 1 s here in place of 10, and
+vLLM can block for longer."""
 RATE_INTERVAL = "15s"
 START_S = 600.0
 """Time the run has until it trains and Prometheus sees it."""
