@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 from typing import NamedTuple
+
+from gvm_stream.errors import ConfigError
+from gvm_stream.installed import build_of
 
 BFLOAT16 = 8.0
 """Compute capability from which a GPU has bfloat16, flash attention and TF32."""
 OLDEST_FOR_VLLM = 7.5
 """Lowest compute capability of CUDA 13, for which the wheels of vLLM are built."""
+OLDEST_DRIVERS = {12: 525, 13: 580}
+"""Oldest release of NVIDIA's driver, by the major version of CUDA."""
 
 
 class Gpu(NamedTuple):
@@ -38,6 +44,24 @@ def visible_gpus() -> list[Gpu]:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     wanted = list(found) if visible is None else [part.strip() for part in visible.split(",")]
     return list(dict.fromkeys(found[name] for name in wanted if name in found))
+
+
+def check_driver() -> None:
+    """Raise ConfigError if NVIDIA's driver is too old for torch, which would still count the GPUs. The driver's library
+    is asked, which initialises nothing: with NVIDIA's compatibility package it is newer than the driver's release."""
+    number = ctypes.c_int()
+    try:
+        ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.pointer(number))
+    except OSError:
+        return
+    build, (major, minor) = build_of("torch"), divmod(number.value // 10, 100)
+    needed = int(build[2:-1]) if build.startswith("cu") and build[2:].isdigit() else 0
+    if 0 < major < needed:
+        driver = f"driver {OLDEST_DRIVERS[needed]} or newer" if needed in OLDEST_DRIVERS else "a newer driver"
+        raise ConfigError(
+            f"torch is built for CUDA {needed}, and NVIDIA's driver supports CUDA {major}.{minor}; expected {driver}, "
+            f"or builds of torch and vLLM for CUDA {major}"
+        )
 
 
 def automatic_dtype(device: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import platform
+import re
 import shlex
 from collections.abc import Iterable
 from contextlib import suppress
@@ -44,6 +45,16 @@ def vllm_release() -> str:
         with suppress(PackageNotFoundError):
             return f"{name} {version(name)}"
     return ""
+
+
+def build_of(name: str) -> str:
+    """Return the build of torch or of one of its libraries, such as "cpu" or "cu130", or an empty string. Wheels of
+    PyPI name it only in their version.py. Raise PackageNotFoundError."""
+    package = distribution(name)
+    with suppress(OSError):
+        if found := re.search(r"__version__ = .*\+(\w+)", package.locate_file(f"{name}/version.py").read_text()):
+            return found[1]
+    return package.version.partition("+")[2]
 
 
 def versions(modules: Iterable[str]) -> str:

@@ -77,5 +77,10 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
     ] = True
 
     @property
+    def may_use_gpu(self) -> bool:
+        """Whether the engine computes on a GPU of the producer's host, if there is one."""
+        return self.engine == "vllm" or (not self.uses_vllm and self.device != "cpu")
+
+    @property
     def uses_vllm(self) -> bool:
         return self.engine in ("vllm", "vllm-server")

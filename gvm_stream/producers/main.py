@@ -16,6 +16,7 @@ import trio
 
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.shared import shared_config_of
+from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
@@ -149,6 +150,8 @@ def _with_adapter(make: Callable[[], Engine], source: str) -> Engine:
 
 
 def _prepare(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
+    if config.producer.may_use_gpu:
+        check_driver()
     if config.producer.engine == "vllm":
         from gvm_stream.producers.engines.vllm import environment
 

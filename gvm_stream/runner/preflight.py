@@ -21,6 +21,7 @@ from gvm_stream.config.variance_target import budget_warnings
 from gvm_stream.config.verifier import functions_of
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import is_adapter, text_settings
 
@@ -39,6 +40,8 @@ TESTED = {
 def preflight(config: Config, *, learner_only: bool = False) -> None:
     """Raise ConfigError if settings and models do not go together, and warn of keys without effect. A learner's
     machine need not have the user's policy, verifier and engine."""
+    if config.learner.device != "cpu" or (config.producer.may_use_gpu and not learner_only):
+        check_driver()
     try:
         check_settings(config)
         check_models(config)

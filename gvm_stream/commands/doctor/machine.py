@@ -18,6 +18,7 @@ from packaging.requirements import Requirement
 
 from gvm_stream.commands.doctor.finding import Finding, gib
 from gvm_stream.errors import ConfigError
+from gvm_stream.gpu_info import check_driver
 from gvm_stream.installed import install_advice
 from gvm_stream.system import usable_cpus
 
@@ -86,6 +87,10 @@ def gpus(devices: Collection[str]) -> Finding:
             "look at nvidia-smi, CUDA_VISIBLE_DEVICES and the container's GPUs; or set learner.device and "
             'producer.device to "cpu"',
         )
+    try:
+        check_driver()
+    except ConfigError as error:
+        return Finding("fail" if cuda else "warn", str(error), "update NVIDIA's driver")
     memory = [torch.cuda.mem_get_info(index) for index in range(count)]
     found = "; ".join(
         f"{torch.cuda.get_device_name(index)}, {gib(free)} free of {gib(total)}"
