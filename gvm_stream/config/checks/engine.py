@@ -83,6 +83,13 @@ def _vllm_on_gpu(config: Config) -> bool:
     return config.producer.engine == "vllm" and config.producer.device != "cpu"
 
 
+def kept_message_mib(config: Config) -> int:
+    """Return the size in MiB of the largest message with a group's kept tokens; 0 if sampling is not truncated."""
+    sampling = config.sampling.effective
+    group_bytes = 4 * (3 + max_kept(sampling.top_k)) * sampling.max_tokens * config.allocation.usual_group
+    return math.ceil((group_bytes + REPORT_BYTES) / 2**20) if config.sampling.truncates else 0
+
+
 def _truncation_problem(config: Config) -> str:
     engine, sampling, limit = config.producer.engine, config.sampling.effective, config.stream.max_message_mib
     if ":" in engine:
@@ -90,8 +97,7 @@ def _truncation_problem(config: Config) -> str:
             f'producer.engine = "{engine}" does not say which tokens sampling.top_p, top_k and min_p keep; expected '
             "one of the built-in engines, or none of these keys"
         )
-    group_bytes = 4 * (3 + max_kept(sampling.top_k)) * sampling.max_tokens * config.allocation.usual_group
-    if (needed := math.ceil((group_bytes + REPORT_BYTES) / 2**20)) > limit:
+    if (needed := kept_message_mib(config)) > limit:
         return (
             f"stream.max_message_mib = {limit} is too small for a group with {sampling.top_k} kept tokens at each of "
             f"sampling.max_tokens = {sampling.max_tokens} positions; expected {needed}, or a smaller sampling.top_k"

@@ -14,6 +14,7 @@ import msgspec
 
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.checks.before_start import check_template, needs_bfloat16_on_vllm
+from gvm_stream.config.checks.engine import kept_message_mib
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.overrides import AnyOverrides
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
@@ -157,6 +158,8 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)
     work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0)
     decide_evaluation(draft, work, [] if config.environment.id else heldout)
+    if (mebibytes := kept_message_mib(draft.config())) > config.stream.max_message_mib:
+        draft.decide("stream.max_message_mib", mebibytes, "holds a group with the tokens that sampling has kept")
     preflight(draft.config())  # what was given has to go with the rest
     return draft
 
@@ -304,7 +307,7 @@ def _decide_lengths(
     """Decide on the lengths of prompts and responses, from all rows. `prompts` is a sample of them."""
     config, limit_given = draft.config(), "data.max_prompt_tokens" in draft
     window, thinks = context_window(config), PromptEncoder(tokenizer, config.data, source=config.model.source).thinks()
-    agent = bool(config.environment.agent)
+    agent, half = bool(config.environment.agent), (window or NO_LIMIT) // 2
 
     def response(answer_tokens: int) -> int:
         minimum = 16 if config.data.format == "chat" else 1  # a chat model says a few words more
@@ -319,9 +322,7 @@ def _decide_lengths(
     def limit_for(longest: int) -> int:
         if limit_given:
             return config.data.max_prompt_tokens
-        return min(
-            _power_of_two(longest) + AGENT_PROMPT_TOKENS * agent, max(longest, (window or NO_LIMIT) // 2), fitting
-        )
+        return min(_power_of_two(longest), max(longest, half), fitting)
 
     survey = Survey(config, tokenizer, limit_for, answers=not form.max_tokens)
     context = (
@@ -330,11 +331,16 @@ def _decide_lengths(
     if not survey.prompts:
         too_long = f", from {context}" * (survey.too_long > 0 and not limit_given)
         raise DataError(f"{draft.wording.data(config.data.train)}: no row can be used: {survey.problem}{too_long}")
-    reason = f"holds the longest of all {survey.prompts:,} prompts" + ", and what the agent may add" * agent
+    reason = f"holds the longest of all {survey.prompts:,} prompts"
     if survey.too_long:
         reason = f"holds {survey.prompts:,} prompts; {survey.too_long:,} rows are left out, too long for {context}"
-    draft.decide("data.max_prompt_tokens", survey.max_prompt_tokens, reason)
-    wanted, room = response(survey.answer_tokens), (window or NO_LIMIT) - survey.max_prompt_tokens
+    limit, wanted = survey.max_prompt_tokens, response(survey.answer_tokens)
+    if agent and not limit_given:
+        spare = fitting if "sampling.max_tokens" in draft else min(fitting, max(half, (window or NO_LIMIT) - wanted))
+        limit = max(limit, min(limit + AGENT_PROMPT_TOKENS, spare))
+        reason += f", and {limit - survey.max_prompt_tokens:,} tokens that the agent may add"
+    draft.decide("data.max_prompt_tokens", limit, reason)
+    room = (window or NO_LIMIT) - limit
     reason = "room for reasoning" if form.max_tokens else f"the longest answer has {survey.answer_tokens} tokens"
     if thinks:
         reason = f"{form.thinking_tokens:,} more than an answer needs"

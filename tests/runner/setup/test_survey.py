@@ -1,12 +1,14 @@
 """`gvm-stream init` on sorted data, whose first rows do not stand for the rest."""
 
 import json
+import shutil
 
 import pytest
 
 from gvm_stream.data.store import left_out
 from gvm_stream.errors import DataError
 from gvm_stream.runner.setup.decisions import decide
+from tests.support import ROOT
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL
 
@@ -90,3 +92,20 @@ def test_a_given_column_is_found_in_upper_case(tmp_path):
     draft = decide(str(MODEL), written(tmp_path / "rows.jsonl", rows), ["data.prompt_column=question"])
     assert prepared(draft.config()).bad_rows == ()
     assert all(note.startswith("Evaluations") for note in draft.notes)
+
+
+@pytest.mark.parametrize(
+    ("window", "characters", "limit"), [(32768, 950, 2048), (32768, 20, 1056), (8192, 4998, 6024), (2048, 20, 1056)]
+)
+def test_an_agent_has_room_for_its_instructions_beside_the_longest_row(tmp_path, window, characters, limit):
+    model = shutil.copytree(MODEL, tmp_path / "model")
+    settings = json.loads((model / "config.json").read_text()) | {"max_position_embeddings": window}
+    (model / "config.json").write_text(json.dumps(settings))
+    rows = written(tmp_path / "rows.jsonl", [*SHORT[:40], long_row(characters)])
+    given = [f"environment.agent={ROOT}/tests/support/agent_functions.py:agent", "sampling.max_tokens=512"]
+    assert decide(str(model), rows, given).config().data.max_prompt_tokens == limit
+
+
+def test_messages_get_room_for_the_kept_tokens_of_a_group(tmp_path):
+    given = ["sampling.max_tokens=500", "sampling.top_k=4096", "run.recipe=grpo", "allocation.rollouts_per_prompt=32"]
+    assert decided(tmp_path, SHORT[:200], *given).stream.max_message_mib == 318
