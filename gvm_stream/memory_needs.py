@@ -292,7 +292,7 @@ def main_memory_bytes(config: Config, shape: Shape, ranks: int, producers: int) 
     weights = weight_bytes(config, shape) if learner.lora_rank else 4 * shape.parameters
     held = 8 * shape.vocabulary * shape.hidden * (not learner.lora_rank)  # the two largest tensors of a checkpoint
     if learner.offload_state:
-        unpinned = _state_bytes(config, shape) - 4 * trained  # the optimiser's
+        unpinned = state_bytes(config, shape) - 4 * trained  # the optimiser's
         pinned = _resting_bytes(config, shape) + 4 * trained - unpinned
         held = unpinned + round(_pinning_factor(shape, ranks) * pinned)
     if learner.offload_activations:
@@ -350,7 +350,7 @@ def _copies(config: Config) -> int:
     return 3 + bool(learner.average) + 2 * bool(learner.bema) + bool(learner.gradient_agreement)
 
 
-def _state_bytes(config: Config, shape: Shape) -> int:
+def state_bytes(config: Config, shape: Shape) -> int:
     """Return the size of the trained weights with their moments and averages."""
     saved = _saved_by_8_bits(config, shape) if config.learner.optimizer == "adamw_8bit" else 0
     return 4 * _copies(config) * trained_parameters(config, shape) - saved
@@ -395,7 +395,7 @@ def _resting_bytes(config: Config, shape: Shape) -> int:
     else:
         base = REFERENCE_BYTES * shape.parameters * bool(learner.kl_coefficient)
         frozen += _frozen_encoder(config, shape)
-    return _state_bytes(config, shape) + base + REFERENCE_BYTES * frozen
+    return state_bytes(config, shape) + base + REFERENCE_BYTES * frozen
 
 
 def layer_bytes(shape: Shape, *, low: bool) -> int:

@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis memory_needs compat.replay",
+    "diagnosis disk_needs memory_needs compat.replay",
     "weights",
     "wire",
     "metrics",

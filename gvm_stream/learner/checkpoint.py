@@ -117,9 +117,10 @@ class Saver:
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._writing: Future[None] | None = None
 
-    def rehearse(self, trainer_state: dict[str, Any], saves: int) -> None:
+    def rehearse(self, trainer_state: dict[str, Any], saves: int, other_bytes: int = 0) -> None:
         """Raise `ModelError` now if something would stop the `saves` checkpoints that are to come. All files but the
-        large ones are written once; for those there must be room, in a folder that all ranks see."""
+        large ones are written once; for those there must be room, in a folder that all ranks see. The rest of the
+        run directory is to grow by `other_bytes`."""
         folder = self._root if os.path.lexists(self._root) else self._root.parent
         trial = folder / f"{_PARTIAL}trial"
         problem = ""
@@ -130,7 +131,7 @@ class Saver:
         problem = next(filter(None, self._ranks.gather(problem)), "")
         if self._ranks.first and not problem:
             try:
-                self._try(trial, trainer_state, min(saves, self._keep + 1 - len(self._complete)))
+                self._try(trial, trainer_state, min(saves, max(1, self._keep + 1 - len(self._complete))), other_bytes)
             except Exception as error:  # torch, safetensors and transformers each have their own
                 problem = _cause(error, folder)
         problem = self._ranks.share(problem)
@@ -138,7 +139,7 @@ class Saver:
         if problem:
             raise ModelError(f"checkpoints cannot be saved in {self._root}: {problem}")
 
-    def _try(self, trial: Path, trainer_state: dict[str, Any], at_once: int) -> None:
+    def _try(self, trial: Path, trainer_state: dict[str, Any], at_once: int, other_bytes: int) -> None:
         if not all((trial / str(rank)).exists() for rank in range(self._ranks.size)):
             raise ModelError("run.dir must be one folder that all ranks of the learner see")
         for left in set(self._root.glob(f"{_PARTIAL}*")) - {trial}:  # by a killed save
@@ -146,10 +147,19 @@ class Saver:
         self._write_model(trial, {})
         weights = _size(p for p in self._model.parameters() if p.requires_grad or not has_adapter(self._model))
         state = _size(leaf for leaf in leaves(trainer_state) if isinstance(leaf, Tensor))
-        if at_once * (weights + state) > shutil.disk_usage(trial).free:
-            raise ModelError(f"No space left on device for {at_once} of them, {(weights + state) / 2**20:.0f} MiB each")
+        if at_once:
+            self._require_room(trial, at_once, weights + state, other_bytes)
         with (trial / "largest").open("wb") as file:
             file.truncate(max(weights, state // self._ranks.size))  # takes no room, and finds a limit on files
+
+    def _require_room(self, trial: Path, count: int, size: int, other_bytes: int) -> None:
+        run, others = self._root.parent, f"{other_bytes / 2**20:.0f} MiB of published weights and rollouts"
+        same_disk = run.stat().st_dev == trial.stat().st_dev
+        if count * size + other_bytes * same_disk > shutil.disk_usage(trial).free:
+            beside = f", beside {others}" * same_disk
+            raise ModelError(f"No space left on device for {count} of them, {size / 2**20:.0f} MiB each{beside}")
+        if other_bytes > (free := shutil.disk_usage(run).free):
+            raise ModelError(f'run.dir = "{run}" has {free / 2**20:.0f} MiB for {others}, unlike their own disk')
 
     def save(self, step: int, version: int, trainer_state: dict[str, Any], *, copy: bool = True) -> Path:
         """Begin to write `root/step-STEP`, which appears only when it is complete. After that, only the newest `keep`

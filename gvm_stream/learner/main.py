@@ -24,6 +24,7 @@ from gvm_stream.attempts import report_working
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.shared import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
+from gvm_stream.disk_needs import bytes_to_come
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.checkpoint import (
@@ -228,7 +229,8 @@ class Learner:
         model = model or _load(str(checkpoint.path) if checkpoint else config.model.source, config, ranks)
         self._trainer = Trainer(config, model, ranks, root)
         sizes = [(parameter.numel(), parameter.requires_grad) for parameter in model.parameters()]
-        self._copy_bytes = copy_bytes(config, sum(n for n, _ in sizes), sum(n for n, trained in sizes if trained))
+        counts = sum(n for n, _ in sizes), sum(n for n, trained in sizes if trained)
+        self._copy_bytes = copy_bytes(config, *counts)
         self._copies = True
         """True if weights and checkpoints are written from copies in main memory, while training goes on."""
         self._saver = Saver(
@@ -266,8 +268,9 @@ class Learner:
             self._step = self._saved = checkpoint.step
             self._version = max(self._version, checkpoint.version)
             log.info("continuing from %s", checkpoint.path)
-        saves = math.ceil((self._steps - self._step) / config.learner.checkpoint_every)
-        self._saver.rehearse(self._trainer.state_dict(), saves)
+        every = config.learner.checkpoint_every
+        saves = math.ceil(self._steps / every) - self._step // every if self._step < self._steps else 0
+        self._saver.rehearse(self._trainer.state_dict(), saves, bytes_to_come(config, *counts, self._steps))
         if self._step < committed:
             log.info("batches %d to %d are trained on again", self._step, committed - 1)
 

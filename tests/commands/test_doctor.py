@@ -17,6 +17,7 @@ import pytest
 from gvm_stream.commands.doctor import content, engines, machine, memory, network
 from gvm_stream.config import Config, MetricsSection, ProducerSection, StreamSection
 from gvm_stream.config.file import load_config
+from gvm_stream.disk_needs import rollout_bytes
 from gvm_stream.errors import ConfigError
 from gvm_stream.memory_needs import Shape
 from gvm_stream.runner.gpus import placement
@@ -271,7 +272,8 @@ def test_a_run_folder_is_not_made_by_looking_at_it(tmp_path: Path) -> None:
 
 def test_the_disk_must_hold_checkpoints_weights_and_rollouts(config: Config) -> None:
     count = content.parameters(config.model.path)
-    assert content.disk_needed(config) == count * (3 * 12 + 6 * 4) + (64 << 20)
+    config = changed("run.steps=200", "learner.checkpoint_every=50", "learner.average=0")
+    assert content.disk_needed(config) == count * (3 * 12 + 6 * 4) + rollout_bytes(config, 200)
 
 
 def test_a_response_longer_than_the_context_fails_and_names_both_keys() -> None:

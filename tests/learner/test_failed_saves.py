@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from gvm_stream.disk_needs import bytes_to_come
 from gvm_stream.errors import ModelError
 from gvm_stream.learner.checkpoint import complete_checkpoints
 from tests.support.gate import Gate
@@ -23,10 +24,29 @@ def test_too_little_room_is_found_before_any_weights_are_published(tmp_path, mon
     usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     with pytest.raises(
-        ModelError, match=r"checkpoints cannot be saved .*: No space .* for 2 of them, 1 MiB each \(1 MiB free"
+        ModelError, match=r"checkpoints cannot be saved .*: No space .* for 2 of them, 1 MiB each, .* \(1 MiB free"
     ):
         train(short_config(Row(), tmp_path))
     assert not list((tmp_path / "run").iterdir())
+
+
+@pytest.mark.parametrize(("free_mib", "with_allocator"), [(3, False), (20, True)])
+def test_published_weights_and_the_spool_need_room_too(tmp_path, monkeypatch, free_mib, with_allocator):
+    usage = shutil.disk_usage(tmp_path)._replace(free=free_mib << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    if with_allocator:
+        (tmp_path / "run").mkdir()
+        (tmp_path / "run" / "prompts.msgpack").touch()
+    with pytest.raises(ModelError, match=r"beside \d+ MiB of published weights and rollouts"):
+        train(short_config(Row(), tmp_path, "allocation.prompts_per_step=100000"))
+
+
+def test_a_resumed_run_needs_no_room_for_the_weights_that_it_has(tmp_path):
+    config = short_config(Row(), tmp_path)
+    (weights := tmp_path / "run" / "weights").mkdir(parents=True)
+    (weights / "v1").write_bytes(bytes(400))
+    (weights / "evaluated").hardlink_to(weights / "v1")
+    assert bytes_to_come(config, 100, 100, steps=50) == 5 * 400
 
 
 def test_a_link_to_a_disk_that_is_not_there_is_found_as_well(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from pathlib import Path
 from typing import Literal
@@ -19,20 +20,17 @@ from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe, describe_answered, describe_unused_images
 from gvm_stream.data.tasks import prepare_tasks
+from gvm_stream.disk_needs import published_bytes, rollout_bytes
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
 from gvm_stream.images.store import ImageStore
-from gvm_stream.memory_needs import DTYPE_BYTES, shape_of
+from gvm_stream.memory_needs import shape_of, state_bytes, trained_parameters
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import base_of, split_revision, text_settings
 from gvm_stream.runner.preflight import preflight
 
 OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""
-CHECKPOINT_BYTES = 12
-"""Bytes per parameter in a checkpoint: master weights and moments."""
-PUBLISHED = 6
-"""Largest number of weight files at the same time: the newest four, the best, and one that is being evaluated."""
 
 
 def uses_hub(config: Config) -> bool:
@@ -165,14 +163,15 @@ def weights_place(path: str) -> Literal["local", "remote", "missing"]:
 
 def disk_needed(config: Config) -> float:
     """Return the number of bytes that `run.dir` takes during the run: the checkpoints, one more while it is written,
-    the published weights, and the rollouts that are kept for people. Return 0 if the model is not known."""
+    the published weights, the spool and the logged rollouts. Return 0 if the model is not known."""
     try:
-        count = parameters(config.model.source)
+        shape = shape_of(config.model.source)
     except ModelError:
         return 0.0
-    checkpoints = 0 if config.learner.lora_rank else (config.learner.keep_checkpoints + 1) * CHECKPOINT_BYTES
-    kept = config.run.rollouts_mib << 20
-    return float(kept + count * (checkpoints + PUBLISHED * DTYPE_BYTES[config.model.dtype]))
+    learner, steps = config.learner, config.run.steps
+    checkpoints = min(learner.keep_checkpoints + 1, math.ceil(steps / learner.checkpoint_every))
+    published = published_bytes(config, shape.parameters, trained_parameters(config, shape), steps)
+    return checkpoints * state_bytes(config, shape) + published + rollout_bytes(config, steps)
 
 
 def data(config: Config) -> Finding:

@@ -1,0 +1,55 @@
+"""How much room a run takes in `run.dir`, calculated from the configuration and the size of the model."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from gvm_stream.config import Config
+from gvm_stream.config.sampling import max_kept
+from gvm_stream.memory_needs import DTYPE_BYTES
+
+PUBLISHED = 6
+"""Largest number of weight files at the same time: the newest four, the best, and one that is being evaluated."""
+LENGTH_SHARE = 0.5
+"""Assumed mean length of a response, as a share of `sampling.max_tokens`."""
+KEPT_TOKENS = 40
+"""Assumed mean number of tokens that `sampling.top_p` or `min_p` keeps at a position."""
+
+
+def published_bytes(config: Config, parameters: int, trained: int, steps: int) -> int:
+    """Return the size of the published and the best weights in a run of `steps` batches."""
+    whole = DTYPE_BYTES[config.model.dtype] * parameters * (not config.sends_adapters)
+    adapter = config.sends_adapters or bool(config.learner.lora_rank and config.stream.weights_address)
+    return min(PUBLISHED, steps + 1) * (whole + 4 * trained * adapter)
+
+
+def rollout_bytes(config: Config, steps: int) -> int:
+    """Return the expected size of the spool, which goes back to the oldest checkpoint, and of the logged rollouts."""
+    sampling, learner, allocation = config.sampling, config.learner, config.allocation
+    kept = 1 + max_kept(sampling.effective.top_k) if sampling.truncates else 0
+    if sampling.top_p < 1 or sampling.min_p:
+        kept = min(kept, KEPT_TOKENS)
+    tokens = allocation.prompts_per_step * allocation.usual_group * LENGTH_SHARE * sampling.max_tokens
+    batches = min(steps, learner.keep_checkpoints * learner.checkpoint_every + allocation.max_lag + 1)
+    spool = batches * tokens * 4 * (2 + kept) * config.stream.spool
+    return round(spool + min(config.run.rollouts_mib << 20, 4 * steps * tokens))
+
+
+def bytes_to_come(config: Config, parameters: int, trained: int, steps: int) -> int:
+    """Return the bytes by which the learner's `run.dir` will grow, apart from checkpoints."""
+    root = Path(config.run.dir)
+    weights = published_bytes(config, parameters, trained, steps) - _size(root / "weights", root / "checkpoints/best")
+    rollouts = rollout_bytes(config, steps) - _size(root / "allocator", root / "rollouts")
+    has_allocator = (root / "prompts.msgpack").exists()
+    return max(weights, 0) + max(rollouts, 0) * has_allocator
+
+
+def _size(*folders: Path) -> int:
+    """Return the size of the files in the folders. Hard links count once."""
+    sizes = {}
+    for file in (file for folder in folders for file in folder.rglob("*")):
+        with suppress(OSError):  # the allocator may have deleted it
+            found = file.stat()
+            sizes[found.st_ino] = found.st_size
+    return sum(sizes.values())
