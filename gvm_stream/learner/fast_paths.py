@@ -16,12 +16,15 @@ import torch
 from msgspec.structs import replace
 
 from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError
+from gvm_stream.errors import ConfigError, ModelError
+from gvm_stream.learner.out_of_memory import OUT_OF_MEMORY
 from gvm_stream.learner.probe import Probe
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.memory_needs import learner_memory, shape_of
 from gvm_stream.methods import load_methods
 from gvm_stream.models import switches
 from gvm_stream.models.loading import first_line
+from gvm_stream.system import available_memory
 
 log = logging.getLogger(__name__)
 
@@ -47,11 +50,16 @@ class FastPathCheck(NamedTuple):
 
 def check_fast_paths(config: Config, ranks: Ranks) -> FastPathCheck:
     """Check the paths for the architecture of each model of the learner, and log the warnings. All ranks must call
-    this. It changes no random state. Settings that a model refuses are left for its loading to report."""
+    this. It changes no random state. Settings that a model refuses are left for its loading to report. Raise
+    ModelError if a path fails for lack of memory, or if the learner does not fit without those that have failed."""
     warnings: list[str] = []
+    planned = config
     for source in dict.fromkeys([config.model.source, *load_methods(config, "shared").models().values()]):
         before = set(switches.turned_off)
-        failed, unchecked = _search(partial(_trial, cache(partial(Probe, source, config)), config, ranks, before))
+        try:
+            failed, unchecked = _search(partial(_trial, cache(partial(Probe, source, config)), config, ranks, before))
+        finally:
+            switches.turned_off = before
         config = _without(config, {*before, *failed})
         if unchecked:
             warnings.append(f"the fast paths of the learner could not be checked for {source} and stay on: {unchecked}")
@@ -59,9 +67,29 @@ def check_fast_paths(config: Config, ranks: Ranks) -> FastPathCheck:
             instead = f', for "{config.learner.attention}"' if path in (KERNEL, "learner.attention") else ""
             warnings.append(f"the learner has turned off {path} on {config.learner.device}{instead}: {problem}")
     torch.cuda.empty_cache()
+    if config != planned and (problem := next(filter(None, ranks.gather(_shortage(planned, config, ranks))), "")):
+        raise ModelError("; ".join([*warnings, problem]))
     for warning in warnings:
         log.warning("%s", warning)
     return FastPathCheck(config, warnings)
+
+
+def _shortage(planned: Config, config: Config, ranks: Ranks) -> str:
+    """Return why the longest sample no longer fits with `config` in place of `planned`, or an empty string. Larger
+    passes do not count, since they are halved when memory runs out."""
+    shape, device = shape_of(config.model.source), config.learner.device
+    single = (
+        replace(one, learner=replace(one.learner, micro_batch_tokens=one.max_length)) for one in (planned, config)
+    )
+    before, need = (learner_memory(one, shape, ranks.size).training for one in single)
+    free = available_memory() if device == "cpu" else torch.cuda.mem_get_info(device)[0]
+    if need <= max(before, free):
+        return ""
+    return (
+        f"a sample of {config.max_length} tokens then needs {need / 2**30:.1f} GiB instead of {before / 2**30:.1f}, "
+        f"and {free / 2**30:.1f} are free; expected an installation in which that path works, or less than "
+        f"sampling.max_tokens = {config.sampling.max_tokens}"
+    )
 
 
 def _search(trial: Callable[[Collection[str]], str]) -> tuple[dict[str, str], str]:
@@ -73,6 +101,11 @@ def _search(trial: Callable[[Collection[str]], str]) -> tuple[dict[str, str], st
         return failed, problem
     for number, path in enumerate(PATHS, 1):
         if problem := trial([*failed, *PATHS[number:]]):
+            if OUT_OF_MEMORY.search(problem):
+                raise ModelError(
+                    f"the learner has run out of memory while it checked {path} on a small model ({problem}); "
+                    "expected a learner.device that other processes leave room on"
+                )
             failed[path] = problem
     return failed, ""
 

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FILE = "pass_limit.json"
-_MESSAGES = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")
+OUT_OF_MEMORY = re.compile("out of memory|MemoryError|can't allocate memory|_ALLOC_FAILED")
 """Errors of the CUDA runtime, of torch on a CPU, and of cuBLAS and cuDNN, which are plain RuntimeErrors."""
 
 
@@ -88,5 +88,5 @@ class MemoryGuard:
 
 def _is_out_of_memory(error: Exception) -> bool:
     return isinstance(error, torch.OutOfMemoryError) or (
-        isinstance(error, RuntimeError) and bool(_MESSAGES.search(str(error)))
+        isinstance(error, RuntimeError) and bool(OUT_OF_MEMORY.search(str(error)))
     )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
+from gvm_stream.config import SamplingSection
 from gvm_stream.config.file import parse_config
-from gvm_stream.errors import ConfigError
+from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.learner import model as loading
 from gvm_stream.learner.fast_paths import check_fast_paths
 from gvm_stream.learner.ranks import Ranks
@@ -93,6 +94,23 @@ def test_a_faulty_path_alone_is_turned_off(folder, monkeypatch, fault, dtype):
     *planted, expected = FAULTS[fault]
     wrap(monkeypatch, *planted)
     assert changes(config_of(folder, dtype, gradient_checkpointing=True, offload_activations=True)) == expected
+
+
+def test_a_lack_of_memory_turns_no_path_off(folder, monkeypatch):
+    def no_memory(*_, **__):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(*ATTENTION, no_memory)
+    with pytest.raises(ModelError, match=r"out of memory while it checked learner\.attention"):
+        changes(config_of(folder))
+    assert not switches.turned_off
+
+
+def test_a_learner_that_does_not_fit_without_a_path_stops_with_the_cause(folder, monkeypatch):
+    monkeypatch.setattr(*ATTENTION, no_kernel)
+    config = replace(config_of(folder, device="cuda"), sampling=SamplingSection(max_tokens=16384))
+    with emulated_cuda(capacity=8 << 30), pytest.raises(ModelError, match=r"no kernel image.* then needs .* are free"):
+        changes(config)
 
 
 def test_several_faulty_paths_are_turned_off_and_a_named_kernel_gives_way_to_the_default(folder, monkeypatch):
