@@ -14,6 +14,8 @@ BFLOAT16 = 8.0
 """Compute capability from which a GPU has bfloat16, flash attention and TF32."""
 OLDEST_FOR_VLLM = 7.5
 """Lowest compute capability of CUDA 13, for which the wheels of vLLM are built."""
+IDLE_BYTES = 256 << 20
+"""Memory in use up to which a GPU counts as empty. The margins of a plan cover it."""
 OLDEST_DRIVERS = {12: 525, 13: 580}
 """Oldest release of NVIDIA's driver, by the major version of CUDA."""
 
@@ -26,11 +28,14 @@ class Gpu(NamedTuple):
     """GPU memory in bytes."""
     capability: float = 9.0
     """Compute capability, such as 7.5 for a T4."""
+    used: int = 0
+    """Bytes of `memory` that processes hold already."""
 
 
 def visible_gpus() -> list[Gpu]:
     """Return the GPUs that processes started here would see, or an empty list without NVIDIA's driver."""
-    query = ("nvidia-smi", "--query-gpu=index,uuid,name,memory.total,compute_cap", "--format=csv,noheader,nounits")
+    fields = "index,uuid,name,memory.total,compute_cap,memory.used"
+    query = ("nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader,nounits")
     try:
         answer = subprocess.run(query, capture_output=True, text=True, check=True, timeout=60).stdout
     except (OSError, subprocess.SubprocessError):
@@ -40,7 +45,9 @@ def visible_gpus() -> list[Gpu]:
         match [part.strip() for part in line.split(",")]:
             case [index, uuid, name, mebibytes, *rest] if mebibytes.isdigit():  # with MIG, a GPU has no memory itself
                 capability = [float(one) for one in rest[:1] if one.replace(".", "", 1).isdigit()]
-                found[index] = found[uuid] = Gpu(index, name, int(mebibytes) << 20, *capability)
+                used = sum(int(one) << 20 for one in rest[1:] if one.isdigit())
+                gpu = Gpu(index, name, int(mebibytes) << 20, used=used * (used > IDLE_BYTES))
+                found[index] = found[uuid] = gpu._replace(capability=capability[0]) if capability else gpu
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     wanted = list(found) if visible is None else [part.strip() for part in visible.split(",")]
     return list(dict.fromkeys(found[name] for name in wanted if name in found))

@@ -222,6 +222,8 @@ def train(
     extra = ExtraOutput(show_prints, show_completions)
     for forget in (forget_functions, forget_models, shape_of.cache_clear):  # the user may have corrected files
         forget()
+    if torch := sys.modules.get("torch"):
+        torch.cuda.empty_cache()  # or the memory of deleted models would count as used
     with hidden_meanwhile(), _noting_releases():
         with staging_folder(Path(output_dir).absolute()) as staging:
             given = translate(arguments, staging)

@@ -39,7 +39,10 @@ PAGE = ROOT / "docs" / "compatibility.md"
 
 def environment(folder, *gpus):
     """Return the variables with which a process finds these GPUs."""
-    lines = "".join(f"{n}, GPU-{n}, {gpu.name}, {gpu.memory >> 20}, {gpu.capability}\\n" for n, gpu in enumerate(gpus))
+    lines = "".join(
+        f"{n}, GPU-{n}, {gpu.name}, {gpu.memory >> 20}, {gpu.capability}, {gpu.used >> 20}\\n"
+        for n, gpu in enumerate(gpus)
+    )
     (folder / "nvidia-smi").write_text(f"#!/bin/sh\nprintf '{lines}'\n")
     (folder / "nvidia-smi").chmod(0o755)
     return {"PATH": f"{folder}:{os.environ['PATH']}", "PYTHONPATH": f"{ROOT}/tests/support/gpu_host:{ROOT}"}

@@ -16,7 +16,8 @@ from gvm_stream.config.checks.before_start import needs_bfloat16_on_vllm
 from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.memory_needs import PREFILL_OPTION, Shape, engine_devices
-from gvm_stream.runner.gpus.assignment import DoesNotFit, assign, has_local_engines
+from gvm_stream.runner.gpus.assignment import DoesNotFit, has_local_engines
+from gvm_stream.runner.gpus.free_memory import assign_free
 from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
 
 Keys = dict[str, Any]
@@ -160,7 +161,7 @@ def _divisions(config: Config, count: int, fixed: Container[str], *, shared: boo
 
 def _fits(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int) -> bool:
     try:
-        assign(config, shape, gpus, memory, strict=True)
+        assign_free(config, shape, gpus, memory, strict=True)
     except DoesNotFit:
         return False
     return True

@@ -14,9 +14,10 @@ from gvm_stream.gpu_info import Gpu as Gpu
 from gvm_stream.gpu_info import visible_gpus as visible_gpus
 from gvm_stream.installed import install_advice
 from gvm_stream.memory_needs import VLLM_SHARE, Shape, engine_devices, shape_of
-from gvm_stream.runner.gpus.assignment import DoesNotFit, assign
+from gvm_stream.runner.gpus.assignment import DoesNotFit
 from gvm_stream.runner.gpus.assignment import Placement as Placement
 from gvm_stream.runner.gpus.fitting import Keys, changed, faster_division, fit
+from gvm_stream.runner.gpus.free_memory import assign_free
 from gvm_stream.system import cpu_count, total_memory
 
 LARGER = [(count, gib) for count in (1, 2, 4, 8) for gib in (24, 40, 80)]
@@ -34,7 +35,7 @@ def place(config: Config, gpus: Sequence[Gpu], fixed: Container[str] = ()) -> di
         return {}
     shape = shape_of(config.model.source)
     try:
-        return assign(config, shape, gpus, total_memory())
+        return assign_free(config, shape, gpus, total_memory())
     except DoesNotFit as error:
         raise ConfigError(f"{error}; {_way_out(config, shape, gpus, fixed)}") from error
 
@@ -43,7 +44,7 @@ def shortage(config: Config, gpus: Sequence[Gpu]) -> str:
     """Return why a run that `place` lets try is likely to be short of memory, and what fits; else an empty text."""
     shape = shape_of(config.model.source)
     try:
-        assign(config, shape, gpus, total_memory(), strict=True)
+        assign_free(config, shape, gpus, total_memory(), strict=True)
     except DoesNotFit as error:
         return f"memory is short: {error}; {_way_out(config, shape, gpus, ())}"
     return ""
@@ -51,7 +52,8 @@ def shortage(config: Config, gpus: Sequence[Gpu]) -> str:
 
 def names_of(gpus: Sequence[Gpu]) -> str:
     kinds = Counter(f"{gpu.name} ({gpu.memory / 2**30:.0f} GiB)" for gpu in gpus)
-    return " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
+    used = sum(gpu.used for gpu in gpus) / 2**30
+    return " and ".join(f"{count} x {kind}" for kind, count in kinds.items()) + f", {used:.1f} GiB in use" * (used > 0)
 
 
 def learner_ranks(config: Config, gpus: Sequence[Gpu]) -> int:
@@ -59,7 +61,8 @@ def learner_ranks(config: Config, gpus: Sequence[Gpu]) -> int:
     if 0 < config.learner.ranks <= len(gpus):
         return config.learner.ranks
     alone = changed(config, {"producer.engine": "transformers", "producer.device": "cpu", "learner.device": "cuda"})
-    return len(place(alone, gpus)["learner"].gpus)
+    empty = [gpu._replace(used=0) for gpu in gpus]  # the number must not depend on whether engines have started
+    return len(place(alone, empty)["learner"].gpus)
 
 
 def division_advice(

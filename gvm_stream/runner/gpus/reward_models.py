@@ -11,8 +11,9 @@ from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.memory_needs import Shape
-from gvm_stream.runner.gpus.assignment import assign, has_local_engines
+from gvm_stream.runner.gpus.assignment import has_local_engines
 from gvm_stream.runner.gpus.fitting import PREFILL, Keys, changed, fit
+from gvm_stream.runner.gpus.free_memory import assign_free
 
 DEVICE = "verifier.reward_model.device"
 LARGE = 300e6
@@ -60,7 +61,7 @@ def _fit_on_device(
         if config.verifier.reward_model.device == "cuda":
             return fit(config, shape, gpus, memory, fixed)
         if (keys := fit(_with(config, paths={}), shape, gpus[:-1], memory, fixed)) is not None:
-            assign(changed(config, keys), shape, gpus, memory, strict=True)
+            assign_free(changed(config, keys), shape, gpus, memory, strict=True)
             return keys
     return None
 

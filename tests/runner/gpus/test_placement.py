@@ -15,6 +15,7 @@ from gvm_stream.memory_needs import Shape, layer_bytes, learner_memory, shape_of
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu, Placement, described, openmp_environment, place, visible_gpus
 from tests.support import ROOT
+from tests.support.described_cards import drafted, environment, machine
 
 EXAMPLES = ROOT / "examples"
 GPUS = [Gpu(str(number), "H100", 80 << 30) for number in range(8)]
@@ -143,6 +144,34 @@ def test_gpus_are_those_that_a_process_started_here_would_see(
     found = visible_gpus()
     assert [gpu.number for gpu in found] == expected
     assert all(gpu.memory == 81559 << 20 for gpu in found)
+
+
+def test_memory_in_use_is_read_unless_it_is_next_to_nothing(tmp_path, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setenv("PATH", environment(tmp_path, *(GPUS[0]._replace(used=n << 20) for n in (4, 5000)))["PATH"])
+    assert [gpu.used >> 20 for gpu in visible_gpus()] == [0, 5000]
+
+
+def test_a_run_is_fitted_into_the_free_memory():
+    with machine("24 GB", 1, "7B") as (empty,):
+        gpus = [empty._replace(used=3 << 30)]
+        fitted = drafted(gpus, "vllm").config()
+        learner = learner_memory(fitted, placement.shape_of("")).total
+        assert 0 < place(fitted, gpus)["producer-0"].share * empty.memory < empty.memory - gpus[0].used - learner
+        with pytest.raises(ConfigError, match=r"10\.0 GiB of GPU 0 are in use"):
+            place(fitted, [empty._replace(used=10 << 30)])
+
+
+@pytest.mark.parametrize(("given", "share"), [(0.9, "0.230"), (0.2, "0.200")])
+def test_vllm_asks_for_no_more_than_is_free_on_its_own_gpu(given, share):
+    key = "producer.engine_options.gpu_memory_utilization"
+    placed = place(config(f"{key}={given}"), [GPUS[0], GPUS[1]._replace(used=60 << 30)])
+    assert placed["producer-0"].overrides == [f"--{key}={share}"]
+
+
+def test_a_full_gpu_that_the_run_does_not_take_changes_nothing():
+    named = config("learner.device=cuda:1", "producer.device=cuda:2")
+    assert place(named, [GPUS[0]._replace(used=80 << 30), *GPUS[1:3]]) == place(named, GPUS[:3])
 
 
 def saved_bytes(config: Qwen2Config, tokens: int, *, low: bool) -> int:
