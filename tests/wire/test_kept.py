@@ -63,5 +63,6 @@ def test_kept_tokens_that_do_not_fit_the_response_are_refused(numbers):
 
 
 def test_a_token_from_more_ties_than_vllm_reports_is_normalised_over_those_that_travel():
-    ids, logprob = kept_of(9, np.log(0.1), [1, 2], np.log([0.3, 0.1]))
-    assert (ids.tolist(), logprob) == ([1, 2, 9], pytest.approx(np.log(0.1 / 0.5)))
+    ids, logprobs = kept_of([[9, 1, 2], [4, 4, 5, 6]], [np.log([0.1, 0.3, 0.1]), [*np.log([0.6, 0.6, 0.4]), -np.inf]])
+    assert [row.tolist() for row in ids] == [[9, 1, 2], [4, 5]]
+    assert logprobs == pytest.approx(np.log([0.1 / 0.5, 0.6]))

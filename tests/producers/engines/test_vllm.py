@@ -68,6 +68,23 @@ def assert_spans_are_right(completions: Iterable[Completion], requests: list[Req
             np.testing.assert_allclose(completion.logprobs[start:end], expected, rtol=0, atol=2e-4)
 
 
+@pytest.mark.parametrize("kv_policy", ["recompute", "keep"])
+def test_the_canary_shares_its_step_with_no_other_prompt(kv_policy) -> None:
+    from tests.support.shared_vllm import shared_engine
+
+    engine = shared_engine(ARITHMETIC, slots=8, max_length=80, kv_policy=kv_policy)
+    tokens = np.arange(8, 72, dtype=np.int32)
+    alone = engine.score(tokens)
+    for request in requests_for([tokens[first:][:40] for first in range(8)], max_tokens=8):
+        engine.submit(request)
+    engine.step()
+    engine.load_weights(ARITHMETIC / "model.safetensors", 1)
+    np.testing.assert_allclose(engine.score(tokens), alone, atol=1e-3)
+    assert engine.load().running == 8 * (kv_policy == "keep")
+    engine.step()
+    assert engine.load().running == 8
+
+
 def test_updates_under_32_requests_lose_nothing_and_every_token_knows_its_version(tmp_path: Path) -> None:
     from tests.support.shared_vllm import shared_engine
 

@@ -212,11 +212,18 @@ class VllmEngine(QueuedEngine):
         self._llm.collective_rpc("finish_weight_update")
 
     def score(self, tokens: Int32) -> Float32:
-        key = self._new_key("score")
+        """On a GPU, vLLM computes logits for all tokens of a step in which one prompt is scored. So that step has room
+        only for this prompt and for decoding, and not for the rollouts that an update has put back."""
+        key, scheduler = self._new_key("score"), self._scheduler
         params = SamplingParams(temperature=1.0, max_tokens=1, prompt_logprobs=0, detokenize=False)
         self._core.add_request(self._core_request(key, self._prompts.of(tokens), params, priority=-1))  # runs first
-        while key not in self._scores:
-            self._advance()
+        usual, decoded = scheduler.max_num_scheduled_tokens, len(scheduler.running) * (1 + scheduler.num_spec_tokens)
+        scheduler.max_num_scheduled_tokens = min(usual, scheduler.requests[key].num_tokens + decoded)
+        try:
+            while key not in self._scores:
+                self._advance()
+        finally:
+            scheduler.max_num_scheduled_tokens = usual
         return self._scores.pop(key)[None]
 
     def close(self) -> None:
@@ -279,6 +286,7 @@ class VllmEngine(QueuedEngine):
         before = self._computed_tokens()
         outputs = self._core.get_output().outputs
         self.activity += self._computed_tokens() > before
+        self._take_kept(outputs)
         for output in outputs:
             sampled = self._running.get(output.request_id)
             if sampled is None:  # a request of `score`
@@ -295,17 +303,26 @@ class VllmEngine(QueuedEngine):
     def _computed_tokens(self) -> int:
         return sum(request.num_computed_tokens for request in self._scheduler.running)
 
+    def _take_kept(self, outputs: Sequence[EngineCoreOutput]) -> None:
+        """Record the kept tokens and the log-probs of truncated sampling, for all requests of a step at once."""
+        owners, ids, logprobs = [], [], []
+        for output in outputs:
+            sampled, new = self._running.get(output.request_id), output.new_logprobs
+            if sampled and new and (wanted := wanted_logprobs(sampled.request, self._vocabulary)):
+                for row in range(len(output.new_token_ids)):
+                    owners.append(sampled)
+                    ids.append(new.logprob_token_ids[row, : 1 + wanted])
+                    logprobs.append(new.logprobs[row, : 1 + wanted])
+        for owner, kept, logprob in zip(owners, *kept_of(ids, logprobs), strict=True):
+            owner.kept.append(kept)
+            owner.logprobs.append(logprob)
+
     def _take_tokens(self, sampled: Sampled, output: EngineCoreOutput) -> None:
         assert output.new_logprobs is not None
         if not sampled.versions or sampled.versions[-1][0] != self.version:
             sampled.versions.append((self.version, len(sampled.tokens)))
         sampled.tokens += output.new_token_ids
-        if wanted := wanted_logprobs(sampled.request, self._vocabulary):
-            for ids, logprobs in zip(output.new_logprobs.logprob_token_ids, output.new_logprobs.logprobs, strict=True):
-                kept, logprob = kept_of(ids[0], float(logprobs[0]), ids[1 : 1 + wanted], logprobs[1 : 1 + wanted])
-                sampled.kept.append(kept)
-                sampled.logprobs.append(logprob)
-        else:
+        if not wanted_logprobs(sampled.request, self._vocabulary):
             sampled.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
         self.generated_tokens += len(output.new_token_ids)
 

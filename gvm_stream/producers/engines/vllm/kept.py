@@ -5,12 +5,17 @@ vLLM's `return_sampling_mask` would say the same, but only one of its model runn
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
 import numpy as np
 import numpy.typing as npt
 
 from gvm_stream.config.sampling import max_kept
 from gvm_stream.producers.engines.base import Int32, Request
 
+Row = Sequence[float] | npt.NDArray[Any]
 IMPOSSIBLE = -9999.0
 """Log-prob that a server sends in place of -inf."""
 
@@ -24,10 +29,19 @@ def wanted_logprobs(request: Request, vocabulary: int) -> int:
     return logprobs_for(request.top_k, vocabulary) if request.wants_kept else 0
 
 
-def kept_of(token: int, logprob: float, top_ids: npt.ArrayLike, top_logprobs: npt.ArrayLike) -> tuple[Int32, float]:
-    """Return the kept tokens at the position of a sampled token, and its log-prob among them. That differs from
-    `logprob` only if more tokens tie for the last place than were reported."""
-    ids, logprobs = np.asarray(top_ids, np.int32), np.asarray(top_logprobs, np.float64)
-    others = (logprobs > IMPOSSIBLE) & (ids != token)
-    mass = np.exp(logprobs[others]).sum() + np.exp(logprob)
-    return np.append(ids[others], np.int32(token)), logprob - float(np.log(mass)) if mass > 0 else logprob
+def kept_of(ids: Sequence[Row], logprobs: Sequence[Row]) -> tuple[list[Int32], list[float]]:
+    """Return the kept tokens at some positions, and the sampled token's log-prob among them. Each row has the sampled
+    token, and then the likeliest ones. Its log-prob changes only if more tie for the last place than were reported."""
+    if not ids:
+        return [], []
+    shape = len(ids), max(map(len, ids))
+    tokens, scores = np.zeros(shape, np.int32), np.full(shape, -np.inf)
+    for number, (row, values) in enumerate(zip(ids, logprobs, strict=True)):
+        tokens[number, : len(row)], scores[number, : len(row)] = row, values
+    kept = (scores > IMPOSSIBLE) & (tokens != tokens[:, :1])
+    kept[:, 0] = True
+    bounds, flat = [0, *kept.sum(1).cumsum().tolist()], tokens[kept]
+    mass = np.add.reduceat(np.exp(scores[kept]), bounds[:-1])
+    # Copies, or a long response would hold on to the tokens of all others.
+    sets = [flat[start:end].copy() for start, end in pairwise(bounds)]
+    return sets, (scores[:, 0] - np.log(np.where(mass > 0, mass, 1))).tolist()

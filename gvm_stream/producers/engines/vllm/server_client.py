@@ -358,11 +358,11 @@ def chunk_of(message: dict[str, Any], url: str, *, versioned: bool = True, kept:
     spans = (choice["weight_versions"] or []) if versioned else []
     if not all(str(span["version"]).isdigit() for span in spans):
         raise Unreachable(f"the server {url} has been started again, and has no weights of this run")
-    tokens, logprobs, sets = choice["token_ids"] or [], [entry["logprob"] for entry in content], []
-    for position, entry in enumerate(content if kept else ()):
-        top_ids, top_logprobs = ([one[key] for one in entry["top_logprobs"]] for key in ("token_id", "logprob"))
-        ids, logprobs[position] = kept_of(tokens[position], entry["logprob"], top_ids, top_logprobs)
-        sets.append(ids)
+    tokens, logprobs = choice["token_ids"] or [], [entry["logprob"] for entry in content]
+    sets: list[Int32] = []
+    if kept:
+        rows = [[entry | {"token_id": id}, *entry["top_logprobs"]] for id, entry in zip(tokens, content, strict=True)]
+        sets, logprobs = kept_of(*([[one[key] for one in row] for row in rows] for key in ("token_id", "logprob")))
     return StreamChunk(
         tokens=tokens,
         logprobs=logprobs,
