@@ -15,6 +15,7 @@ from aiohttp import web
 from anyio.from_thread import start_blocking_portal
 
 from gvm_stream.environments import messages as m
+from gvm_stream.environments.agents.rendering import WorkerRenderer
 from gvm_stream.environments.link import ProducerLink
 
 SPEAKER = "X-Session-ID"
@@ -25,7 +26,7 @@ FIELDS = "request_fields"
 
 class Endpoint:
     def __init__(self, link: ProducerLink) -> None:
-        self._link = link
+        self._link, self._renderer = link, WorkerRenderer(link.setup)
 
     @contextmanager
     def serving(self) -> Iterator[str]:
@@ -72,7 +73,8 @@ class Endpoint:
 
     async def chat(self, headers: Mapping[str, str], body: bytes) -> web.Response:
         """Answer a request for chat completions, in any event loop."""
-        reply = await self._link.ask(_key(headers), m.ChatRequest(body=body))
+        request = m.ChatRequest(body=body, rendered=await self._renderer.tokens(body))
+        reply = await self._link.ask(_key(headers), request)
         if not isinstance(reply, m.ChatResponse):
             return _unauthorized()
         if reply.problem:

@@ -195,6 +195,8 @@ class ChatRequest(EnvironmentMessage, tag="chat", frozen=True, kw_only=True):
     rollout: int = 0
     turn: int = 0
     body: bytes
+    rendered: list[int] = []
+    """Tokens of the whole conversation, if the worker has rendered it."""
 
 
 class AgentResult(msgspec.Struct, frozen=True, kw_only=True):

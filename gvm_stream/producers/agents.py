@@ -75,7 +75,7 @@ class AgentEpisodes(Episodes):
                 raise InvalidRequest(self._tools_problem)
             if sum(len(one["content"]) for one in body.messages) > max_prompt_characters(self._config.max_length):
                 return m.ChatResponse(turn=asked.turn, problem=self._no_room(episode).problem, code=m.NO_ROOM)
-            prompt = history.prompt(body)
+            prompt = history.prompt(body, asked.rendered)
         except InvalidRequest as error:
             reason = m.encodable(str(error))
             self._notices.tell(kind_of(reason), f"a request of the agent is refused: {reason}")

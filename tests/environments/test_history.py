@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from importlib.util import find_spec
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from gvm_stream.environments.agents.history import ChatHistory
+from gvm_stream.environments.agents.rendering import WorkerRenderer
 from gvm_stream.environments.agents.request import read_request
 from gvm_stream.environments.agents.response import response_body
 from gvm_stream.environments.messages import TurnCompletion
+from gvm_stream.environments.start import setup_of
 from gvm_stream.environments.tools.check import SCHEMA
 from gvm_stream.environments.tools.syntax import ToolSyntax
 from tests.support.characters import character_tokenizer
@@ -57,3 +61,25 @@ def test_each_prompt_is_the_text_that_the_template_gives(tmp_path, template, ren
         assert end not in str(reply)
         chat += [reply, *(results or [{"role": "user", "content": "Sure?"}])]
     assert contexts == 0
+
+
+def test_the_worker_renders_long_conversations_and_the_producer_decodes_only_what_is_new(tmp_path, monkeypatch):
+    tokenizer = character_tokenizer((TEMPLATES / "qwen2_5.jinja").read_text())
+    tokenizer.add_tokens(SPECIAL, special_tokens=True)
+    reply = tokenizer.encode("yes<|im_end|>", add_special_tokens=False)
+    tokenizer.add_tokens(["yes"])  # so the reply is not spelled as the tokenizer would
+    tokenizer.save_pretrained(tmp_path)
+    config = tool_config(tmp_path, {"data.max_prompt_tokens": 8000})
+    history, worker = ChatHistory(syntax := ToolSyntax(config)), WorkerRenderer(setup_of(config))
+    worker.load().result()
+    monkeypatch.setattr(syntax.tokenizer, "decode", decode := Mock(wraps=syntax.tokenizer.decode))
+    chat, context = [{"role": "user", "content": "?" * 5000}], []
+    for _ in range(3):
+        decode.reset_mock()
+        body, _ = read_request(sent := json.dumps({"messages": chat}).encode())
+        prompt = history.prompt(body, asyncio.run(worker.tokens(sent)))
+        monkeypatch.setattr(syntax, "render", None)
+        assert prompt[: len(context)] == context
+        chat, context = [*chat, history.add(body, prompt, reply), {"role": "user", "content": "Sure?"}], prompt + reply
+    assert 0 < max(len(call.args[0]) for call in decode.call_args_list) < 100
+    assert asyncio.run(worker.tokens(sent[:-1])) == []

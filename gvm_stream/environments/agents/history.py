@@ -32,14 +32,16 @@ class ChatHistory:
     def __init__(self, syntax: ToolSyntax) -> None:
         self._syntax = syntax
         self._exchanges: list[Exchange] = []
+        self._equal: tuple[list[int], list[int]] = [], []
+        """The last continued prompt that spelled the same as its whole rendering, with that rendering."""
 
-    def prompt(self, request: ChatBody) -> list[int]:
-        """Return the tokens that the model sees. Raise InvalidRequest."""
+    def prompt(self, request: ChatBody, rendered: Sequence[int] = ()) -> list[int]:
+        """Return the tokens that the model sees. The whole request may be `rendered` already. Raise InvalidRequest."""
         try:
             prompt = self._continued(request)
             if not prompt or request.messages[-1]["role"] != "tool":
-                whole, decode = self._syntax.render(request.messages, request.tools), self._syntax.tokenizer.decode
-                prompt = prompt if prompt and decode(prompt) == decode(whole) else whole
+                whole = list(rendered) or self._syntax.render(request.messages, request.tools)
+                prompt = prompt if prompt and self._same_text(prompt, whole) else whole
         except Exception as error:  # a template may raise anything about messages that it does not expect
             raise InvalidRequest(f"the chat template cannot render the messages: {error}") from error
         if not prompt:
@@ -59,6 +61,17 @@ class ChatHistory:
         last = self._exchanges[-1].messages
         starts = (len(one.request.messages) for one in self._exchanges if _begins(last[:-1], one.request.messages))
         return last[min(start for start in starts if last[start]["role"] == "assistant") :]
+
+    def _same_text(self, prompt: list[int], whole: list[int]) -> bool:
+        """Return whether two prompts spell the same. What an earlier call has compared is not decoded again."""
+        pairs, decode = list(zip((prompt, whole), self._equal, strict=True)), self._syntax.tokenizer.decode
+        known = all(new[: len(old)] == old for new, old in pairs)
+        one, other = (new[len(old) * known :] for new, old in pairs)
+        # Some tokenizers drop a space at the beginning, so the token before is decoded too.
+        before = self._equal[0][-1:] * known
+        if same := one == other or decode(before + one) == decode(before + other):
+            self._equal = prompt, whole
+        return bool(same)
 
     def _continued(self, request: ChatBody) -> list[int] | None:
         for earlier in reversed(self._exchanges):
