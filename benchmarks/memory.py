@@ -169,7 +169,7 @@ def converted(module: torch.nn.Module, *arguments: Any, **options: Any) -> torch
 def faked(ranks: int) -> Iterator[None]:
     """Nothing has values in this block, so what reads them is left out."""
 
-    def canary(net: Any, weights: Any, rounding: float, merged: bool) -> None:  # noqa: ANN401
+    def canary(net: Any, weights: Any, rounding: float, merged: bool, text: object) -> None:  # noqa: ANN401
         canary_logprobs(partial(publisher._forward, net, weights, merged), torch.zeros(LENGTH, dtype=torch.int64))
 
     with ExitStack() as stack:
@@ -187,7 +187,7 @@ def faked(ranks: int) -> Iterator[None]:
             (forward_backward, "_metrics", lambda *_: StepMetrics.joined([])),
             (trainer.random_states, "capture", lambda device: b""),
             (publisher, "canary_of", canary),
-            (publisher, "rounding_of", lambda *_, merged: 1.0),
+            (publisher, "rounding_of", lambda *_, **__: 1.0),
             (publisher, "fast_products", lambda *_: ExitStack()),
             (MemTracker, "_pre_fw_hook", lambda *_: None),
             (MemTracker, "_post_fw_hook", lambda *_: None),

@@ -42,7 +42,8 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
         str,
         Meta(
             description="Folder in which the producers of a host share the weights that they fetch from "
-            "`stream.weights_address`; it needs room for three versions. Empty: the folder for temporary files."
+            "`stream.weights_address`; it needs room for three versions. It also holds the base model that they "
+            "quantise. Empty: the folder for temporary files."
         ),
     ] = ""
     slots: Annotated[
@@ -63,7 +64,7 @@ class ProducerSection(Section, frozen=True, dict=True, kw_only=True, forbid_unkn
         Meta(
             ge=0,
             description="Largest accepted mean difference, in nats, between the engine's and the learner's log-probs "
-            "of the canary, a fixed text that is checked after every weight update. Above it, the producer takes no "
+            "of the canary, a short text that is checked after every weight update. Above it, the producer takes no "
             "work. 0 stands for twice the model's measured rounding with bfloat16, at least 0.1, and for 0.001 with "
             "float32, or 0.02 if the learner runs on a GPU.",
         ),

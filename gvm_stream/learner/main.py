@@ -54,7 +54,7 @@ from gvm_stream.system import available_memory, keep_freed_memory, return_freed_
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching
-from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats
+from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats, TrainGroup
 
 log = logging.getLogger(__name__)
 
@@ -329,7 +329,7 @@ class Learner:
             self._changed |= result.trained
             due = self._changed and self._step % self._config.learner.publish_every == 0
             if due or self._best.is_evaluated(self._step):  # also after a skipped batch, since they may be the best
-                self._publish()
+                self._publish(batch.groups if result.trained else ())
             self._report(batch, result, waited_s)
         elif self._step == self._committed:
             self._publish()
@@ -350,13 +350,13 @@ class Learner:
     def _at_the_end(self) -> bool:
         return self._step == self._steps
 
-    def _publish(self) -> None:
+    def _publish(self, groups: Sequence[TrainGroup] = ()) -> None:
         """The last version is only evaluated, so it has the average of the weights if there is one."""
         started = time.monotonic()
         self._version, self._changed = self._version + 1, False
         set_version(self._version)
         with self._feed.busy(), self._trainer.averaged() if self._at_the_end else nullcontext():
-            self._publisher.publish(self._version, self._step, copy=self._copies)
+            self._publisher.publish(self._version, self._step, copy=self._copies, groups=groups)
         self._metrics.observe("gvm_publish_seconds", time.monotonic() - started)
 
     def _save(self) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -17,6 +17,7 @@ from torch.func import functional_call
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
+from gvm_stream.learner.canary_text import canary_text
 from gvm_stream.learner.distributed import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, has_adapter, in_place_of
 from gvm_stream.learner.ranks import Ranks
@@ -28,12 +29,12 @@ from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_t
 from gvm_stream.weights.causal_lm import checkpoint_names
 from gvm_stream.weights.publish import publish
 from gvm_stream.weights.tensor_file import TensorStream
-from gvm_stream.wire.messages import Canary, Published
+from gvm_stream.wire.messages import Canary, Published, TrainGroup
 
 KEEP = 4
 """Number of newest weights files that are kept: enough for a producer that is still loading an earlier one."""
 ROUNDING_EVERY = 20
-"""Number of versions between two measurements of the size of rounding, which changes slowly."""
+"""Number of versions between two choices of the canary's text, each with a measurement of its rounding."""
 
 
 class Publisher:
@@ -60,9 +61,10 @@ class Publisher:
         self._skeleton = skeleton(model.config)
         """Names the weights as producers expect them, whatever checkpoint the model was loaded from."""
         self._rounding, self._merged = 0.0, not config.sends_adapters
+        self._text: list[int] = []
 
-    def publish(self, version: int, step: int, *, copy: bool = True) -> None:
-        """Begin to publish the current weights, which were trained on `step` batches.
+    def publish(self, version: int, step: int, *, copy: bool = True, groups: Sequence[TrainGroup] = ()) -> None:
+        """Begin to publish the current weights, which were trained on `step` batches, last on `groups`.
 
         Wait for the previous version first. Every version that is reported with a step is therefore published, and
         there is only one copy in memory. Skipping to the newest version would gain nothing when `allocation.max_lag`
@@ -73,10 +75,12 @@ class Publisher:
         self.wait()
         model, dtype = self._model, self._config.model.dtype
         weights = None if has_adapter(model) else weights_of(model, dtype)
+        if groups and (not self._text or version % ROUNDING_EVERY == 0):
+            self._text, self._rounding = canary_text(groups, model), 0.0
         with fast_products(compute_device(model), dtype, model):
             if dtype == "bfloat16" and (not self._rounding or version % ROUNDING_EVERY == 0):
-                self._rounding = self._ranks.share(rounding_of(model, weights, merged=self._merged))
-            canary = canary_of(model, weights, self._rounding, merged=self._merged)
+                self._rounding = self._ranks.share(rounding_of(model, weights, merged=self._merged, text=self._text))
+            canary = canary_of(model, weights, self._rounding, merged=self._merged, text=self._text)
         if not self._merged:
             factors = adapter_weights(model)
             if self._ranks.first:
@@ -135,26 +139,33 @@ class Publisher:
 
 
 def canary_of(
-    model: PreTrainedModel, weights: dict[str, Tensor] | None, rounding: float = 0.0, *, merged: bool = True
+    model: PreTrainedModel,
+    weights: dict[str, Tensor] | None,
+    rounding: float = 0.0,
+    *,
+    merged: bool = True,
+    text: Sequence[int] = (),
 ) -> Canary:
     """Return the canary of `weights`, which are the weights of `model` as they are published
     (`distributed.weights_of`), or None if the model has them in that type itself. Unless `merged`, its adapter
-    is computed beside the frozen weights. All ranks must take part."""
-    tokens = _tokens(model)
+    is computed beside the frozen weights. Its tokens begin with `text`. All ranks must take part."""
+    tokens = _tokens(model, text)
     logprobs = canary_logprobs(partial(_forward, model, weights, merged), tokens.to(compute_device(model))).cpu()
     return Canary(tokens=tokens.numpy().astype("<i4").tobytes(), logprobs=logprobs.numpy().tobytes(), rounding=rounding)
 
 
-def rounding_of(model: PreTrainedModel, weights: dict[str, Tensor] | None, *, merged: bool = True) -> float:
+def rounding_of(
+    model: PreTrainedModel, weights: dict[str, Tensor] | None, *, merged: bool = True, text: Sequence[int] = ()
+) -> float:
     """Return `Canary.rounding`. The arguments are those of `canary_of`."""
-    tokens = _tokens(model)
+    tokens = _tokens(model, text)
     with dithered(model, first_row=1):
         return canary_rounding(partial(_forward, model, weights, merged), tokens.to(compute_device(model)))
 
 
-def _tokens(model: PreTrainedModel) -> Tensor:
+def _tokens(model: PreTrainedModel, text: Sequence[int]) -> Tensor:
     vision = vision_of(model)
-    return canary_tokens(model.config.get_text_config().vocab_size, vision.images if vision else None)
+    return canary_tokens(model.config.get_text_config().vocab_size, vision.images if vision else None, text)
 
 
 def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, merged: bool, **inputs: Any) -> object:  # noqa: ANN401

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -56,6 +57,13 @@ def _from_hub(source: str, download: bool) -> Path:
             if isinstance(cached := try_to_load_from_cache(name, file, revision=revision), str):
                 return Path(cached).parent
     return Path(source)
+
+
+def copy_small_files(source: str, folder: Path) -> None:
+    """Copy the configuration, the tokenizer and the processor of the whole model into a folder."""
+    for file in small_files(base_of(source)).iterdir():
+        if file.is_file() and any(map(file.match, SMALL)) and not file.match("*.index.json"):
+            shutil.copyfile(file, folder / file.name)
 
 
 def hub_cache_problem() -> str:

@@ -204,12 +204,13 @@ class EngineThread:
         except WeightsError as error:
             self._emit(WeightsFailed(version, str(error)))
             return
-        difference = difference_from(canary, engine)
+        first = self._test is not None
         if self._test:
             self.testing = True
             self._test(engine, path)
             self._test, self._tested, self.testing = None, engine.generated_tokens, False
-        else:
+        difference = difference_from(canary, engine)  # after the test, which may load other weights for a while
+        if not first:
             self._timer.update(time.monotonic() - started)
         self._emit(WeightsLoaded(version, time.monotonic() - started, difference))
 

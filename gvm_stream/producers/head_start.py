@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from gvm_stream.config import Config
 from gvm_stream.producers.engines.base import Engine
 from gvm_stream.producers.engines.requests import QueuedEngine
+from gvm_stream.producers.quantized_base import quantized_base
 from gvm_stream.wire.images import run_images
 
 if TYPE_CHECKING:
@@ -31,7 +32,8 @@ class HeadStart:
         if config.producer.engine != "transformers" or "model.dtype" in config.by_host:
             return make
         engine = make()
-        if config.producer.self_test and not self.has_weights and isinstance(engine, QueuedEngine):
+        early = config.producer.self_test and not (self.has_weights or config.sends_adapters)
+        if early and isinstance(engine, QueuedEngine):
             from gvm_stream.producers.self_test import sample_early
 
             self._images = run_images(config)
@@ -40,16 +42,18 @@ class HeadStart:
         return lambda: engine
 
     def self_test(self, config: Config, engine: Engine, weights: Path) -> None:
+        from gvm_stream.producers.random_adapter import with_random_adapter
         from gvm_stream.producers.self_test import self_test, suspect_of
 
-        self_test(
-            engine,
-            weights,
-            model_path=config.model.source,
-            dtype=config.model.dtype,
-            max_length=config.max_length,
-            suspect=suspect_of(config.producer),
-            images=self._images or run_images(config),
-            early=self._early,
-            quantization=config.model.quantized,
-        )
+        with quantized_base(config) as source, with_random_adapter(config, engine, weights) as loaded:
+            self_test(
+                engine,
+                loaded,
+                model_path=source,
+                dtype=config.model.dtype,
+                max_length=config.max_length,
+                suspect=suspect_of(config.producer) + " Does it apply the adapter?" * config.sends_adapters,
+                images=self._images or run_images(config),
+                early=self._early,
+                quantization=config.model.quantized,
+            )

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.config.shared import shared_config_of
@@ -28,6 +29,7 @@ from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.first_weights import first_weights, with_learners_dtype
 from gvm_stream.producers.head_start import HeadStart
+from gvm_stream.producers.quantized_base import holding_base, quantized_base
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.producers.tools import run_episodes
@@ -50,7 +52,7 @@ def main(config: Config, name: str = "") -> None:
     check_root(config.producer.weights_cache)
     if config.producer.device == "cpu" and config.producer.engine == "transformers":
         keep_freed_memory(KEPT_BYTES)
-    with fetching_images(config, "producer"):
+    with fetching_images(config, "producer"), holding_base(config):
         run_process(partial(produce, config, name or f"{socket.gethostname()}-{os.getpid()}"))
 
 
@@ -134,7 +136,7 @@ async def relayed(
 def prepare_engine(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[[Sequence[int]], str]]:
     """Do the heavy imports and return a function that creates the engine, to be called in the engine's thread, and a
     function that decodes token ids to text. An engine that takes adapters begins with that of `model.path`."""
-    make, decode = _prepare(config, name)
+    make, decode = _prepare(replace(config, producer=replace(config.producer, self_test=False)), name)
     if config.sends_adapters and is_adapter(config.model.source):
         return partial(_with_adapter, make, config.model.source), decode
     return make, decode
@@ -188,10 +190,10 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
         from gvm_stream.producers.engines.vllm.engine import VllmEngine, nccl_weights, start_vllm
         from gvm_stream.weights.causal_lm import expected_shapes
 
-        def vllm() -> Engine:
+        def vllm(source: str) -> Engine:
             shapes = expected_shapes(path)
             llm = start_vllm(
-                path,
+                source,
                 slots=producer.slots,
                 max_length=max_length,
                 dtype=config.model.dtype,
@@ -199,7 +201,6 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
                 options=producer.engine_options,
                 weights="nccl" if producer.weights == "nccl" else "file",
                 lora_rank=rank,
-                quantization=quantization,
                 kv_policy=producer.kv_policy,
                 images=images,
             )
@@ -215,7 +216,7 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
                 images=images,
             )
 
-        return vllm
+        return partial(_from_base, config, vllm)
     if producer.engine == "vllm-server":
         from gvm_stream.models.loading import model_config
         from gvm_stream.producers.engines.vllm.server_engine import VllmServerEngine
@@ -245,9 +246,8 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
     options: dict[str, Any] = producer.engine_options | ({"images": images} if images else {})
     if adapters:
         options |= {"adapters": True, "quantization": quantization}
-    return partial(
+    make = partial(
         own_engine(producer.engine, images=bool(images)) if ":" in producer.engine else TransformersEngine,
-        path,
         slots=producer.slots,
         max_length=max_length,
         end_tokens=end_tokens,
@@ -257,6 +257,12 @@ def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[
         seed=seed_of(config.run.seed, name),
         **options,
     )
+    return partial(_from_base, config, make)
+
+
+def _from_base(config: Config, make: Callable[[str], Engine]) -> Engine:
+    with quantized_base(config) as source:
+        return make(source)
 
 
 def seed_of(seed: int, name: str) -> int:

@@ -6,7 +6,7 @@ cannot detect such errors.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,12 +21,14 @@ COPIES = 4
 """Number of rows from which the size of rounding is measured."""
 
 
-def canary_tokens(vocab_size: int, images: PromptImages | None = None) -> Tensor:
+def canary_tokens(vocab_size: int, images: PromptImages | None = None, given: Sequence[int] = ()) -> Tensor:
     """Return token ids, int64 [64], which are the same on every call. They come from the middle half of the vocabulary,
-    because special tokens are at its ends. With `images`, one of them and the built-in image stand before them."""
+    because special tokens are at its ends. With `images`, one of them and the built-in image stand before them. The
+    `given` tokens replace the first ones."""
     first = vocab_size // 4
     random = np.random.default_rng(0)
     text = first + random.integers(0, vocab_size - 2 * first, LENGTH)
+    text[: len(given)] = given
     return torch.from_numpy(np.concatenate([text[:1], images.tokens(PROBE), text]) if images else text)
 
 

@@ -23,18 +23,24 @@ FLOATING = ("F64", "F32", "F16", "BF16")
 _published: WeakKeyDictionary[PreTrainedModel, Shapes] = WeakKeyDictionary()
 
 
-def load_causal_lm(
-    path: str, *, dtype: torch.dtype, device: torch.device, max_length: int, quantization: str = ""
-) -> PreTrainedModel:
-    """Load the model at `path` (a checkpoint folder or hub name) for inference on sequences of up to `max_length`
-    tokens. Raise `ModelError` if it cannot be loaded or is not supported. Of an adapter, this is the base model."""
+def load_whole(path: str, dtype: torch.dtype, quantization: str, device: str) -> PreTrainedModel:
+    """Return the model of `load_base`. Raise `ModelError` if it cannot be loaded or lacks a weight."""
     try:
-        model, missing = load_base(path, dtype, quantization=quantization, device=str(device))
+        model, missing = load_base(path, dtype, quantization=quantization, device=device)
     except (OSError, ValueError, RuntimeError, ImportError, SafetensorError) as problem:
         reason = " ".join(str(problem).split())
         raise ModelError(f"model.path = {path!r} cannot be loaded as a causal language model: {reason}") from problem
     if missing:  # transformers would use random numbers for them
         raise ModelError(f"the checkpoint {path!r} lacks {_some(missing)}; all weights of the model were expected")
+    return model
+
+
+def load_causal_lm(
+    path: str, *, dtype: torch.dtype, device: torch.device, max_length: int, quantization: str = ""
+) -> PreTrainedModel:
+    """Load the model at `path` (a checkpoint folder or hub name) for inference on sequences of up to `max_length`
+    tokens. Raise `ModelError` if it cannot be loaded or is not supported. Of an adapter, this is the base model."""
+    model = load_whole(path, dtype, quantization, str(device))
     positions = max_positions(model.config.get_text_config().to_dict())
     if positions is not None and positions < max_length:
         raise ModelError(f"the model {path!r} has {positions} positions; at least max_length = {max_length} expected")

@@ -1,48 +1,31 @@
 """The folder in which all processes of a host keep the weights of one run, so that only one of them fetches a version.
 
-File locks order the processes, and end with them. Whoever uses the folder or a file holds a shared lock on it, and only
-what nobody holds is deleted: old versions, the folder by its last user, and folders that killed processes have left.
+File locks order the processes, and end with them. Whoever uses a file holds a shared lock on it, and old versions are
+deleted only if nobody holds them.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
-import shutil
-import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import trio
-import xxhash
 
 from gvm_stream.errors import ConfigError, WeightsError
 from gvm_stream.weights.fetch import Base
 from gvm_stream.weights.files import published_path
+from gvm_stream.weights.shared_folder import SharedFolder, delete_unless_held, opened
 from gvm_stream.wire.messages import WeightsInfo
 
 
-class HostCache:
+class HostCache(SharedFolder):
     def __init__(self, root: str, info: WeightsInfo) -> None:
-        """Join the folder below `root` for the run that has announced `info`. An empty `root` is the folder for
-        temporary files. Raise OSError if it cannot be made, or belongs to somebody else."""
-        parent, prefix = Path(root or tempfile.gettempdir()).expanduser(), f"gvm-weights-{os.getuid()}-"
+        """Join the folder of the run that has announced `info`."""
         self.run = run_of(info)
-        self.folder = parent / (prefix + xxhash.xxh3_64_hexdigest(self.run.encode()))
-        self._stack = ExitStack()
-        while not self._join():
-            self._stack.close()
-        for other in parent.glob(f"{prefix}*"):
-            _delete_unless_held(other)
-
-    def close(self) -> None:
-        self._stack.close()
-        _delete_unless_held(self.folder)
-
-    def exists(self) -> bool:
-        """Return False if the folder that was joined has been deleted."""
-        return self.folder.exists() and os.path.samestat(self._joined, self.folder.stat())
+        super().__init__(root, "weights", self.run)
 
     def path(self, info: WeightsInfo) -> Path:
         return published_path(self.folder, info.version)
@@ -55,7 +38,7 @@ class HostCache:
     @asynccontextmanager
     async def turn(self, timeout: float) -> AsyncIterator[None]:
         """Wait until no other process is in such a block. Raise WeightsError after `timeout` seconds."""
-        with _opened(self.folder / "turn", os.O_CREAT) as descriptor:
+        with opened(self.folder / "turn", os.O_CREAT) as descriptor:
             with trio.move_on_after(timeout) as waited:
                 await trio.to_thread.run_sync(fcntl.flock, descriptor, fcntl.LOCK_EX, abandon_on_cancel=True)
             if waited.cancelled_caught:
@@ -65,29 +48,15 @@ class HostCache:
     @contextmanager
     def holding(self, path: Path) -> Iterator[None]:
         """Keep `path` while the block runs, and delete the older versions that nobody holds. Enter it in a `turn`."""
-        with _opened(path) as descriptor:
+        with opened(path) as descriptor:
             fcntl.flock(descriptor, fcntl.LOCK_SH)
             for other in self._files():
                 if other < path:
-                    _delete_unless_held(other)
+                    delete_unless_held(other)
             yield
 
     def _files(self) -> list[Path]:
         return list(self.folder.glob("v" + "[0-9]" * 8 + ".safetensors"))
-
-    def _join(self) -> bool:
-        """Return False if the last user has deleted the folder meanwhile."""
-        self.folder.mkdir(0o700, parents=True, exist_ok=True)
-        try:
-            descriptor = self._stack.enter_context(_opened(self.folder))
-        except FileNotFoundError:
-            return False
-        self._joined = os.fstat(descriptor)
-        if self._joined.st_uid != os.getuid():
-            self._stack.close()
-            raise PermissionError(f"{self.folder} belongs to another user")
-        fcntl.flock(descriptor, fcntl.LOCK_SH)
-        return self.exists()
 
 
 def check_root(root: str) -> None:
@@ -102,21 +71,3 @@ def check_root(root: str) -> None:
 
 def run_of(info: WeightsInfo) -> str:
     return f"{info.address} {Path(info.path).parent}"
-
-
-@contextmanager
-def _opened(path: Path, flags: int = 0) -> Iterator[int]:
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | flags, 0o600)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
-
-
-def _delete_unless_held(path: Path) -> None:
-    with suppress(OSError), _opened(path) as descriptor:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if path.is_dir():
-            shutil.rmtree(path)
-        else:
-            path.unlink()

@@ -19,6 +19,9 @@ from gvm_stream.weights.causal_lm import copy_weights
 from gvm_stream.weights.files import verify_weights
 from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Published
+from tests.support import training as small
+from tests.support.matrix.rows import Row
+from tests.support.matrix.short_life import short_config, train
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.tiny_models import VOCABULARY, tiny_model
 
@@ -113,3 +116,11 @@ def test_a_write_that_fails_ends_the_wait_for_a_batch_and_is_raised_at_the_next_
         publishing.publish(2, step=2)
     assert feed.interrupted
     assert feed.said == []
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_after_the_first_batch_the_canary_is_a_trained_rollout(tmp_path: Path) -> None:
+    first, *later = (one.weights.canary.tokens for one in train(short_config(Row(), tmp_path)).published)
+    group = small.good_and_bad(small.make_model(), 0)
+    text = group.prompt_tokens + max(group.rollouts, key=lambda one: one.reward).tokens
+    assert set(later) == {text + first[len(text) :]} != {first}

@@ -17,6 +17,7 @@ from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import numpy as np
@@ -30,10 +31,11 @@ from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import GvmStreamError, ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.images.store import IMAGES, ImageStore
-from gvm_stream.models.files import base_of
+from gvm_stream.models.files import base_of, is_adapter
 from gvm_stream.process import run_process
-from gvm_stream.producers.engines.base import Completion, Request
+from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm import environment
+from gvm_stream.producers.quantized_base import holding_base
 from gvm_stream.program import run_program
 from gvm_stream.sample import Sample
 from gvm_stream.unmatched import hide_unmatched
@@ -43,8 +45,8 @@ from gvm_stream.wire.images import run_images
 PROMPT_TOKENS, TOKENS = 8, 8
 RESPONSES = 8
 """Number of responses, of which the longest is taken. One that ends at once would not read the engine's cache."""
-FRUGAL_VLLM = {"enforce_eager": True, "kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.2}
-"""Arguments with which vLLM starts quickly and leaves room for the learner."""
+FRUGAL_VLLM = {"kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.2}
+"""Arguments with which vLLM leaves room for the learner. On a GPU it compiles and records CUDA graphs, as in a run."""
 
 
 class TrialRollout(msgspec.Struct, frozen=True):
@@ -78,12 +80,14 @@ def produce(config: Config, small: str) -> TrialRollout:
     if config.producer.engine == "vllm-server":
         completion = run_process(partial(_from_servers, config.producer.servers, request))
     else:
-        with closing(make()) as engine:
+        with holding_base(config), closing(make()) as engine:
             for number in range(RESPONSES):
                 engine.submit(replace(request, id=number))
             ended: list[Completion] = []
             while engine.has_work():
                 ended += engine.step()
+            if config.sends_adapters and config.producer.self_test:
+                _test_adapter(config, engine)
         completion = max(ended, key=lambda one: (one.finish == "error", one.tokens.size))
     if completion.finish not in ("stop", "length"):
         raise ModelError(completion.error or f"the request ended as {completion.finish}")
@@ -97,6 +101,22 @@ def produce(config: Config, small: str) -> TrialRollout:
     return TrialRollout(
         prompt.tolist(), completion.tokens.tolist(), completion.logprobs.tolist(), f"the verifier gave {words}", scored
     )
+
+
+def _test_adapter(config: Config, engine: Engine) -> None:
+    """Run the producer's self-test, with an adapter like the learner's first."""
+    from gvm_stream.learner.lora import adapter_file, adapter_weights, add_adapter
+    from gvm_stream.models.loading import load_base
+    from gvm_stream.producers.head_start import HeadStart
+
+    source = config.model.source
+    model, _ = load_base(source, "auto")
+    add_adapter(model, config.learner, source if is_adapter(source) else None)
+    with TemporaryDirectory(prefix="gvm-stream-") as folder:
+        (path := Path(folder, "adapter.safetensors")).write_bytes(adapter_file(model, adapter_weights(model)))
+        del model
+        engine.load_weights(path, 0)
+        HeadStart().self_test(config, engine, path)
 
 
 async def _from_servers(urls: Sequence[str], request: Request) -> Completion:

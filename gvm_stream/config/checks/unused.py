@@ -154,5 +154,6 @@ def _learner(config: Config) -> Iterator[Row]:
 def _processes(config: Config) -> Iterator[Row]:
     yield "eval.curve_samples", not config.eval.every_steps, "with {eval.every_steps}"
     yield "metrics.host", not config.metrics.port, "with {metrics.port}, which means no endpoints"
-    yield "producer.weights_cache", not config.stream.weights_address, "without stream.weights_address"
+    cached = config.stream.weights_address or config.model.quantized
+    yield "producer.weights_cache", not cached, "without stream.weights_address"
     yield "stream.allow_plaintext", config.stream.keys, "with {stream.keys}, which encrypt everything"

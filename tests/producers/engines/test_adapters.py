@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing, contextmanager
 from importlib.util import find_spec
 
@@ -13,9 +14,11 @@ from msgspec.structs import replace
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, ProducerSection, SamplingSection
 from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.errors import ModelError, WeightsError
+from gvm_stream.learner.lora import adapter_file, adapter_weights
 from gvm_stream.models.loading import load_base
 from gvm_stream.producers import main
-from gvm_stream.producers.self_test import self_test
+from gvm_stream.producers.head_start import HeadStart
+from gvm_stream.producers.quantized_base import quantized_base
 from gvm_stream.weights.adapter_file import write_adapter_folder
 from tests.support.adapters import RANK, Adapted
 from tests.support.families import FAMILIES, VISION_FAMILIES, save_family
@@ -62,6 +65,13 @@ def difference(engine, adapted):
     return max(np.abs(sampled).mean(), np.abs(scored).mean())
 
 
+def untrained(adapted):
+    """Return a file with the adapter as the learner first publishes it."""
+    factors = {name: one * ("lora_A" in name) for name, one in adapter_weights(adapted.model).items()}
+    (path := adapted.path.with_name("untrained")).write_bytes(adapter_file(adapted.model, factors))
+    return path
+
+
 def updated_in_flight(engine, versions):
     for request in requests_for(PROMPTS, max_tokens=400):
         engine.submit(request)
@@ -93,7 +103,7 @@ def test_updates_reach_running_and_later_requests_and_unfit_ones_change_nothing(
                 for version, start, stop in end.spans:
                     expected = versions[version].logprobs(PROMPTS[id], end.tokens)
                     np.testing.assert_allclose(end.logprobs[start:stop], expected[start:stop], atol=1e-4)
-            self_test(engine, versions[2].path, model_path=str(base), dtype="float32", max_length=80)
+            HeadStart().self_test(config, engine, versions[2].path)
             versions[2].path.unlink()
             for path, words in unfit.items():
                 with pytest.raises(WeightsError, match=words):
@@ -139,7 +149,7 @@ def test_running_requests_may_keep_their_cache_and_later_ones_do_not_use_it(kind
         pytest.param("vllm-server", "bfloat16", "nf4-double", False, marks=[VLLM, LONG]),
     ],
 )
-def test_the_engine_has_the_learners_4_bit_base(kind, dtype, quantization, stored, tmp_path):
+def test_the_engine_has_the_learners_4_bit_base(kind, dtype, quantization, stored, tmp_path, monkeypatch):
     if kind == "vllm-server" and not find_spec("vllm_bnb_plugin"):
         pytest.skip("needs vllm-bnb-plugin")
     base = save_family("Qwen2", tmp_path / "base")
@@ -154,7 +164,38 @@ def test_the_engine_has_the_learners_4_bit_base(kind, dtype, quantization, store
             engine.load_weights(adapted.path, version)
             assert difference(engine, adapted) < limit
         assert difference(engine, unquantized) > 0.07
-        self_test(engine, adapted.path, model_path=str(base), dtype=dtype, max_length=80, quantization=quantization)
+        engine.load_weights(new := untrained(adapted), 2)
+        HeadStart().self_test(config, engine, new)
+        if kind == "vllm":
+            monkeypatch.setattr("gvm_stream.producers.engines.vllm.engine.LLMEngine.add_lora", lambda *_: True)
+            with pytest.raises(ModelError, match="Does it apply the adapter"):
+                HeadStart().self_test(config, engine, new)
+
+
+def test_the_self_test_finds_an_engine_that_ignores_a_part_of_a_new_adapter(tmp_path, monkeypatch):
+    base = save_family("Qwen2", tmp_path / "base")
+    with configured("transformers", base) as config, started(config) as engine:
+        engine.load_weights(new := untrained(Adapted(base, tmp_path / "v0", 0)), 0)
+        layer = engine._model.model.layers[-1].self_attn.v_proj
+        monkeypatch.setattr(layer, "forward", layer.base_layer.forward)
+        with pytest.raises(ModelError, match="Does it apply the adapter"):
+            HeadStart().self_test(config, engine, new)
+
+
+def test_engines_and_self_tests_of_a_host_share_one_4_bit_copy_with_a_constant_path(tmp_path, monkeypatch):
+    base = save_family("Qwen2", tmp_path / "base")
+    adapter = Adapted(base, tmp_path / "v0", 0).path
+    with configured("transformers", base, quantization="nf4-double") as config:
+        with quantized_base(config) as first, monkeypatch.context() as patch:
+            patch.setattr("bitsandbytes.functional.quantize_4bit", None)
+            with closing(main._prepare(config, "test")[0]()) as engine:
+                engine.load_weights(adapter, 0)
+                HeadStart().self_test(config, engine, adapter)
+        assert not os.path.exists(first)
+        with quantized_base(config) as again:
+            os.utime(base / "model.safetensors", (0, 0))
+            with quantized_base(config) as changed:
+                assert first == again != changed
 
 
 def families():
@@ -176,3 +217,4 @@ def test_every_accepted_family_computes_with_its_adapter(kind, family, tmp_path)
             for version, adapted in enumerate(versions):
                 engine.load_weights(adapted.path, version)
             assert difference(engine, versions[1]) < limit
+            HeadStart().self_test(config, engine, versions[1].path)

@@ -382,10 +382,9 @@ def start_vllm(
     kv_policy: Literal["recompute", "keep"] = "recompute",
     images: PromptImages | None = None,
     lora_rank: int = 0,
-    quantization: str = "",
 ) -> LLMEngine:
     """Start vLLM in this process, after `environment.prepare`. `options` are further arguments of its `EngineArgs`.
-    With a `lora_rank`, it takes adapters up to that rank, beside a base model with the `quantization`.
+    With a `lora_rank`, it takes adapters up to that rank.
 
     Raise `ConfigError` if `options` has an argument that gvm-stream sets itself, and `ModelError` if vLLM cannot serve
     the model.
@@ -421,7 +420,7 @@ def start_vllm(
     shapes = expected_shapes(model_path)  # vLLM changes the classes of the families that it runs by transformers
     register()  # the entry point does this too, unless the installation is older than this code
     try:
-        with base_for_vllm(model_path, dtype, quantization) as source:
+        with base_for_vllm(model_path, dtype) as source:
             # In this context vLLM prefills as many tokens at a time as its throughput needs, and not only 2,048.
             llm = LLMEngine.from_engine_args(
                 EngineArgs(**(defaults | ours | model_arguments(source, options, images, ours["max_model_len"]))),

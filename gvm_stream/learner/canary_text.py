@@ -1,0 +1,40 @@
+"""Takes the canary from trained rollouts. Training hardly moves the log-probs of random tokens, so with those an engine
+could keep old weights unnoticed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+
+import numpy as np
+from transformers import PreTrainedModel
+
+from gvm_stream.images.ids import PROBE
+from gvm_stream.models.vision.hooks import vision_of
+from gvm_stream.weights.canary import LENGTH
+from gvm_stream.wire.messages import TrainGroup
+from gvm_stream.wire.payload import sampled_spans
+
+CONTEXT = 24
+"""Number of tokens from the end of a prompt."""
+
+
+def canary_text(groups: Sequence[TrainGroup], model: PreTrainedModel) -> list[int]:
+    """Return up to `LENGTH` tokens: of one group after another, the first token and the end of the prompt, and the
+    response with the highest reward."""
+    text: list[int] = []
+    marks = _image_marks(model)
+    for group in groups:
+        if group.rollouts and len(text) < LENGTH:
+            best = max(group.rollouts, key=attrgetter("reward"))
+            tokens = np.frombuffer(b"".join((group.prompt_tokens, best.tokens)), "<i4").tolist()
+            start = len(group.prompt_tokens) // 4 + min((span[1] for span in sampled_spans(best.spans)), default=0)
+            text += (one for one in tokens[:1] + tokens[max(1, start - CONTEXT) :] if one >= 0 and one not in marks)
+    return text[:LENGTH]
+
+
+def _image_marks(model: PreTrainedModel) -> set[int]:
+    """Return the tokens for which a model would look for an image."""
+    named = (getattr(model.config, f"{name}_token_id", -1) for name in ("image", "video", "vision_start", "vision_end"))
+    vision = vision_of(model)
+    return {*named, *(vision.images.tokens(PROBE).tolist() if vision else ())}
