@@ -157,10 +157,11 @@ def canary_of(
 def rounding_of(
     model: PreTrainedModel, weights: dict[str, Tensor] | None, *, merged: bool = True, text: Sequence[int] = ()
 ) -> float:
-    """Return `Canary.rounding`. The arguments are those of `canary_of`."""
-    tokens = _tokens(model, text)
+    """Return `Canary.rounding`. The arguments are those of `canary_of`. It is at least that of random tokens, because a
+    `text` may have too few uncertain tokens for a measurement that lasts."""
+    forward, device = partial(_forward, model, weights, merged), compute_device(model)
     with dithered(model, first_row=1):
-        return canary_rounding(partial(_forward, model, weights, merged), tokens.to(compute_device(model)))
+        return max(canary_rounding(forward, _tokens(model, one).to(device)) for one in ([(), text] if text else [()]))
 
 
 def _tokens(model: PreTrainedModel, text: Sequence[int]) -> Tensor:

@@ -107,3 +107,9 @@ def test_a_model_that_rounds_much_gets_the_tolerance_that_it_needs_and_no_more(t
         for one in (exact, exact | {name: exact[name].flip(0)})
     )
     assert canary_tolerance(config, None) < right < canary_tolerance(config, canary) < wrong
+
+
+def test_no_text_lowers_the_tolerance_below_that_of_random_tokens() -> None:
+    model = tiny_model("qwen2", seed=0)
+    weights = weights_of(model, "bfloat16")
+    assert min(rounding_of(model, weights, text=[one] * LENGTH) for one in range(5, 10)) >= rounding_of(model, weights)
