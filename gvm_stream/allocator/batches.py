@@ -24,7 +24,7 @@ from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.base import Selection
 from gvm_stream.allocator.selection.draw import WeightedDraw
-from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_variance_target, warn_without_outcomes
+from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
 from gvm_stream.allocator.types import PromptId
 
 STATE_FORMAT = 1
@@ -77,7 +77,7 @@ class BatchAllocator:
     """
 
     def __init__(self, settings: Settings, *, seed: int, costs: Costs | None = None) -> None:
-        refuse_variance_target(settings)
+        refuse_online_settings(settings)
         does = settings.capabilities
         if does.changes_plan or does.picks_prompts or does.sets_prompt_count:
             raise ValueError(f"{policy_in_words(settings)} decides more than the sizes of groups: use OnlineAllocator")

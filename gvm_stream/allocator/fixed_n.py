@@ -28,7 +28,7 @@ from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
-from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_variance_target, warn_without_outcomes
+from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
 from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
 
 
@@ -228,7 +228,7 @@ class FixedGroups:
 
 
 def _check_policy(settings: Settings) -> None:
-    refuse_variance_target(settings)
+    refuse_online_settings(settings)
     does, policy = settings.capabilities, policy_in_words(settings)
     if does.design != "planned" or does.refills or does.max_draws > 1:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")

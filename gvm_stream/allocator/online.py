@@ -10,7 +10,7 @@ and *policy versions*, both given by the caller:
 
 Batch b may be sampled once b - max_lag batches are committed, and only by the policy versions from that moment on. So
 no token is more than max_lag batches off-policy when it is trained on, and nothing is dropped as stale. A batch is a
-fixed set of prompts: a slow (long, hard) group is waited for, never replaced by a fast one.
+fixed set of prompts, and waits for a slow (long, hard) group. With `carry_over`, that group may join a later batch.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.monitoring.explain import Explanation
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.monitoring.monitor import Monitor
+from gvm_stream.allocator.open_group import OpenGroup
 from gvm_stream.allocator.outcome_check import (
     check_some_prompts,
     grad_sq_norm_problem,
@@ -283,9 +284,11 @@ class OnlineAllocator:
                 if self._scheduler.is_open(item.group):
                     items.append(self.ledger.reissue(item))
             elif group := self._scheduler.next_to_launch():
-                min_version = self._scheduler.batches[group.step].min_version
-                if min_version > version:
+                if self._scheduler.min_version(group) > version:
                     break
+                if self.settings.carry_over and not group.rollout_ids:
+                    self._set_deadline(group, version)
+                min_version = self._scheduler.min_version(group)
                 # The rollouts of a prompt are issued together, so that samplers can share the work on the prompt.
                 prompt = self.prompts.ids[group.prompt]
                 kind = "shadow-uniform" if group.shadow else self.settings.policy
@@ -329,7 +332,7 @@ class OnlineAllocator:
         if self._retry and self._retry[0][-1].min_version <= version:
             return True
         if group := self._scheduler.next_to_launch():
-            return self._scheduler.batches[group.step].min_version <= version
+            return self._scheduler.min_version(group) <= version
         return self._next_step() is not None
 
     def assist(self, group: int) -> None:
@@ -450,9 +453,9 @@ class OnlineAllocator:
 
         Returns:
             The closed groups in the order of the plan, or None while the batch is not complete. Groups without a single
-            scored rollout are left out.
+            scored rollout are left out. With `carry_over`, only the next batch to commit can be complete.
         """
-        return self._scheduler.batch(step)
+        return None if self.settings.carry_over and step != self.committed_steps else self._scheduler.batch(step)
 
     def reward_scale(self, step: int) -> RewardScale:
         """Return the typical gap between successes and failures, and the tolerance up to which rewards are equal.
@@ -472,6 +475,21 @@ class OnlineAllocator:
             KeyError: Unless the batch is planned and not committed.
         """
         return len(self._scheduler.batches[step].groups)
+
+    def steps_of(self, item: WorkItem) -> range:
+        """Return the batches from the one that a rollout's group is in now to the last that it may be carried over to.
+
+        Args:
+            item: A work item that is running. Without `carry_over`, the result has only its `step`.
+        """
+        group = self._scheduler.groups[item.group]
+        return range(group.batch, group.deadline + 1)
+
+    @property
+    def oldest_step(self) -> int:
+        """Lowest `WorkItem.step` that may still be trained on. Without `carry_over`, it is that of the next batch."""
+        groups, step = self._scheduler.groups.values(), self.committed_steps
+        return min([step, *(group.step for group in groups if group.batch >= step)])
 
     def commit(self, step: int, version: int, dispositions: Mapping[Disposition, Iterable[int]]) -> None:
         """Record that the learner has finished a batch, so that another one may be sampled.
@@ -670,20 +688,29 @@ class OnlineAllocator:
         settings, step = self.settings, self.committed_steps + len(self._scheduler.batches)
         if step > self.committed_steps + settings.max_lag or (settings.steps is not None and step >= settings.steps):
             return None
-        return step
+        return None if settings.carry_over and self._scheduler.has_backlog() else step  # more would only grow stale
 
     def _plan_next(self) -> bool:
         """Plan the next batch if one may be planned. Return whether it was."""
-        settings, step = self.settings, self._next_step()
-        if step is None:
+        if (step := self._next_step()) is None:
             return False
         planned = self.planner.plan_batch(self.prompts, step, self._versions[-1], self._scheduler.is_busy)
         if not planned:
             return False
-        # The oldest policy that may sample is that after step - max_lag batches, or the first one.
-        behind = min(self.committed_steps - (step - settings.max_lag), len(self._versions) - 1)
-        self._scheduler.open_batch(step, self._versions[-1 - behind], planned)
+        self._scheduler.open_batch(step, self._min_version(step), planned)
         return True
+
+    def _min_version(self, step: int) -> int:
+        """Return the oldest policy that may sample for a batch: that after step - max_lag batches, or the first one."""
+        behind = min(self.committed_steps - (step - self.settings.max_lag), len(self._versions) - 1)
+        return self._versions[-1 - behind]
+
+    def _set_deadline(self, group: OpenGroup, version: int) -> None:
+        """Give a group that policy `version` begins the last batch that may train on its rollouts."""
+        group.min_version = self._scheduler.min_version(group)
+        for step in range(group.batch + 1, self.committed_steps + self.settings.max_lag + 1):
+            if (needed := self._min_version(step)) <= version:
+                group.deadline, group.min_version = step, needed
 
     def _replacement(self, exclude: frozenset[int]) -> list[int]:
         return self.prompts.next(1, self._versions[-1], self._scheduler.is_busy, exclude)

@@ -57,10 +57,14 @@ _SAVED = (
 class OpenGroup:
     """The rollouts of one prompt in one batch. It changes with every outcome, and `GroupScheduler` owns it."""
 
-    __slots__ = (*_SAVED, "entries", "rollout_ids", "rule", "state", "target_rule")
+    __slots__ = (*_SAVED, "batch", "deadline", "entries", "min_version", "rollout_ids", "rule", "state", "target_rule")
 
     def __init__(self, number: int, step: int, plan: PlannedGroup, tried: int = 0) -> None:
         self.number, self.step = number, step
+        self.batch = self.deadline = step
+        """The batch that it is in, and the last that may take it. `step` is the one that it was launched in."""
+        self.min_version = 0
+        """Oldest policy version that may sample it, if its deadline asks for a newer one than its batch."""
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
         self.rule = cast("AnyRule | None", plan.rule)
         self.spread, self.chance, self.target_rule = plan.spread, plan.chance, plan.target_rule
@@ -100,6 +104,11 @@ class OpenGroup:
     def progress(self) -> TargetProgress | None:
         """Return how far the group has come towards its share of the variance target, if it has one."""
         return self.target_rule.read(self.known(drained=True)) if self.target_rule else None
+
+    def move_to(self, batch: int) -> None:
+        self.batch = batch
+        if not self.rollout_ids:
+            self.step = self.deadline = batch
 
     def launch(self, rollout_id: int, *more: int) -> None:
         self.state = GroupState.SAMPLING
@@ -212,6 +221,8 @@ class OpenGroup:
         state["rule"] = msgspec.to_builtins(self.rule)
         state["entries"] = msgspec.to_builtins(self.entries)
         state["works"] = list(self.rollout_ids)
+        if (place := [self.batch, self.deadline, self.min_version]) != [self.step, self.step, 0]:
+            state["carry_over"] = place
         return state | ({"target_rule": msgspec.to_builtins(self.target_rule)} if self.target_rule else {})
 
     @classmethod
@@ -227,6 +238,7 @@ class OpenGroup:
         for name in _SAVED:
             setattr(group, name, state[name])
         group.rollout_ids, group.prior = list(state["works"]), tuple(state["prior"])
+        group.batch, group.deadline, group.min_version = state.get("carry_over", (group.step, group.step, 0))
         group.rule = msgspec.convert(state["rule"], AnyRule | None)
         group.target_rule = msgspec.convert(state.get("target_rule"), TargetRule | None)
         group.entries = msgspec.convert(state["entries"], list[Entry])

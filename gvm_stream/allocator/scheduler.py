@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
+from gvm_stream.allocator.carry_over import carry_over, num_finished
 from gvm_stream.allocator.closing import close_group, learn, real_rewards
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
@@ -100,6 +101,15 @@ class GroupScheduler:
             heappop(self._launch)
         return None
 
+    def min_version(self, group: OpenGroup) -> int:
+        """Return the oldest policy version that may sample the group."""
+        return max(group.min_version, self.batches[group.batch].min_version)
+
+    def has_backlog(self) -> bool:
+        """Return whether the learner has its batch, and enough groups are finished for the next one."""
+        batches = [*self.batches.values()]
+        return len(batches) > 1 and not batches[0].open and num_finished(batches[1:]) >= len(batches[0].groups)
+
     def is_open(self, number: int) -> bool:
         group = self.groups.get(number)
         return group is not None and not group.over
@@ -180,6 +190,8 @@ class GroupScheduler:
             self._committed(self.groups[number])
         self.version = version
         self._prompts.readmission.after_batch(self._prompts)
+        if self._settings.carry_over and self.batches:
+            self._complete_next()
 
     # --- state ---
 
@@ -268,7 +280,7 @@ class GroupScheduler:
         more = group.wanted(self._settings.rounds_ahead)
         if more > 0:
             group.extend(more)
-            heappush(self._launch, (group.step, group.number))
+            heappush(self._launch, (group.batch, group.number))
         return ()
 
     def _advance_to_target(self, group: OpenGroup, rule: TargetRule) -> tuple[ClosedGroup, ...]:
@@ -283,7 +295,7 @@ class GroupScheduler:
             return self._close(group, "missing_verdicts")
         group.missing = missing
         group.extend(more)
-        heappush(self._launch, (group.step, group.number))
+        heappush(self._launch, (group.batch, group.number))
         return ()
 
     def _is_pilot(self, group: OpenGroup) -> bool:
@@ -291,7 +303,7 @@ class GroupScheduler:
         return self._capabilities.two_stage and not group.shadow and not group.pilot
 
     def _pilot_ended(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        batch = self.batches[group.step]
+        batch = self.batches[group.batch]
         batch.piloting -= 1
         groups = [group for group in map(self.groups.__getitem__, batch.groups) if not (group.shadow or group.over)]
         return self._second_stage(batch, groups) if groups and not batch.piloting else ()
@@ -303,7 +315,7 @@ class GroupScheduler:
         for group, size in zip(groups, sizes, strict=True):
             group.begin_second_stage(size)
             if size:
-                heappush(self._launch, (group.step, group.number))
+                heappush(self._launch, (group.batch, group.number))
             else:
                 closed += self._close(group, "empty_stage")
         return closed
@@ -313,7 +325,7 @@ class GroupScheduler:
 
     def _refill(self, group: OpenGroup) -> bool:
         """Open a group of another prompt in place of this one. Return False if there is no other prompt."""
-        batch = self.batches[group.step]
+        batch = self.batches[group.batch]
         exclude = frozenset(self.groups[number].prompt for number in batch.groups) | {group.prompt}
         prompts = self._replacement(exclude)
         if not prompts:
@@ -335,7 +347,7 @@ class GroupScheduler:
             for rollout_id in unused:
                 del self._pending[rollout_id]
             self._account.move(Disposition.PENDING, Disposition.ZERO_SIGNAL, group.tokens_of(unused), len(unused))
-        batch = self.batches[group.step]
+        batch = self.batches[group.batch]
         batch.open -= 1
         if not (drain and running):
             learn(group, self._planner, self._prompts, self.version)
@@ -345,12 +357,26 @@ class GroupScheduler:
             self._committed(group)
         else:
             self._closed[group.number] = closed
-        if not (batch.open or dropped) and batch.draws < self._capabilities.max_draws and self._lacks_signal(batch):
+        if self._settings.carry_over:
+            if (first := self.batches[min(self.batches)]) is batch or first.open:  # a complete one never changes
+                self._complete_next()
+        elif not (batch.open or dropped) and self._lacks_signal(batch):
             self._draw_again(batch)
         return (closed,)
 
+    def _complete_next(self) -> None:
+        """Complete the next batch with finished groups if that is possible, also after each of its further draws."""
+        batches = [*self.batches.values()]
+        while not batches[0].open or carry_over(batches, self.groups):
+            self._launch = sorted((group.batch, n) for n, group in self.groups.items() if self._wants_launch(n))
+            if not self._lacks_signal(batches[0]):
+                return
+            self._draw_again(batches[0])
+
     def _lacks_signal(self, batch: OpenBatch) -> bool:
-        """Return whether a batch whose groups have ended has verdicts, but too few groups with signal."""
+        """Return whether a batch whose groups have ended has verdicts and draws left, but too few groups with signal."""
+        if batch.draws >= self._capabilities.max_draws:
+            return False
         scored = self.batch(batch.number) or ()
         if self._settings.coefficient == "rloo" and self._planner.uses_reward_scale:
             scale, threshold = self.reward_scale(scored), self._planner.signal_threshold

@@ -91,6 +91,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         variance_target: Sampling variance of a batch's gradient, as a multiple of that of equal groups of
             `budget.rollouts`; None for no target. Each prompt is sampled in rounds until its share is met, or in one
             round with `design = "planned"`. This is for `OnlineAllocator`, with `neyman` or `elimination`.
+        carry_over: True to complete a batch with the groups that finish first. Late groups join a later batch, and are
+            waited for only at `max_lag`. This is for `OnlineAllocator`.
 
     Raises:
         ValueError: For values that are out of range or do not fit together. The message names them.
@@ -126,6 +128,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     success_threshold: float | None = None
     truncated_last: bool = False
     variance_target: float | None = None
+    carry_over: bool = False
 
     def __post_init__(self) -> None:
         largest, (low, high) = budgets.MAX_ROLLOUTS, budgets.TARGET_RANGE
@@ -186,6 +189,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             raise ValueError(f"estimates = {self.estimates!r} must be auto, counts or learned")
         if self.estimates == "learned" and (name := self._setting_of_counts()):
             raise ValueError(f'{name} = {getattr(self, name)} has no effect with estimates = "learned"')
+        if self.carry_over and not self.max_lag:
+            raise ValueError("carry_over = true has no effect with max_lag = 0; expected a lag of at least 1")
         if not self.variance_target:
             self._try(policy, design)
 
@@ -201,6 +206,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             policy: The policy that stands in for the named one.
         """
         declared = policy.capabilities()
+        if self.carry_over and declared.two_stage:
+            raise ValueError(f"carry_over = true: policy {self.policy!r} waits for a batch's pilot; expected false")
         if self.variance_target:
             declared = replace(declared, design="sequential", learned_estimates=True)
         return replace(declared, design=self.design or declared.design)
@@ -316,7 +323,9 @@ def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
             warnings.warn(message, stacklevel=stacklevel)
 
 
-def refuse_variance_target(settings: Settings) -> None:
+def refuse_online_settings(settings: Settings) -> None:
+    if settings.carry_over:
+        raise ValueError("carry_over = true needs outcomes one by one: use OnlineAllocator or stream_batches")
     if target := settings.variance_target:
         raise ValueError(
             f"variance_target = {target:g} needs outcomes one by one: use OnlineAllocator or stream_batches, or plan "

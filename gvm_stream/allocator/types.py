@@ -78,7 +78,7 @@ class WorkItem(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metacl
     index: int
     """Position of the rollout in the launch order of its group."""
     step: int
-    """Training batch that the group belongs to."""
+    """Training batch that the group began in. With `Settings.carry_over`, another one may take it."""
     min_version: int
     """Oldest policy version that may sample the rollout."""
     reason: str

@@ -252,7 +252,7 @@ class Dispatcher:
             scale = self.state.allocator.reward_scale(step)
             self._batch = m.Batch(
                 step=step,
-                groups=tuple(self._outgoing.train_group(group, scale) for group in groups),
+                groups=tuple(self._outgoing.train_group(group, step, scale) for group in groups),
                 evaluated=self.state.record.best(),
                 steps=self.state.expected_steps,
             )

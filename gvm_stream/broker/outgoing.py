@@ -46,8 +46,8 @@ class OutgoingMessages:
             greedy=item.group == GREEDY,
         )
 
-    def train_group(self, group: ClosedGroup, scale: RewardScale | None = None) -> m.TrainGroup:
-        lags = {v: self._state.lag(v, group.step) for v in {member.oldest_version for member in group.members}}
+    def train_group(self, group: ClosedGroup, step: int, scale: RewardScale | None = None) -> m.TrainGroup:
+        lags = {v: self._state.lag(v, step) for v in {member.oldest_version for member in group.members}}
         prompt = self._prompts[group.prompt]
         prepared = self._prepared(prompt, group.step, group.group)
         solution = prompt.solution if self._state.methods.needs_solution else b""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from pathlib import Path
 
 import msgspec
@@ -122,9 +122,10 @@ class PayloadFiles:
         for oldest_checkpoint_step in [number for number in self._extents if number < step]:
             self.nbytes -= sum(extent.nbytes for extent in self._extents.pop(oldest_checkpoint_step))
 
-    def of(self, step: int) -> list[Extent]:
-        """Return the places of the payloads of a batch."""
-        return self._extents.get(step, [])
+    def of(self, step: int, rollout_ids: Set[int] = frozenset()) -> list[Extent]:
+        """Return the places of the payloads under a batch, and of those of `rollout_ids` under later ones."""
+        later = (extent for number, extents in self._extents.items() if number > step for extent in extents)
+        return self._extents.get(step, []) + [one for one in later if not rollout_ids.isdisjoint(one.lengths)]
 
     def read(self, extent: Extent) -> bytes:
         """Return the payloads at this place. The result is too short if the file has been truncated."""

@@ -79,6 +79,8 @@ class RolloutReservoir:
         self._seed = seed
         self._kept: defaultdict[tuple[int, bool, str], list[tuple[int, LoggedRollout]]] = defaultdict(list)
         """Maps (step, evaluation, kind of rollout) to samples with their random rank. The lowest ranks are kept."""
+        self._of_group: dict[int, list[tuple[tuple[int, bool, str], int]]] = {}
+        """Keys in `_kept`, and ranks, of the rollouts of each open group."""
         self._changed: set[tuple[int, bool]] = set()
 
     def see(self, rollouts: Iterable[Rollout], state: RunState) -> None:
@@ -94,25 +96,28 @@ class RolloutReservoir:
                 continue
             evaluation = is_evaluation(rollout_id)
             item = (state.evaluation if evaluation else state.allocator).ledger.item(rollout_id)
-            if item is None or item.attempt != rollout.attempt or (item.step < committed and not evaluation):
+            if item is None or item.attempt != rollout.attempt:
                 continue
-            kept, rank = self._kept[item.step, evaluation, kind], hash((self._seed, rollout_id))
+            if (step := state.step_of(item)) < committed and not evaluation:
+                continue
+            kept, rank = self._kept[step, evaluation, kind], hash((self._seed, rollout_id))
             if len(kept) == EACH and rank > kept[-1][0]:
                 continue
             if (sample := _sample(rollout, outcome, item.prompt)) is not None:
                 insort(kept, (rank, sample), key=itemgetter(0))
                 del kept[EACH:]
-                self._changed.add((item.step, evaluation))
+                if not evaluation:
+                    self._of_group.setdefault(item.group, []).append(((step, evaluation, kind), rank))
+                self._changed.add((step, evaluation))
 
     def closed(self, groups: Iterable[ClosedGroup]) -> None:
         """Give the kept rollouts of these groups the reason for their stop."""
         for group in groups:
-            for kind in ("complete", "cut", "unscorable"):
-                kept = self._kept.get((group.step, False, kind), [])
-                for place, (rank, sample) in enumerate(kept):
-                    if sample.prompt == group.prompt and not sample.stop_reason:
+            for key, rank in self._of_group.pop(group.group, ()):
+                for place, (other, sample) in enumerate(kept := self._kept.get(key, [])):
+                    if other == rank:
                         kept[place] = rank, msgspec.structs.replace(sample, stop_reason=group.reason)
-                        self._changed.add((group.step, False))
+                        self._changed.add(key[:2])
 
     def take(self, state: RunState) -> list[LoggedRound]:
         """Return the batches and evaluations with new samples since the last call, and forget those that are over."""
@@ -132,6 +137,7 @@ class RolloutReservoir:
             step, evaluation, _ = key
             if (current is None or step != current.step) if evaluation else step < committed:
                 del self._kept[key]
+        self._of_group = {group: kept for group, kept in self._of_group.items() if kept[-1][0] in self._kept}
         return rounds
 
 

@@ -79,7 +79,8 @@ class Effects:
 
     def __init__(self) -> None:
         self.kept: list[tuple[int, int]] = []
-        """Results whose payload is needed until their batch is covered, as (batch, position in the report)."""
+        """Results whose payload is needed until their batch is covered, as (last batch that may take them, position in
+        the report)."""
         self.unused: list[tuple[int, int]] = []
         """Rollouts whose payload was kept and is not needed, as (batch, rollout id)."""
         self.cancel: list[tuple[int, int]] = []
@@ -339,6 +340,10 @@ class RunState:
         """Return the running attempt at a rollout of training or evaluation, if there is one."""
         return (self.evaluation if is_evaluation(rollout_id) else self.allocator).ledger.item(rollout_id)
 
+    def step_of(self, item: WorkItem) -> int:
+        """Return the batch that a running rollout is in now, or the step of its evaluation."""
+        return item.step if is_evaluation(item.rollout_id) else self.allocator.steps_of(item)[0]
+
     def group_of(self, rollout_id: int) -> str:
         """Return a name for the group of a rollout in flight if groups are judged as a whole, or else an empty text."""
         return f"{item.group} {item.prompt}" if self.comparing and (item := self.item(rollout_id)) else ""
@@ -479,13 +484,14 @@ class RunState:
         self.allocator.planner.steps = length.steps if length else self._config.run.steps
 
     def _tell(self, result: AttemptResult, effects: Effects) -> int | None:
-        """Record an outcome. Return the batch that needs the payload of this rollout, or None if none does."""
+        """Record an outcome. Return the last batch that may need the payload of this rollout, or None if none does."""
         rollout_id, attempt, outcome = result.rollout_id, result.attempt, result.outcome
         held_out, method = is_evaluation(rollout_id), self.methods.prompts
         item, kept = (self.evaluation if held_out else self.allocator).ledger.item(rollout_id), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
             replay.pause_rewards_if_unstated(self.allocator, outcome)
             watch_reward(self, item, outcome, result)
+        deadline = self.allocator.steps_of(item)[-1] if item and not held_out else 0
         if held_out:
             truncated_last = self.allocator.settings.truncated_last and self._rules.reward_scale
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome, truncated_last=truncated_last)
@@ -517,13 +523,13 @@ class RunState:
             if tell_result.closed:
                 effects.cancel += tell_result.cancel
                 effects.closed += tell_result.closed
-                effects.unused += [(group.step, unused) for group in tell_result.closed for unused in group.unused]
+                effects.unused += [(deadline, unused) for group in tell_result.closed for unused in group.unused]
         if reception is not Reception.ACCEPTED or item is None:
             return None
         self.owners.pop(rollout_id, None)
         if isinstance(outcome, JUDGED):
             watch_verdict(self, item, result, quarantine=self._config.verifier.quarantine_flaky)
-        return item.step if kept else None
+        return deadline if kept else None
 
     def _outdates_evaluation(self, new: WeightsPublished) -> bool:
         """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner

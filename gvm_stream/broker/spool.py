@@ -25,7 +25,7 @@ class Changes(msgspec.Struct, kw_only=True):
     journal: list[bytes] = []
     """Entries to append to the journal."""
     rollouts: dict[int, dict[int, PayloadBytes]] = {}
-    """New payloads: maps batches to rollout ids to payloads."""
+    """New payloads: maps the last batch that may take them to rollout ids to payloads."""
     forget: list[tuple[int, int]] = []
     """Payloads that are not needed and may be deleted before their batch, as (batch, rollout id)."""
     committed: list[tuple[int, bytes]] = []
@@ -79,8 +79,8 @@ class Spool(Protocol):
         """Return the payloads of a batch if those of all `rollout_ids` are in memory, or None. This call may remove
         them from memory."""
 
-    def rollouts(self, step: int) -> dict[int, PayloadBytes]:
-        """Return the payloads of a batch by rollout id."""
+    def rollouts(self, step: int, rollout_ids: Sequence[int] = ()) -> dict[int, PayloadBytes]:
+        """Return by rollout id the payloads stored under a batch, and those of `rollout_ids` under later ones."""
 
     def batch(self, step: int) -> bytes | None:
         """Return a committed batch, encoded and without payloads; None if it was deleted or never committed."""
@@ -107,6 +107,13 @@ class Payloads:
             self.nbytes -= len(self.batches.get(step, {}).pop(rollout_id, b""))
         for oldest_checkpoint_step in [step for step in self.batches if step < turn.oldest_checkpoint_step]:
             self.drop(oldest_checkpoint_step)
+
+    def of(self, step: int, rollout_ids: Sequence[int]) -> dict[int, PayloadBytes]:
+        """Return what `Spool.rollouts` does."""
+        found = dict(self.batches.get(step, {}))
+        if missing := set(rollout_ids) - found.keys():
+            found |= {one: batch[one] for batch in self.batches.values() for one in batch.keys() & missing}
+        return found
 
     def drop(self, step: int) -> None:
         """Remove the payloads of a batch."""
@@ -136,10 +143,10 @@ class MemorySpool:
         pass
 
     def at_hand(self, step: int, rollout_ids: Sequence[int]) -> dict[int, PayloadBytes]:
-        return self.rollouts(step)
+        return self.rollouts(step, rollout_ids)
 
-    def rollouts(self, step: int) -> dict[int, PayloadBytes]:
-        return self._payloads.batches.get(step, {})
+    def rollouts(self, step: int, rollout_ids: Sequence[int] = ()) -> dict[int, PayloadBytes]:
+        return self._payloads.of(step, rollout_ids)
 
     def batch(self, step: int) -> bytes | None:
         return self._batches.get(step)

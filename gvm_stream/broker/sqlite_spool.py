@@ -152,14 +152,14 @@ class SqliteSpool:
             self._database_bytes = self._path.stat().st_size
 
     def at_hand(self, step: int, rollout_ids: Sequence[int]) -> dict[int, PayloadBytes] | None:
-        payloads = self._recent.batches.get(step, {})
+        payloads = self._recent.of(step, rollout_ids)
         self._recent.drop(step)
         return payloads if payloads.keys() >= set(rollout_ids) else None
 
-    def rollouts(self, step: int) -> dict[int, PayloadBytes]:
+    def rollouts(self, step: int, rollout_ids: Sequence[int] = ()) -> dict[int, PayloadBytes]:
         found: dict[int, PayloadBytes] = {}
         with _failing(self._path, "read"):
-            for extent in self._files.of(step):
+            for extent in self._files.of(step, set(rollout_ids)):
                 content, end = memoryview(_checked(self._files.read(extent), extent.seal, self._path)), 0
                 for rollout_id, length in extent.lengths.items():
                     found[rollout_id] = content[end : end + length]

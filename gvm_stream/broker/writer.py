@@ -182,7 +182,7 @@ class Writer:
         rollout_ids = rollout_ids_of(batch)
         payloads = self._spool.at_hand(batch.step, rollout_ids)
         if payloads is None:
-            payloads = await self._on_disk(self._spool.rollouts, batch.step)
+            payloads = await self._on_disk(self._spool.rollouts, batch.step, rollout_ids)
         frames = [encode(batch)]
         for frame in frames_of(payloads[rollout_id] for rollout_id in rollout_ids):
             frames.append(frame)

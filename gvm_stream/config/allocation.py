@@ -194,6 +194,13 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
             "trained on. With 0, sampling and training take turns.",
         ),
     ] = 1
+    carry_over: Annotated[
+        bool,
+        Meta(
+            description="Whether a batch takes the groups that finish first. Late groups join a later batch, and are "
+            "waited for only at allocation.max_lag. None is dropped."
+        ),
+    ] = False
     max_attempts: Annotated[
         int, Meta(ge=1, description="Number of attempts at one rollout before it counts as failed.")
     ] = 5

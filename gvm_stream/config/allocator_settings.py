@@ -36,6 +36,7 @@ def allocator_settings(section: AllocationSection, *, max_tokens: int | None, st
         on_close=section.on_close,
         rounds_ahead=section.rounds_ahead,
         max_lag=section.max_lag,
+        carry_over=section.carry_over,
         max_attempts=section.max_attempts,
         steps=steps,
         variance_target=section.variance_target or None,

@@ -65,7 +65,7 @@ class PromptMethod(Method):
         return 0
 
     def group_began(self, step: int, group_id: int, choice: int, allocator: OnlineAllocator) -> None:
-        """Take the number that `choose` has returned."""
+        """Take the number that `choose` has returned. It is needed until `step` < `allocator.oldest_step`."""
 
     def prepare_prompt(self, step: int, group_id: int, prompt_ids: Int32, solution_ids: Int32) -> Int32:
         """Return the prompt of a group, for its rollouts and again for the learner. Both must get the same."""

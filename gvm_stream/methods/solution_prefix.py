@@ -69,7 +69,8 @@ class SolutionPrefixMethod(PromptMethod):
         return max(0, min(length, data.max_prompt_tokens - prompt_ids.size))
 
     def group_began(self, step: int, group_id: int, choice: int, allocator: OnlineAllocator) -> None:
-        for committed in [number for number in self._groups if number < allocator.committed_steps]:
+        oldest = allocator.oldest_step
+        for committed in [number for number in self._groups if number < oldest]:
             del self._groups[committed]
         self._groups.setdefault(step, {})[group_id] = (choice, None)
         if choice:

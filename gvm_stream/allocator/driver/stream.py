@@ -119,8 +119,8 @@ class BatchStream:
     def __init__(self, allocator: OnlineAllocator, caller: RolloutCaller, tasks: TaskGroup, concurrency: int) -> None:
         self._allocator, self._caller, self._tasks, self._concurrency = allocator, caller, tasks, concurrency
         self._running: dict[tuple[int, int], anyio.CancelScope] = {}
-        self._responses: defaultdict[int, dict[int, object]] = defaultdict(dict)
-        """Responses that may be trained on, by step and rollout id."""
+        self._responses: dict[int, object] = {}
+        """Responses that may be trained on, by rollout id."""
         self._training: TrainingBatch | None = None
         self._error: Exception | None = None
         self._changed = anyio.Event()
@@ -174,11 +174,11 @@ class BatchStream:
         raise self._error
 
     def _assemble(self, step: int, groups: tuple[ClosedGroup, ...]) -> TrainingBatch:
-        responses, prompts = self._responses.pop(step, {}), self._allocator.prompts_in(step)
+        prompts = self._allocator.prompts_in(step)
         rollouts = tuple(
             WeightedRollout(
                 prompt=group.prompt,
-                response=responses[member.rollout_id],
+                response=self._responses.pop(member.rollout_id),
                 reward=member.reward,
                 factor=group.weight * member.coefficient / prompts,
                 lag=self._allocator.version - member.oldest_version,
@@ -222,10 +222,10 @@ class BatchStream:
             error.add_note(f"in the result of the rollout function for prompt {item.prompt!r}")
             raise
         if told.kept:
-            self._responses[item.step][item.rollout_id] = response
+            self._responses[item.rollout_id] = response
         for group in told.closed:
             for rollout_id in group.unused:
-                del self._responses[group.step][rollout_id]
+                del self._responses[rollout_id]
             for key in group.cancel:
                 self._running[key].cancel()
 

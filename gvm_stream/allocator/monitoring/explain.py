@@ -109,7 +109,7 @@ def explain(
         status=status,
         open_visits=tuple(
             GroupProgress(
-                step=group.step, rollouts=group.target, ended=group.ended, shadow=group.shadow, closed=group.over
+                step=group.batch, rollouts=group.target, ended=group.ended, shadow=group.shadow, closed=group.over
             )
             for group in own
         ),

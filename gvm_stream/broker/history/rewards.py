@@ -33,8 +33,8 @@ def watch_reward(state: RunState, item: WorkItem, outcome: Scored, result: Attem
         return
     if is_evaluation(item.rollout_id) and state.evaluation.current:
         state.evaluation.current.parts.add(result.parts)
-    elif item.step >= state.allocator.committed_steps:
-        rewards.parts.setdefault(item.step, PartMeans()).add(result.parts)
+    elif (step := state.step_of(item)) >= state.allocator.committed_steps:
+        rewards.parts.setdefault(step, PartMeans()).add(result.parts)
 
 
 def watch_verdict(state: RunState, item: WorkItem, result: AttemptResult, *, quarantine: bool) -> None:

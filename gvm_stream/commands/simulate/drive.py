@@ -82,8 +82,8 @@ class _Host:
         """Heap of future reports, ordered by time and then by launch order."""
         self._scheduled = 0
         self._cancelled: set[Key] = set()
-        self._correct: defaultdict[int, dict[int, bool]] = defaultdict(dict)
-        """Maps each batch to the correctness of its responses by rollout id."""
+        self._correct: dict[int, tuple[int, bool]] = {}
+        """Maps rollout ids to the last batch that may take them, and to their correctness."""
         self._tokens: defaultdict[int, float] = defaultdict(float)
         """Maps each batch to its number of generated tokens."""
 
@@ -110,7 +110,9 @@ class _Host:
         number = self._allocator.committed_steps
         generated = sum(tokens for batch, tokens in self._tokens.items() if batch <= number)
         prompts = self._allocator.prompts_in(number)
-        return SimulatedStep(number, self._version, groups, self._correct.pop(number, {}), generated, prompts)
+        correct = {rollout_id: right for rollout_id, (_, right) in self._correct.items()}
+        self._correct = {rollout_id: known for rollout_id, known in self._correct.items() if known[0] > number}
+        return SimulatedStep(number, self._version, groups, correct, generated, prompts)
 
     def commit(self, groups: tuple[ClosedGroup, ...]) -> None:
         dispositions: dict[Disposition, list[int]] = {Disposition.TRAINED: [], Disposition.ZERO_SIGNAL: []}
@@ -128,7 +130,7 @@ class _Host:
         rollout = self._world.rollout(int(item.prompt), self._version)
         attempt = _Attempt(item, rollout, self._now, self._version)
         self._running[attempt.key] = attempt
-        self._correct[item.step][item.rollout_id] = rollout.correct
+        self._correct[item.rollout_id] = self._allocator.steps_of(item)[-1], rollout.correct
         if item.index == item.attempt == 0:
             self._tokens[item.step] += self._world.settings.prompt_tokens
         self._schedule(self._now + rollout.made, attempt, _outcome(attempt))

@@ -89,7 +89,7 @@ class Allocator(Process):
     def _filled(self, message):
         if not isinstance(message, m.Batch):
             return message
-        payloads = self.world.disk.rollouts(message.step)
+        payloads = self.world.disk.rollouts(message.step, rollout_ids_of(message))
         return fill(message, [*frames_of(payloads[one] for one in rollout_ids_of(message))])
 
 

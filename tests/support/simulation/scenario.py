@@ -57,6 +57,7 @@ class Scenario:
             "run.epochs": rng.choice([0, 0, batches / 25]),
             "allocation.prompts_per_step": rng.choice([2, 3, 4]),
             "allocation.max_lag": lag,
+            "allocation.carry_over": lag > 0 and seed % 3 != 1 and "allocation.policy" not in method,
             "learner.mini_batches": 1,
             "learner.publish_every": rng.choice([1, rng.randint(1, lag + 1)]),
             "learner.checkpoint_every": rng.choice([1, 5, 20]),

@@ -156,9 +156,11 @@ class World:
         self.allocator.broker.stop("interrupted", self.now)
 
     def _change_settings(self):
-        """Resume with another measure, or with a larger lag."""
+        """Resume with another measure, with a larger lag, or with `carry_over` switched."""
         lag = min(self.config.allocation.max_lag + 1, 6)
         self._changes |= self.rng.choice([{"eval.temperature": 0.5 + self.rng.random()}, {"allocation.max_lag": lag}])
+        if self.scenario.keys["allocation.carry_over"]:
+            self._changes["allocation.carry_over"] = self.rng.random() < 0.5
         self._kill_all()
 
     def _lose_messages(self):
