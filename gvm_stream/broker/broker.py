@@ -81,6 +81,8 @@ class Broker:
         self.failure = ""
         """Why the run failed; empty if it has not failed."""
         self.weights: m.WeightsInfo | None = None
+        """The weights for the engines: the newest, or those of the running evaluation."""
+        self._newest: m.Published | None = None
         self.wanted: int | None = None
         """Batch that the learner waits for; None if it waits for none."""
         self.checkpoints: tuple[int, ...] = ()
@@ -368,14 +370,22 @@ class Broker:
                 self._checkpointed(peer, message)
 
     def _published(self, message: m.Published) -> None:
-        if self.weights is not None and message.weights.version <= self.weights.version:
+        if self._newest and message.weights.version <= self._newest.weights.version:
             return  # repeated after a hello
-        self.dispatcher.published(message.weights.version, message.step, message.weights.checksum)
+        pinned = tuple(weights.version for weights in message.pinned)
+        self.dispatcher.published(message.weights.version, message.step, message.weights.checksum, pinned)
         self._cancel_abandoned()
-        self.weights = message.weights
-        set_version(message.weights.version)
-        for producer in self.peers.of("producer"):
-            self._send(producer.identity, m.NewWeights(weights=message.weights))
+        self._newest = message
+        self._announce_weights(message)
+
+    def _announce_weights(self, newest: m.Published) -> None:
+        evaluated = self.dispatcher.state.pinned_version
+        weights = next((one for one in newest.pinned if one.version == evaluated), newest.weights)
+        if weights != self.weights:
+            self.weights = weights
+            set_version(weights.version)
+            for producer in self.peers.of("producer"):
+                self._send(producer.identity, m.NewWeights(weights=weights))
 
     def _checkpointed(self, peer: Peer, message: m.Checkpointed) -> None:
         committed = self.dispatcher.state.allocator.committed_steps
@@ -417,8 +427,9 @@ class Broker:
         """Do whatever the state allows: hand out work and batches, or end the run."""
         dispatcher, allocator = self.dispatcher, self.dispatcher.state.allocator
         self._take_reports(now)
-        if self.stopping or self.weights is None:
+        if self.stopping or self._newest is None:
             return
+        self._announce_weights(self._newest)
         learners = self.peers.of("learner")
         steps = dispatcher.state.steps
         trained = steps == allocator.committed_steps
@@ -436,7 +447,7 @@ class Broker:
         for peer, order in dispatcher.dispatch(self._ready_producers(), now):
             self._send(peer.identity, order)
             self.progress_at = now
-        if dispatcher.state.evaluation.current:  # newer weights would reach the engines while it runs
+        if dispatcher.state.waits_for_evaluation:
             return
         # The result of the previous batch may still be on its way, or lost. The learner repeats it while it waits.
         batch = (
@@ -447,8 +458,10 @@ class Broker:
         if batch is not None and (problem := dispatcher.stuck()):
             self.fail(problem, now)
         elif batch is not None:
-            self.wanted = None
-            self._send(learners[0].identity, dispatcher.hand_out(batch, self.seconds(now)))
+            batch = dispatcher.hand_out(batch, self.seconds(now))
+            if not dispatcher.state.waits_for_evaluation:  # it may have become the last
+                self.wanted = None
+                self._send(learners[0].identity, batch)
 
     def _ready_producers(self) -> list[Peer]:
         """Return the producers that may get work. Those of vLLM servers may share one, so an evaluation waits until
@@ -532,7 +545,7 @@ class Broker:
 
     @property
     def version(self) -> int:
-        """Newest published policy version; -1 if there is none."""
+        """Newest policy version that the engines may have; -1 if there is none."""
         return self.weights.version if self.weights else -1
 
     def seconds(self, now: float) -> float:

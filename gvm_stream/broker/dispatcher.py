@@ -238,9 +238,9 @@ class Dispatcher:
 
     # --- the learner ---
 
-    def published(self, version: int, step: int, checksum: str = "") -> None:
+    def published(self, version: int, step: int, checksum: str = "", pinned: tuple[int, ...] = ()) -> None:
         """Note that the learner has published `version`, which was trained on `step` batches."""
-        self._apply(WeightsPublished(version, step, checksum))
+        self._apply(WeightsPublished(version, step, checksum, pinned))
 
     def batch(self, step: int) -> m.Batch | None:
         """Return batch `step` without its payloads, which `wire.payload.fill` adds; None if the batch is not complete

@@ -1,5 +1,5 @@
 """Held-out evaluation: rounds of rollouts that producers make like all others, and that are scored but never trained
-on. The learner gets no batch during a round, so no newer weights can reach an engine."""
+on. The learner may train during a round, but the engines get its newer weights only afterwards."""
 
 from __future__ import annotations
 

@@ -79,6 +79,8 @@ class WeightsPublished(_Entry, tag="publish", frozen=True, array_like=True, gc=F
     """Number of batches that these weights were trained on."""
     checksum: str = ""
     """Checksum of their file; empty in the journals of releases whose evaluations took any newer weights."""
+    pinned: tuple[int, ...] = ()
+    """Versions that stay available until they have been evaluated; from revision 4 on."""
 
 
 class RewardCodeRead(_Entry, tag="code", frozen=True, array_like=True, gc=False):

@@ -301,6 +301,22 @@ class RunState:
         """Number of batches of the run, which is an estimate while a budget is not used up."""
         return self.length.steps if self.length and not self.last else self.steps
 
+    @property
+    def pinned_version(self) -> int | None:
+        """Version of the running evaluation if its weights stay available while training goes on."""
+        current = self.evaluation.current
+        return current.version if current and self._is_pinned(self._published) else None
+
+    @property
+    def waits_for_evaluation(self) -> bool:
+        """True if the learner gets no batch until the running evaluation has ended: because its weights are not pinned,
+        because its score may end the run, or because the next evaluation would follow that batch."""
+        if not self.evaluation.current:
+            return False
+        after, every = self.allocator.committed_steps + 1, self._config.eval.every_steps
+        due = after >= self.steps or (every > 0 and after % every == 0)
+        return self.pinned_version is None or bool(self._config.run.target_accuracy) or due
+
     def estimate_length(self, seconds: float) -> LengthEstimated:
         """Return when the budgets will end the run. Until a batch is done, the guess errs towards a long run, so
         that no schedule decays early: a batch takes a second, and a response an eighth of `max_tokens`."""
@@ -531,22 +547,30 @@ class RunState:
             watch_verdict(self, item, result, quarantine=self._config.verifier.quarantine_flaky)
         return deadline if kept else None
 
+    def _is_pinned(self, published: WeightsPublished | None) -> bool:
+        current = self.evaluation.current
+        return bool(current and published and current.step < self.steps and current.version in published.pinned)
+
     def _outdates_evaluation(self, new: WeightsPublished) -> bool:
         """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner
         that was killed and has trained again comes to the same weights only if its arithmetic is reproducible."""
         last = [row for row in self.record.evaluations[-1:] if row.step == self.steps and not self.ended]
         evaluation, old = self.evaluation.current or next(iter(last), None), self._published
-        if evaluation is None or new.version <= evaluation.version:
+        if evaluation is None or new.version <= evaluation.version or self._is_pinned(new):
             return False
+        if self._is_pinned(old):  # the file was lost
+            return True
         return not (old and old.version >= evaluation.version and old.checksum == new.checksum)
 
     def _change_measure(self) -> None:
         """Keep the scores so far from competing with later ones. A running, first or last evaluation begins again."""
         self.record.supersede()
-        step = self.allocator.committed_steps
-        if self.evaluation.current or (self.started and step in (0, self.steps)):
+        step, version = self.allocator.committed_steps, self.newest_version
+        if (current := self.evaluation.current) and self._is_pinned(self._published):
+            step, version = current.step, current.version
+        if current or (self.started and step in (0, self.steps)):
             self._abandon_evaluations()
-            self._evaluate_if_due(step, self.newest_version)
+            self._evaluate_if_due(step, version)
             self.ended = False
 
     def _abandon_evaluations(self) -> None:

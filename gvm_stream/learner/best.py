@@ -1,6 +1,6 @@
 """The model of the best held-out evaluation, in `checkpoints/best`.
 
-The allocator has published weights evaluated, and says with the next batch which were the best. Until then their file
+The allocator has published weights evaluated, and says with a later batch which were the best. Until then their file
 is held under a second name, which outlasts restarts. A hard link takes no room while the published file is there.
 """
 
@@ -19,7 +19,8 @@ from safetensors import SafetensorError
 
 from gvm_stream.config import EvalSection
 from gvm_stream.errors import ModelError
-from gvm_stream.wire.messages import Evaluated
+from gvm_stream.weights.pinned import PinnedWeights
+from gvm_stream.wire.messages import Evaluated, Published, WeightsInfo
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class BestModel:
         self._write_adapter = write_adapter
         self._held, self._folder = run / "weights", run / "checkpoints" / "best"
         self._every, self.steps, self._describe = evaluation.every_steps, steps, describe
+        self._pinned = PinnedWeights(self._held)
 
     def is_evaluated(self, step: int) -> bool:
         return step > 0 and (step == self.steps or (self._every > 0 and step % self._every == 0))
@@ -79,8 +81,14 @@ class BestModel:
             except OSError as error:
                 log.warning("the weights after %d batches cannot be kept for the best model: %s", step, error)
 
+    def announcement(self, step: int, weights: WeightsInfo) -> Published:
+        """Do as `published`, pin the weights if training goes on during their evaluation, and return their message."""
+        self.published(step, Path(weights.path))
+        return self._pinned.announcement(weights, step, pin=self.is_evaluated(step) and step < self.steps)
+
     def evaluated(self, found: Evaluated | None) -> None:
         """Keep the best model and delete the other evaluated ones. Raise ModelError if it cannot be saved."""
+        self._pinned.release(found)
         for path in sorted(self._held.glob("evaluated-*.safetensors")):
             if found and (name := _HELD.match(path.name)) and (step := int(name[1])) <= found.newest:
                 version = int(name[2]) if name[2] else None

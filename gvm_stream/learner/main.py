@@ -250,7 +250,7 @@ class Learner:
             lambda to: self._saver.describe(to, config.model.dtype),
             self._saver.write_adapter,
         )
-        self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.published)
+        self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.announcement)
         self._step = self._saved = 0
         self._progress = Throttle()
         self._history: list[StepStats] = []

@@ -28,7 +28,7 @@ from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_t
 from gvm_stream.weights.causal_lm import checkpoint_names
 from gvm_stream.weights.publish import publish
 from gvm_stream.weights.tensor_file import TensorStream
-from gvm_stream.wire.messages import Canary, Published
+from gvm_stream.wire.messages import Canary, Published, WeightsInfo
 
 KEEP = 4
 """Number of newest weights files that are kept: enough for a producer that is still loading an earlier one."""
@@ -46,10 +46,10 @@ class Publisher:
         model: PreTrainedModel,
         feed: SharedFeed,
         ranks: Ranks,
-        written: Callable[[int, Path], None] = lambda step, path: None,
+        written: Callable[[int, WeightsInfo], Published] = lambda step, info: Published(weights=info, step=step),
     ) -> None:
-        """`written` is called in a thread with the number of batches and the file of every version, on rank 0, before
-        the version is announced."""
+        """`written` is called in a thread with the number of batches and the file of every version, on rank 0, and
+        returns its announcement."""
         self._written = written
         self._config, self._folder, self._model, self._feed, self._ranks = config, folder, model, feed, ranks
         self._thread = ThreadPoolExecutor(1, "publish")
@@ -130,8 +130,7 @@ class Publisher:
         except Exception:
             self._feed.interrupt()  # the main thread may be waiting for a batch that needs these weights
             raise
-        self._written(step, Path(info.path))
-        self._feed.post(Published(weights=info, step=step))
+        self._feed.post(self._written(step, info))
 
 
 def canary_of(

@@ -39,6 +39,11 @@ def published_path(folder: Path, version: int, *, adapter: bool = False) -> Path
     return folder / f"v{version:08d}.{'adapter' if adapter else 'safetensors'}"
 
 
+def pin_path(folder: Path, version: int) -> Path:
+    """Return the file that protects a version from deletion (`weights.pinned`)."""
+    return published_path(folder, version).with_suffix(".pinned")
+
+
 def read_chunk(path: Path, offset: int) -> bytes:
     with path.open("rb") as file:
         file.seek(offset)

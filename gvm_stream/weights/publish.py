@@ -14,7 +14,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from gvm_stream.errors import WeightsError
-from gvm_stream.weights.files import checksum, let_read, published_path
+from gvm_stream.weights.files import checksum, let_read, pin_path, published_path
 from gvm_stream.wire.messages import Canary, WeightsInfo
 
 if TYPE_CHECKING:
@@ -85,13 +85,15 @@ def delete_old_versions(root: Path) -> None:
 
 
 def _delete(root: Path, version: int) -> None:
+    pin_path(root, version).unlink(missing_ok=True)
     for adapter in (True, False):
         published_path(root, version, adapter=adapter).unlink(missing_ok=True)
 
 
 def _delete_before(root: Path, version: int, keep: int) -> None:
-    """Delete the versions before `version` except the newest `keep`. Newer versions are left alone: if the run was
-    resumed from an older checkpoint, a producer may still be loading them."""
+    """Delete the versions before `version` except the newest `keep` and pinned ones. Newer ones are left alone: if
+    the run was resumed from an older checkpoint, a producer may still be loading them."""
     older = [found for found in published_versions(root) if found < version]
     for found in older[: max(0, len(older) - keep)]:
-        _delete(root, found)
+        if not pin_path(root, found).exists():
+            _delete(root, found)

@@ -233,6 +233,8 @@ class Published(Message, tag="published", frozen=True, kw_only=True):
     weights: WeightsInfo
     step: int
     """Number of batches that these weights were trained on."""
+    pinned: tuple[WeightsInfo, ...] = ()
+    """These or earlier weights that stay available until they have been evaluated."""
 
 
 class BatchRequest(Message, tag="batch?", frozen=True, kw_only=True):

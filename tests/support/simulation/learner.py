@@ -9,7 +9,7 @@ from gvm_stream.learner.batch_plan import plan_batch
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.methods import load_methods
-from gvm_stream.weights.files import published_path
+from gvm_stream.weights.publish import publish
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.samples import decode_group
 from tests.support.simulation.process import Peer
@@ -58,6 +58,9 @@ class Learner(Peer):
                 self.stop = message
         self.heard_at = self.world.now
         self._wake()
+
+    def training_seconds(self, plan):
+        return self.about(self.scenario.train_s if plan.rows else 0.01)
 
     def _repeat(self):
         self.heard_at = self.world.now
@@ -112,7 +115,7 @@ class Learner(Peer):
         groups = [decode_group(group) for group in batch.groups]
         plan = plan_batch(groups, self.objective, self.methods, self.config.allocation.max_lag, batch.step)
         self.world.promises.of_batch(batch, plan, self.model)
-        yield (seconds := self.about(self.scenario.train_s if plan.rows else 0.01))
+        yield (seconds := self.training_seconds(plan))
         if plan.rows:
             rng = random.Random(self.model.mark + batch.step) if self.scenario.reproducible else self.rng
             self.model = Model(rng.random(), self.model.updates + 1)
@@ -139,13 +142,8 @@ class Learner(Peer):
 
     def _written(self, version, step, model):
         self.world.models[version], self.writing = model, False
-        if self.best.is_evaluated(step):
-            path = published_path(self.world.folder / "weights", version)
-            path.write_text(str(model.mark))
-            self.best.published(step, path)
-            path.unlink()
-        info = m.WeightsInfo(version=version, path="", size=1, checksum=str(model.mark), address="")
-        self.published = m.Published(weights=info, step=step)
+        info = publish(str(model.mark).encode(), self.world.folder / "weights", version, "", None, keep=1)
+        self.published = self.best.announcement(step, info)
         self.send(self.published)
         self._wake()
 

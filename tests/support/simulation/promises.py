@@ -9,6 +9,7 @@ import struct
 import msgspec
 
 from gvm_stream.broker.recovery import initial_state, recover
+from gvm_stream.weights.files import published_path
 from tests.support.simulation.producer import FAILING
 from tests.support.simulation.scenario import PROGRESS_S
 
@@ -39,6 +40,8 @@ class Promises:
         for row in state.record.evaluations[self._evaluations :]:
             self._of_evaluation(row)
         self._evaluations = len(state.record.evaluations)
+        if (pinned := state.pinned_version) is not None:
+            assert published_path(world.folder / "weights", pinned).exists(), "weights are deleted before their score"
         if not world.outage or self._before_outage is None:
             self._before_outage = allocator.committed_steps + world.config.allocation.max_lag + 1
         assert allocator.committed_steps <= self._before_outage, "an outage uses up batches"
@@ -89,7 +92,8 @@ class Promises:
             assert json.loads((folder / "state.json").read_text())["step"] == best.step, "best is of another batch"
             kept = float((folder / "model.safetensors").read_text())
             assert kept == world.models[best.version].mark, "best has other weights than were evaluated"
-        assert not [*(world.folder / "weights").iterdir()], "evaluated weights are left behind"
+        left = [path for pattern in ("evaluated-*", "*.pinned") for path in (world.folder / "weights").glob(pattern)]
+        assert not left, "evaluated weights are left behind"
 
     def _of_evaluation(self, row):
         if row.samples:
