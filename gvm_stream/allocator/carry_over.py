@@ -13,15 +13,11 @@ from itertools import islice
 from gvm_stream.allocator.open_group import OpenBatch, OpenGroup
 
 
-def num_finished(batches: Sequence[OpenBatch]) -> int:
-    return sum(len(batch.groups) - batch.open for batch in batches)
-
-
 def carry_over(batches: Sequence[OpenBatch], groups: Mapping[int, OpenGroup]) -> bool:
     """Move groups between the uncommitted `batches` so that the first is complete. Return False, and move none, if too
     few are finished or a group would miss its deadline."""
     first = batches[0]
-    if num_finished(batches) < len(first.groups):
+    if sum(len(batch.groups) - batch.open for batch in batches) < len(first.groups):
         return False
     if any(_deadline(groups[number]) <= first.number and not groups[number].over for number in first.groups):
         return False

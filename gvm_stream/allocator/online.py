@@ -688,7 +688,7 @@ class OnlineAllocator:
         settings, step = self.settings, self.committed_steps + len(self._scheduler.batches)
         if step > self.committed_steps + settings.max_lag or (settings.steps is not None and step >= settings.steps):
             return None
-        return None if settings.carry_over and self._scheduler.has_backlog() else step  # more would only grow stale
+        return step
 
     def _plan_next(self) -> bool:
         """Plan the next batch if one may be planned. Return whether it was."""

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
-from gvm_stream.allocator.carry_over import carry_over, num_finished
+from gvm_stream.allocator.carry_over import carry_over
 from gvm_stream.allocator.closing import close_group, learn, real_rewards
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
@@ -104,11 +104,6 @@ class GroupScheduler:
     def min_version(self, group: OpenGroup) -> int:
         """Return the oldest policy version that may sample the group."""
         return max(group.min_version, self.batches[group.batch].min_version)
-
-    def has_backlog(self) -> bool:
-        """Return whether the learner has its batch, and enough groups are finished for the next one."""
-        batches = [*self.batches.values()]
-        return len(batches) > 1 and not batches[0].open and num_finished(batches[1:]) >= len(batches[0].groups)
 
     def is_open(self, number: int) -> bool:
         group = self.groups.get(number)
