@@ -14,7 +14,7 @@ from gvm_stream.models.tokens import end_of_turn, end_token_ids, framing_tokens,
 from gvm_stream.verify.reward_function import function_forms
 
 NOTES = {
-    "lag": "Rollouts may be one batch old, and their ratio has a dual clip; max_lag=0 is on-policy.",
+    "lag": "Rollouts may be max_lag batches old, and their ratio has a dual clip; max_lag=0 is on-policy.",
     "functions": "Reward functions run in other processes, and see at most one group a call.",
     "group_sizes": "Groups may have other sizes than num_generations.",
     "unscored": "A completion for which all rewards are None does not count in the mean of the loss.",

@@ -9,6 +9,9 @@ from gvm_stream.producers.engines.base import EngineLoad
 
 GROWTH = 1 / 16
 """Share of the configured slots that is added at every heartbeat at which there was no new preemption."""
+SLOW_FROM, CACHE_FILL = 0.5, 0.85
+"""Share of the cache from which only one slot is added, since rollouts that begin together outgrow it together; and the
+share that the slots may fill, before the prefetched work."""
 PREFETCH_SHARE = 0.125
 """Number of work items requested beyond the engine's slots, as a share of the slots. With them a free slot is filled at
 once, instead of after a verdict and a round trip to the allocator."""
@@ -17,9 +20,9 @@ MAX_WAITING = 512
 
 
 class Credits:
-    """The number of slots to use, by additive increase. It falls to the number of running requests when the engine has
-    put requests back for lack of memory: long responses need more of the key-value cache than short ones, and a request
-    that is put back is computed twice."""
+    """The number of slots to use, by additive increase up to what the key-value cache holds at the present lengths.
+    Further requests would wait in this engine while another has room. The number falls to that of the running requests
+    when the engine has preempted some, which it must compute twice."""
 
     def __init__(self, slots: int, max_outside: int = 0) -> None:
         self._max_outside = max(slots, max_outside)
@@ -47,6 +50,8 @@ class Credits:
         self._outside, self._peak = self._peak, 0
         if load.preemptions > self._preemptions:
             self._slots = max(1, min(self._slots, load.running))
+        elif load.cache_used > SLOW_FROM and (room := load.running / load.cache_used) < self._max_slots - 0.5:
+            self._slots = max(1, min(self._slots + 1, round(CACHE_FILL * room)))
         else:
             self._slots = min(self._max_slots, self._slots + math.ceil(self._max_slots * GROWTH))
         self._preemptions = load.preemptions

@@ -9,8 +9,8 @@ from gvm_stream.producers.credits import Credits
 from gvm_stream.producers.engines.base import EngineLoad
 
 
-def load(running: int, preemptions: int) -> EngineLoad:
-    return EngineLoad(running=running, waiting=0, cache_used=0.5, preemptions=preemptions)
+def load(running: int, preemptions: int, cache_used: float = 0.5) -> EngineLoad:
+    return EngineLoad(running=running, waiting=0, cache_used=cache_used, preemptions=preemptions)
 
 
 def test_a_calm_engine_is_asked_to_fill_its_slots_and_an_eighth_more() -> None:
@@ -27,6 +27,19 @@ def test_what_was_put_back_takes_the_orders_down_to_what_runs_and_calm_brings_th
     while credits.look(load(running=20, preemptions=5)):
         found.append(credits.orders)
     assert found == [27, 32, 36, 41, 45, 50, 54, 59, 63, 68, 72]
+
+
+def test_a_filling_cache_limits_the_orders_before_any_preemption_and_they_come_back_slowly() -> None:
+    credits = Credits(256)
+    credits.look(load(72, 0, cache_used=0.9))
+    assert 72 < (limited := credits.orders) <= 80
+    credits.look(load(72, 0, cache_used=0.6))
+    assert credits.orders == limited + 1
+
+
+@pytest.mark.parametrize("running", [33, 47, 60])
+def test_a_cache_with_a_row_for_every_slot_limits_nothing(running: int) -> None:
+    assert not Credits(60).look(load(running, 0, cache_used=running / 60))
 
 
 @given(st.integers(1, 300), st.lists(st.tuples(st.integers(0, 300), st.integers(0, 3)), max_size=30))

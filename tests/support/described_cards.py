@@ -47,25 +47,25 @@ def environment(folder, *gpus):
 
 @contextmanager
 def machine(name, count, size, gib=0):
-    """Yield the GPUs of a machine on which every model has the shape of that size."""
+    """Yield the GPUs of a machine on which every model has the shape of that size, or that shape."""
     gpu, each = CARDS[name]
     with ExitStack() as stack:
         for module in (placement, gpu_settings):
-            known = {"shape_of": lambda path: QWEN[size], "total_memory": lambda: (gib or each * count) << 30}
+            known = {"shape_of": lambda path: QWEN.get(size, size), "total_memory": lambda: (gib or each * count) << 30}
             stack.enter_context(patch.multiple(module, **known))
         stack.enter_context(patch("gvm_stream.config.checks.engine.find_spec"))  # as with the extra `vllm`
         yield [gpu._replace(number=str(number)) for number in range(count)]
 
 
-def drafted(gpus, engine, *given):
-    """Return the draft for 8,192 prompts of up to 256 tokens and responses of up to 1,024."""
+def drafted(gpus, engine, *given, prompts=8192):
+    """Return the draft for prompts of up to 256 tokens and responses of up to 1,024."""
     draft = Draft("run.toml", [f"model.path={ROOT}/examples/arithmetic/model", "data.train=rows.jsonl", *given])
     earlier = {"run.recipe": "recommended", "data.max_prompt_tokens": 256, "sampling.max_tokens": 1024}
     earlier |= {"producer.engine": engine, "producer.device": "cuda", "learner.device": "cuda"}
     for key, value in (earlier | {"learner.gradient_checkpointing": True}).items():
         draft.decide(key, value, "")
     size = gpu_settings.shape_of("").parameters
-    decide_training(draft, range(0, 2**32, 2**19), size=size, tiny=False, gpu=True, cards=gpus)
+    decide_training(draft, range(0, 2**32, 2**32 // prompts), size=size, tiny=False, gpu=True, cards=gpus)
     return draft
 
 

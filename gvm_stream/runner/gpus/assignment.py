@@ -24,8 +24,9 @@ from gvm_stream.memory_needs import (
 )
 from gvm_stream.runner.gpus.timing import training_seconds
 
-CACHE_SHARE = 0.5
-"""Share of the longest length that a chosen cache of vLLM holds for every slot. Beyond it, vLLM preempts requests."""
+MIN_SLOTS, CACHE_SHARE = 16, 0.5
+"""A chosen cache of vLLM holds at least so many rollouts, at this share of the longest length. Producers ask for no
+more than it holds."""
 OFFLOADING_SHARE = 0.85
 """Share of the main memory that a chosen offloading may fill, for the whole run."""
 OWN_MEMORY = ("kv_cache_memory_bytes", "cpu_offload_gb", "quantization")
@@ -210,7 +211,7 @@ def _with_cache(
         return placement
     fixed, longest = engine_bytes(config, shape) / devices, cache_bytes(config, shape, config.max_length) / devices
     full = cache_rows(config) * longest
-    least = own_cache or (max(longest, strict * CACHE_SHARE * full) if vllm else full)
+    least = own_cache or (max(longest, strict * CACHE_SHARE * min(full, MIN_SLOTS * longest)) if vllm else full)
 
     def room(gpu: Gpu) -> float:
         own = (USABLE * gpu.memory - training.get(gpu, 0)) / (busy[gpu] - (gpu in training)) - rewards

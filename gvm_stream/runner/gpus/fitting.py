@@ -16,15 +16,17 @@ from gvm_stream.config.checks.before_start import needs_bfloat16_on_vllm
 from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.memory_needs import PREFILL_OPTION, Shape, engine_devices
-from gvm_stream.runner.gpus.assignment import DoesNotFit, assign, has_local_engines
+from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, assign, has_local_engines
 from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
 
 Keys = dict[str, Any]
 LORA_RANK, QUANTIZATION = 16, "nf4-double"
-MIN_TOKENS, MIN_SLOTS, SHORT_PREFILL = 1024, 16, 2048
+MIN_TOKENS, SHORT_PREFILL = 1024, 2048
 MIN_SLOTS_QUANTIZED = 8
 """Fewest slots for a 4-bit model, after which no remedy is left."""
 PREFILL = f"producer.engine_options.{PREFILL_OPTION}"
+WORTH_A_KEY = 1.02
+"""Speed-up from which a size is lowered although it fits."""
 WORTH_SAYING = 1.15
 """Speed-up from which another division is advised."""
 
@@ -39,7 +41,7 @@ def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: C
             divisions = _divisions(base, len(gpus), fixed, shared=shared)
             possible = [one for one in divisions if _fits(changed(base, one | sizes[-1]), shape, gpus, memory)]
             tried = [(keys := one | size, changed(base, keys)) for one in possible for size in sizes]
-            tried.sort(key=lambda pair: _preference(pair[1], shape, gpus[0], shared=shared))
+            tried.sort(key=lambda pair: _preference(*pair, shape, gpus[0], shared=shared))
             for keys, candidate in tried:
                 if _fits(candidate, shape, gpus, memory):
                     return _news(config, remedy | keys)
@@ -166,11 +168,11 @@ def _fits(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int) -> boo
     return True
 
 
-def _sides(config: Config, shape: Shape, gpu: Gpu) -> tuple[float, float]:
+def _sides(config: Config, shape: Shape, gpu: Gpu, *, shared: bool = False) -> tuple[float, float]:
     ranks, producers = config.learner.ranks or 1, config.run.producers
-    return training_seconds(config, shape, gpu, ranks), sampling_seconds(config, shape, gpu, producers)
+    return training_seconds(config, shape, gpu, ranks), sampling_seconds(config, shape, gpu, producers, shared=shared)
 
 
-def _preference(config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> tuple[float, float]:
-    sides = _sides(config, shape, gpu)
-    return batch_seconds(config, *sides, shared=shared), sum(sides)
+def _preference(keys: Keys, config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> tuple[float, float]:
+    sides = _sides(config, shape, gpu, shared=shared)
+    return batch_seconds(config, *sides, shared=shared) * WORTH_A_KEY ** len(keys), sum(sides)

@@ -1,66 +1,73 @@
-"""Seconds of a batch on GPUs, calculated from operations and bytes. Only ratios are used; none was measured."""
+"""Seconds of a batch on GPUs, from `rates` and assumed lengths. Only ratios are used; none was measured."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from gvm_stream.config import Config, step_budget
-from gvm_stream.gpu_info import BFLOAT16, Gpu
-from gvm_stream.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
+from gvm_stream.gpu_info import Gpu
+from gvm_stream.memory_needs import (
+    DTYPE_BYTES,
+    USABLE,
+    VLLM_SHARE,
+    Shape,
+    cache_bytes,
+    engine_bytes,
+    engine_devices,
+    learner_memory,
+)
+from gvm_stream.runner.gpus.rates import PCIE, EngineRates, LearnerRates, Speeds, frozen_models
 
 RESPONSE_SHARE, PROMPT_SHARE = 1 / 4, 1 / 8
 """Assumed mean lengths, as shares of their limits."""
+CONTEXT = 4 / 3
+"""Assumed mean position of a token in its response, over the mean length. Most tokens are in the long responses."""
 SIGNAL_SHARE = 0.55
-"""Assumed share of the rollouts that are trained on. With a KL penalty or a teacher, all are."""
-LAYER_TRAFFIC, HEAD_TRAFFIC, SAMPLER_TRAFFIC = 138, 132, 30
-"""Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, per
-trained logit, and per sampled one."""
+"""Assumed share of the rollouts in groups with unequal rewards."""
 PASS_S = 0.05
 """Seconds for starting the kernels of a pass of the learner."""
-DECODE_S = {"vllm": 0.0012, "transformers": 0.025}
-"""Seconds for starting those of a decoding step."""
-PCIE = 12e9
 
 
-class Speeds(NamedTuple):
-    """Sustained rates of a GPU, per second."""
+class _Lengths(NamedTuple):
+    prompt: float
+    response: float
 
-    operations: float
-    memory: float
-    link: float
-    """Bytes to another GPU."""
+    @property
+    def context(self) -> float:
+        return self.prompt + CONTEXT * self.response
 
     @classmethod
-    def of(cls, gpu: Gpu) -> Speeds:
-        if gpu.capability < BFLOAT16:
-            return cls(7e12, 0.27e12, PCIE)  # T4, in float32
-        if gpu.capability == BFLOAT16:
-            return cls(220e12, 1.5e12, 200e9)  # A100
-        return cls(650e12, 2.8e12, 350e9) if 9 <= gpu.capability < 12 else cls(70e12, 0.5e12, PCIE)  # H100, or A10
+    def of(cls, config: Config, response: float = 0.0) -> _Lengths:
+        response = response or RESPONSE_SHARE * config.sampling.max_tokens
+        return cls(PROMPT_SHARE * config.data.max_prompt_tokens, response)
 
 
-def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int) -> float:
-    learner, speeds, size = config.learner, Speeds.of(gpu), DTYPE_BYTES[config.model.dtype]
-    frozen = bool(learner.kl_coefficient) + bool(learner.teacher)
-    tokens = step_budget(config.allocation) * sum(_lengths(config)) * (1 if frozen else SIGNAL_SHARE) / ranks
-    products = 2 + (not learner.lora_rank) + learner.gradient_checkpointing + frozen
-    traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate) + HEAD_TRAFFIC * shape.vocabulary
-    computing = tokens * (2 * products * _multiplied(shape) / speeds.operations + traffic / speeds.memory)
+def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int, *, response: float = 0.0) -> float:
+    """`response` is the mean length of responses, if it is known."""
+    learner, rates, frozen = config.learner, LearnerRates.of(config, shape, gpu), frozen_models(config)
+    trains_on_all = frozen or learner.advantage == "posterior"
+    rollouts = step_budget(config.allocation) * (1 if trains_on_all else SIGNAL_SHARE) / ranks
+    lengths = _Lengths.of(config, response)
+    tokens = rollouts * sum(lengths)
+    computing = (
+        tokens * rates.token + rollouts * (lengths.prompt**2 + 2 * lengths.response * lengths.context) * rates.attention
+    )
     passes = max(learner.mini_batches, tokens / learner.micro_batch_tokens)
-    moved = passes * shape.parameters * ((2 + frozen) * size + 4 * (not learner.lora_rank))
-    sending = moved * (1 - 1 / ranks) / speeds.link + learner.offload_state * moved / ranks / PCIE
+    moved = passes * shape.parameters * ((2 + frozen) * DTYPE_BYTES[config.model.dtype] + 4 * (not learner.lora_rank))
+    sending = moved * (1 - 1 / ranks) / Speeds.of(gpu).link + learner.offload_state * moved / ranks / PCIE
     return passes * PASS_S + max(computing, sending)
 
 
-def sampling_seconds(config: Config, shape: Shape, gpu: Gpu, producers: int) -> float:
-    speeds, devices, (prompt, response) = Speeds.of(gpu), engine_devices(config), _lengths(config)
+def sampling_seconds(
+    config: Config, shape: Shape, gpu: Gpu, producers: int, *, shared: bool = False, response: float = 0.0
+) -> float:
+    rates, lengths = EngineRates.of(config, shape, gpu), _Lengths.of(config, response)
+    prompt, response = lengths
     rollouts = step_budget(config.allocation) / producers
-    steps = max(config.sampling.max_tokens, rollouts * response / config.producer.slots)  # one response is longest
-    traffic = steps * _multiplied(shape) * DTYPE_BYTES[config.model.dtype] + rollouts * response * (
-        cache_bytes(config, shape, round(prompt + response)) + SAMPLER_TRAFFIC * shape.vocabulary
-    )
-    working = 2 * _multiplied(shape) * rollouts * (prompt + response) / speeds.operations + traffic / speeds.memory
-    return steps * DECODE_S.get(config.producer.engine, DECODE_S["vllm"]) + working / devices
+    longest = config.sampling.max_tokens / max(1, config.allocation.max_lag)  # it runs beside so many batches
+    steps = max(longest, rollouts * response / running_rollouts(config, shape, gpu, shared=shared, response=response))
+    token = rates.generated_token + lengths.context * rates.cached_token
+    return steps * rates.step + rollouts * (prompt * rates.prefilled_token + response * token)
 
 
 def batch_seconds(config: Config, training: float, sampling: float, *, shared: bool = False) -> float:
@@ -68,10 +75,23 @@ def batch_seconds(config: Config, training: float, sampling: float, *, shared: b
     return training + sampling if shared or not config.allocation.max_lag else max(training, sampling)
 
 
-def _lengths(config: Config) -> tuple[float, float]:
-    return PROMPT_SHARE * config.data.max_prompt_tokens, RESPONSE_SHARE * config.sampling.max_tokens
+def running_rollouts(config: Config, shape: Shape, gpu: Gpu, *, shared: bool, response: float = 0.0) -> float:
+    """Return the number of rollouts that a full engine generates at a time."""
+    if config.producer.engine != "vllm":
+        return config.producer.slots
+    held = cache_tokens(config, shape, gpu, shared=shared) / _Lengths.of(config, response).context
+    return min(config.producer.slots, max(1, held))
 
 
-def _multiplied(shape: Shape) -> int:
-    """Return the number of weights that a token is multiplied with; of experts, only those that see it."""
-    return shape.hidden * (shape.layers * (2 * shape.hidden + shape.keys + 3 * shape.intermediate) + shape.vocabulary)
+def cache_tokens(config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> float:
+    """Return the number of tokens that vLLM's cache has room for, alone on its GPUs or `shared` with the learner."""
+    options, devices = config.producer.engine_options, engine_devices(config)
+    room = float(options.get("gpu_memory_utilization", VLLM_SHARE)) * gpu.memory
+    if shared:
+        room = min(room, USABLE * gpu.memory - learner_memory(config, shape, config.learner.ranks or 1).total)
+    size = devices * float(options.get("kv_cache_memory_bytes") or 0) or devices * room - engine_bytes(config, shape)
+    return size / max(1, cache_bytes(config, shape, 1))
+
+
+def shares_gpus(config: Config, count: int) -> bool:
+    return (config.learner.ranks or 1) + config.run.producers * engine_devices(config) > count

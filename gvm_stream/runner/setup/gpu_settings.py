@@ -10,6 +10,7 @@ from gvm_stream.memory_needs import shape_of
 from gvm_stream.runner.gpus.fitting import PREFILL, changed, fit
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
+from gvm_stream.runner.gpus.timing import running_rollouts, shares_gpus
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.system import total_memory, usable_cpus
 
@@ -23,18 +24,20 @@ REASONS = {
     "learner.offload_activations": "the inputs of the layers do not fit, and wait in main memory",
     "learner.offload_state": "weights and optimiser do not fit, and stay in main memory",
     "learner.micro_batch_tokens": "larger passes do not fit",
-    "producer.slots": "the key-value cache of more responses does not fit",
+    "producer.slots": "more responses at a time do not fit",
     PREFILL: "shorter prefills leave more memory for the cache",
     "learner.ranks": "GPUs for the learner in the division that is calculated to be fastest",
     "run.producers": "engines in that division",
 }
 
 
-def engine_slots(draft: Draft, gpus: Sequence[Gpu]) -> int:
-    """Return the number of rollouts that all engines would generate at a time, if the run were fitted as it is."""
-    config = draft.config()
-    config = changed(config, fit(config, shape_of(config.model.source), gpus, total_memory(), draft.fixed) or {})
-    return config.run.producers * config.producer.slots
+def rollouts_in_engines(draft: Draft, gpus: Sequence[Gpu], response: float) -> float:
+    """Return the number of rollouts of this mean length that all engines generate at a time, if the batch is large."""
+    config = changed(draft.config(), {"allocation.prompts_per_step": 1 << 20})
+    shape = shape_of(config.model.source)
+    config = changed(config, fit(config, shape, gpus, total_memory(), draft.fixed) or {})
+    shared = shares_gpus(config, len(gpus))
+    return config.run.producers * running_rollouts(config, shape, gpus[0], shared=shared, response=response)
 
 
 def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:

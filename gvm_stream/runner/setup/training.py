@@ -11,7 +11,8 @@ from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import DataError
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.runner.setup.gpu_settings import engine_slots, fit_to_gpus
+from gvm_stream.runner.setup.gpu_settings import fit_to_gpus
+from gvm_stream.runner.setup.pipeline import decide_pipeline
 
 HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""
@@ -29,10 +30,6 @@ WARMUP_STEPS = 20
 """Number of optimiser steps of a large model's warm-up: the memory of AdamW's second moment, 1 / (1 - 0.95)."""
 LONG_RUN, LONG_WARMUP_STEPS = 50, 10
 """Number of batches from which the rate of `recommended` decays, and the optimiser steps of its warm-up then."""
-MAX_ROLLOUTS = 2048
-"""Largest number of rollouts to which a batch grows with the engines."""
-MIN_EPOCH = 8
-"""Number of batches that the training prompts must still fill when a batch grows."""
 UNTESTED = "untested at this size"
 
 
@@ -101,8 +98,7 @@ def decide_training(
     tokens = max(16384 if gpu else 2048, shared)
     draft.decide("learner.micro_batch_tokens", tokens, "halved if the learner runs out of memory")
     if cards:
-        if len(cards) > 2 and "allocation.prompts_per_step" not in draft.fixed:
-            _fill_engines(draft, cards, len(checksums) - heldout)
+        decide_pipeline(draft, cards, len(checksums) - heldout)
         fit_to_gpus(draft, cards)
     _decide_rate(draft, size, tiny=tiny)
     if size > LARGE_SIZE and "learner.lr" not in draft.fixed:
@@ -110,16 +106,6 @@ def decide_training(
         draft.notes.append(f"learner.lr = {draft.given('learner.lr')} is derived from published runs, and {UNTESTED}.")
     if config.run.recipe == "recommended" and not tiny:
         _decide_decay(draft, len(checksums) - heldout)
-
-
-def _fill_engines(draft: Draft, cards: Sequence[Gpu], available: int) -> None:
-    """Grow the batch until it has a rollout for every slot of the engines, if enough prompts are `available`."""
-    allocation = draft.config().allocation
-    group = allocation.rollouts_per_prompt
-    prompts = min(int(min(engine_slots(draft, cards), MAX_ROLLOUTS) // group), available // MIN_EPOCH)
-    if prompts > allocation.prompts_per_step:
-        reason = f"{prompts * group:g} rollouts a batch, to fill the engines; {UNTESTED}"
-        draft.revise("allocation.prompts_per_step", prompts, reason)
 
 
 def _decide_warmup(draft: Draft) -> None:

@@ -44,7 +44,8 @@ def test_a_chosen_run_fits_uses_all_gpus_and_is_divided_well(name, size, engine)
             places = place(config, gpus)
             check_engine(config)
         learner, vllm = places.pop("learner").gpus, config.producer.engine == "vllm"
-        cache = cache_bytes(config, shape, cache_rows(config) * config.max_length) / (1 + vllm)
+        rows = min(config.producer.slots, 16) / 2 if vllm else cache_rows(config)
+        cache = cache_bytes(config, shape, rows * config.max_length)
         for gpu in gpus:
             used = sum(engine_bytes(config, shape) + (one.cache or cache) for one in places.values() if gpu in one.gpus)
             assert 0 < used + (gpu in learner) * learner_memory(config, shape, len(learner)).total <= 0.951 * gpu.memory
@@ -101,6 +102,30 @@ def test_a_large_model_on_many_gpus_gets_a_low_rate_a_warm_up_and_a_batch_for_al
     assert 256 < config.run.producers * config.producer.slots <= step_budget(config.allocation) <= 2048
     assert "untested at this size" in " ".join(draft.notes)
     assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 10, 16)
+
+
+def test_long_responses_keep_the_slots_and_get_a_lag_carry_over_and_more_engines():
+    with machine("80 GB", 8, "7B") as gpus:
+        short, long = (drafted(gpus, "vllm", f"sampling.max_tokens={cap}").config() for cap in (512, 32768))
+    assert (short.allocation.max_lag, short.allocation.carry_over) == (1, False)
+    assert (long.allocation.max_lag, long.allocation.carry_over, long.producer.slots) == (4, True, 256)
+    assert long.run.producers > short.run.producers
+
+
+@pytest.mark.parametrize(
+    ("given", "lag", "carry_over"),
+    [
+        (["allocation.max_lag=0"], 0, False),
+        (["allocation.max_lag=2"], 2, True),
+        (["allocation.carry_over=false"], 4, False),
+        (["allocation.prompts_per_step=2"], 4, True),
+        (["run.recipe=single", "allocation.policy=gvm_two_stage", "allocation.rollouts_per_prompt=12"], 4, False),
+    ],
+)
+def test_the_lag_for_long_responses_goes_with_the_given_keys(given, lag, carry_over):
+    with machine("80 GB", 8, "7B") as gpus:
+        allocation = drafted(gpus, "vllm", "sampling.max_tokens=16384", *given).config().allocation
+    assert (allocation.max_lag, allocation.carry_over) == (lag, carry_over)
 
 
 def test_a_gpu_that_vllm_is_not_built_for_gets_the_other_engine():

@@ -1,0 +1,84 @@
+"""Seconds that tokens take in an engine and in the learner, calculated from operations and bytes. None was measured."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gvm_stream.config import Config
+from gvm_stream.gpu_info import BFLOAT16, Gpu
+from gvm_stream.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
+
+LAYER_TRAFFIC, HEAD_TRAFFIC, SAMPLER_TRAFFIC = 138, 132, 30
+"""Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, per
+trained logit, and per sampled one."""
+DECODE_S = {"vllm": 0.0012, "transformers": 0.025}
+"""Seconds for starting the kernels of a decoding step."""
+ATTENTION_SPEED, ATTENTION_PASSES = 0.5, 3.5
+"""Speed of attention in training relative to other products, and its operations in forward passes."""
+PCIE = 12e9
+
+
+class Speeds(NamedTuple):
+    """Sustained rates of a GPU, per second."""
+
+    operations: float
+    memory: float
+    link: float
+    """Bytes to another GPU."""
+
+    @classmethod
+    def of(cls, gpu: Gpu) -> Speeds:
+        if gpu.capability < BFLOAT16:
+            return cls(7e12, 0.27e12, PCIE)  # T4, in float32
+        if gpu.capability == BFLOAT16:
+            return cls(220e12, 1.5e12, 200e9)  # A100
+        return cls(650e12, 2.8e12, 350e9) if 9 <= gpu.capability < 12 else cls(70e12, 0.5e12, PCIE)  # H100, or A10
+
+
+class EngineRates(NamedTuple):
+    step: float
+    """Seconds of a decoding step, whatever its size."""
+    generated_token: float
+    cached_token: float
+    """Seconds that a step takes longer for each token in the key-value cache."""
+    prefilled_token: float
+    attention: float
+    """Seconds of a prefill per squared length."""
+
+    @classmethod
+    def of(cls, config: Config, shape: Shape, gpu: Gpu) -> EngineRates:
+        operations, memory, _ = (engine_devices(config) * speed for speed in Speeds.of(gpu))
+        launch, product = DECODE_S.get(config.producer.engine, DECODE_S["vllm"]), 2 * _multiplied(shape) / operations
+        return cls(
+            step=launch + _multiplied(shape) * DTYPE_BYTES[config.model.dtype] / memory,
+            generated_token=product + SAMPLER_TRAFFIC * shape.vocabulary / memory,
+            cached_token=cache_bytes(config, shape, 1) / memory,
+            prefilled_token=product,
+            attention=2 * shape.layers * shape.hidden / operations,
+        )
+
+
+class LearnerRates(NamedTuple):
+    """Seconds of one GPU."""
+
+    token: float
+    attention: float
+    """Seconds of a sequence per squared length."""
+
+    @classmethod
+    def of(cls, config: Config, shape: Shape, gpu: Gpu) -> LearnerRates:
+        learner, speeds = config.learner, Speeds.of(gpu)
+        further = learner.gradient_checkpointing + frozen_models(config)
+        products = 2 * (2 + (not learner.lora_rank) + further) * _multiplied(shape)
+        traffic = LAYER_TRAFFIC * shape.layers * (shape.hidden + shape.intermediate) + HEAD_TRAFFIC * shape.vocabulary
+        attention = (ATTENTION_PASSES + further) * 2 * shape.layers * shape.hidden / ATTENTION_SPEED
+        return cls(products / speeds.operations + traffic / speeds.memory, attention / speeds.operations)
+
+
+def frozen_models(config: Config) -> int:
+    return bool(config.learner.kl_coefficient) + bool(config.learner.teacher)
+
+
+def _multiplied(shape: Shape) -> int:
+    """Return the number of weights that a token is multiplied with; of experts, only those that see it."""
+    return shape.hidden * (shape.layers * (2 * shape.hidden + shape.keys + 3 * shape.intermediate) + shape.vocabulary)

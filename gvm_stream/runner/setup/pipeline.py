@@ -1,0 +1,56 @@
+"""Decides on the batch size and the lag that keep the engines of GPUs full.
+
+While the longest response is generated, each other running rollout is followed by `TAIL` more. They must all have a
+place in the batches that the lag allows, or the engines run empty.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from gvm_stream.config import step_budget
+from gvm_stream.config.allocator_settings import capabilities_of
+from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.runner.setup.gpu_settings import rollouts_in_engines
+
+LONG_RESPONSES = 1000
+"""Least `sampling.max_tokens` for which the lag grows. It takes twice as many unless the batch may grow, too."""
+TAIL = 6
+"""Length of the longest response over the mean, as in traces of Phi-4-reasoning (5.3) and Nemotron-Nano-9B (6.2)."""
+MARGIN = 4 / 3
+"""Factor on those places for weight updates, and for evaluations, during which engines keep older weights."""
+USUAL_LAG, MAX_LAG = 4, 8
+"""The lag that the batch is sized for, and the largest one once it has `MAX_CLUSTER_ROLLOUTS`: prime-rl's default."""
+MAX_ROLLOUTS, MAX_CLUSTER_ROLLOUTS = 2048, 4096
+"""Largest number of rollouts to which a batch grows with the engines, and for long responses on over eight GPUs."""
+MIN_EPOCH = 8
+"""Number of batches that the training prompts must still fill when a batch grows."""
+LAG, PROMPTS = "allocation.max_lag", "allocation.prompts_per_step"
+
+
+def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
+    """Revise the batch size and the lag for so many training `prompts`, unless they were given."""
+    config = draft.config()
+    grows = len(gpus) > 2 and PROMPTS not in draft.fixed
+    long = config.sampling.max_tokens >= LONG_RESPONSES * (1 if grows else 2)
+    if not (long or grows):
+        return
+    running = rollouts_in_engines(draft, gpus, config.sampling.max_tokens / TAIL)
+    places = MARGIN * TAIL * running
+    if grows:
+        most = MAX_CLUSTER_ROLLOUTS if long and len(gpus) > 8 else MAX_ROLLOUTS
+        wanted = min(places / (USUAL_LAG - 1) if long else running, most)
+        group = config.allocation.usual_group
+        size = min(math.ceil(wanted / group), prompts // MIN_EPOCH)
+        if size > config.allocation.prompts_per_step:
+            draft.revise(
+                PROMPTS, size, f"{size * group:g} rollouts a batch, to fill the engines; untested at this size"
+            )
+    if long and LAG not in draft.fixed:
+        batch = step_budget(draft.config().allocation)
+        lag = min(1 + math.ceil(places / batch), MAX_LAG if batch >= MAX_CLUSTER_ROLLOUTS else USUAL_LAG)
+        draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; from a simulation")
+    if long and draft.given(LAG) and not capabilities_of(config.allocation).two_stage:
+        draft.decide("allocation.carry_over", True, "groups with long responses join a later batch")
