@@ -369,7 +369,7 @@ class GroupScheduler:
             self._draw_again(batches[0])
 
     def _lacks_signal(self, batch: OpenBatch) -> bool:
-        """Return whether a batch whose groups have ended has verdicts and draws left, but too few groups with signal."""
+        """Return whether a complete batch has verdicts and draws left, but too few groups with signal."""
         if batch.draws >= self._capabilities.max_draws:
             return False
         scored = self.batch(batch.number) or ()

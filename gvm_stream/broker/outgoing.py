@@ -28,7 +28,6 @@ class OutgoingMessages:
         prompt = self._prompts[item.prompt]
         training = not is_evaluation(item.rollout_id)
         prepared = self._state.methods.prompts and training
-        step = item.step if training else self._state.allocator.committed_steps
         return m.WorkOrder(
             work=item.rollout_id,
             attempt=item.attempt,
@@ -38,11 +37,11 @@ class OutgoingMessages:
             verifier=prompt.verifier,
             question=prompt.text if prompt.columns else "",
             columns=prompt.columns,
-            step=step,
-            steps=max(self._state.expected_steps, step + training),
+            step=item.step,
+            steps=max(self._state.expected_steps, item.step + training),
             rounds=training and self._state.allocator.planner.capabilities.design != "planned",
             group=self._state.group_of(item.rollout_id) if self._state.comparing else "",
-            epoch=self._state.epochs_before(step),
+            epoch=self._state.epochs_before(item.step),
             greedy=item.group == GREEDY,
         )
 

@@ -340,9 +340,10 @@ class RunState:
         return Spent(tokens, seconds, epochs, accuracy, self.record.judge_calls, self.record.judge_tokens)
 
     def epochs_before(self, step: int) -> float:
-        """Return the number of groups in the batches before a planned one, divided by that of training prompts."""
+        """Return the number of groups in the batches before `step`, divided by that of training prompts."""
         planned = sum(map(self.allocator.prompts_in, range(self.allocator.committed_steps, step)))
-        return (self.record.groups + planned) / len(self.allocator.prompts.ids)
+        since = sum(row.stats.groups for row in self.record.steps[step:])
+        return (self.record.groups + planned - since) / len(self.allocator.prompts.ids)
 
     def lag(self, version: int, step: int) -> int:
         """Return the number of training batches between policy `version` and the policy that is trained on batch

@@ -307,3 +307,11 @@ class MemoryModel(Model):
 @pytest.mark.parametrize("model", [Model, MemoryModel])
 def test_any_sequence_of_turns_leaves_what_a_plain_picture_of_it_has(model: type[Model]) -> None:
     run_state_machine_as_test(model, settings=settings(max_examples=effort(7, 30), stateful_step_count=40))
+
+
+def test_payloads_stored_under_a_later_batch_are_found_in_memory_and_after_a_restart(path: Path) -> None:
+    with opened(path) as spool:
+        commit(spool, Changes(rollouts={1: {1: b"due"}, 3: {2: b"early"}, 4: {3: b"other"}}))
+        assert spool.at_hand(1, [1, 2]) == {1: b"due", 2: b"early"}
+    with opened(path) as spool:
+        assert spool.rollouts(1, [1, 2]) == {1: b"due", 2: b"early"}

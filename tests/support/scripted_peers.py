@@ -60,13 +60,13 @@ def config(*, steps: int = 4, per_step: int = 2, every: int = 0, progress_s: flo
     )
 
 
-def prompt_set(train: int = 40) -> PromptSet:
+def prompt_set(train: int = 40, heldout: int = 5) -> PromptSet:
     def prompts(split: str, count: int) -> tuple[Prompt, ...]:
         ids = [f"{split}-{row}" for row in range(1, count + 1)]
         tokens = [np.array([len(split), row], "<i4").tobytes() for row in range(1, count + 1)]
         return tuple(Prompt(id=i, text=i, tokens=t, answer=f"answer of {i}") for i, t in zip(ids, tokens, strict=True))
 
-    return PromptSet(train=prompts("train", train), heldout=prompts("heldout", 5), bad_rows=(), end_tokens=(0,))
+    return PromptSet(train=prompts("train", train), heldout=prompts("heldout", heldout), bad_rows=(), end_tokens=(0,))
 
 
 def rollout_of(order: m.WorkOrder, *, reward: float = 1.0, tokens: int = 3, version: int = 0) -> m.Rollout:

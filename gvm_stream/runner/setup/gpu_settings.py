@@ -31,9 +31,10 @@ REASONS = {
 }
 
 
-def rollouts_in_engines(draft: Draft, gpus: Sequence[Gpu], response: float) -> float:
-    """Return the number of rollouts of this mean length that all engines generate at a time, if the batch is large."""
-    config = changed(draft.config(), {"allocation.prompts_per_step": 1 << 20})
+def rollouts_in_engines(draft: Draft, gpus: Sequence[Gpu], response: float, *, full: bool) -> float:
+    """Return the number of rollouts of this mean length that all engines generate at a time, if the run were fitted
+    as it is, or for engines that are always `full`."""
+    config = changed(draft.config(), {"allocation.prompts_per_step": 1 << 20} if full else {})
     shape = shape_of(config.model.source)
     config = changed(config, fit(config, shape, gpus, total_memory(), draft.fixed) or {})
     shared = shares_gpus(config, len(gpus))

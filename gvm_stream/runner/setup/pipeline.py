@@ -37,7 +37,7 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
     long = config.sampling.max_tokens >= LONG_RESPONSES * (1 if grows else 2)
     if not (long or grows):
         return
-    running = rollouts_in_engines(draft, gpus, config.sampling.max_tokens / TAIL)
+    running = rollouts_in_engines(draft, gpus, config.sampling.max_tokens / TAIL, full=long)
     places = MARGIN * TAIL * running
     if grows:
         most = MAX_CLUSTER_ROLLOUTS if long and len(gpus) > 8 else MAX_ROLLOUTS

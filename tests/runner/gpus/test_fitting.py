@@ -106,10 +106,10 @@ def test_a_large_model_on_many_gpus_gets_a_low_rate_a_warm_up_and_a_batch_for_al
 
 def test_long_responses_keep_the_slots_and_get_a_lag_carry_over_and_more_engines():
     with machine("80 GB", 8, "7B") as gpus:
-        short, long = (drafted(gpus, "vllm", f"sampling.max_tokens={cap}").config() for cap in (512, 32768))
+        short, medium, long = (drafted(gpus, "vllm", f"sampling.max_tokens={n}").config() for n in (512, 2048, 32768))
     assert (short.allocation.max_lag, short.allocation.carry_over) == (1, False)
     assert (long.allocation.max_lag, long.allocation.carry_over, long.producer.slots) == (4, True, 256)
-    assert long.run.producers > short.run.producers
+    assert long.run.producers > medium.run.producers
 
 
 @pytest.mark.parametrize(

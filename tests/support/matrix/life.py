@@ -63,6 +63,7 @@ def live(row: Row, folder: Path) -> None:
         assert (content["outcome"], content["steps"]) == ("finished", steps)
         assert_account_sums(content)
         assert content["rollouts_by_fate"]["trained"]
+        assert not content["tokens"]["stale"]
         assert None not in content["heldout_greedy"] or content["config"]["eval"]["temperature"] != "auto"
         assert not ((row.reward == "outage" or row in EPISODES) and content["without_verdict"])
         if row.extra == "memory":
@@ -72,7 +73,7 @@ def live(row: Row, folder: Path) -> None:
             assert content["heldout_reward"][1] < 0 <= content["heldout_after"]
             assert all(batch["parts"].keys() == {"parity", "brevity"} for batch in content["history"]["steps"])
         # Without a lag, every batch shows whether the engine has computed what the learner computes.
-        if row.extra != "schedule":  # later steps of a batch have other weights than those that sampled
+        if row.extra not in ("schedule", "carry_over"):  # these train other weights than those that sampled
             assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < AGREEMENT[row.dtype]
         if row.extra == "prefix":  # prefix trees have no padding; for a few rollouts, rows may be cheaper
             trained = [batch["stats"] for batch in content["history"]["steps"] if batch["stats"]["grad_norm"]]

@@ -110,6 +110,7 @@ EXTRA = [
     Row("Gemma-3", weights="lora", ranks=2, extra="memory"),
     Row("gpt-oss", "bfloat16", ranks=2, optimizer="adamw_8bit", extra="offload"),
     Row("Mistral", ranks=2, source="environment", extra="top_p"),
+    Row("Qwen3", "bfloat16", "vllm", "lora", ranks=2, policy="target", extra="carry_over"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -136,6 +137,7 @@ EPISODES = [
     Row("Qwen3", "bfloat16", "vllm", source="agent", policy="elimination", reward="shaped"),
     Row("Mistral", "bfloat16", "vllm-server", "lora", source="tools"),
     Row("Qwen2", "bfloat16", ranks=2, source="agent", policy="target", extra="top_p"),
+    Row("Llama", weights="adapter", source="agent", policy="seconds", extra="carry_over"),
 ]
 
 
@@ -272,6 +274,9 @@ def write_config(row: Row, folder: Path) -> Path:
         remax = ROOT / "examples" / "own_remax.py"
         config["run"]["methods"], config["learner"]["advantage"] = [f"{remax}:GreedyResponse"], f"{remax}:Remax"
         config["eval"]["temperature"] = 0
+    if row.extra == "carry_over":
+        config["allocation"] |= {"carry_over": True, "max_lag": 3}
+        config["eval"]["every_steps"] = 2
     if row.extra == "memory":
         config["run"]["methods"] = [f"{Path(__file__).with_name('short_memory.py')}:ShortMemory"]
     if row.extra == "remote":

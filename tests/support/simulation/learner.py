@@ -59,8 +59,8 @@ class Learner(Peer):
         self.heard_at = self.world.now
         self._wake()
 
-    def training_seconds(self, plan):
-        return self.about(self.scenario.train_s if plan.rows else 0.01)
+    def training(self, batch, plan):
+        yield self.about(self.scenario.train_s if plan.rows else 0.01)
 
     def _repeat(self):
         self.heard_at = self.world.now
@@ -94,6 +94,7 @@ class Learner(Peer):
         while self.step < self.best.steps:
             self.wanted = m.BatchRequest(step=self.step)
             self.send(self.wanted)
+            self.asked_at = world.now
             yield lambda: self.stop or (self.batch and self.batch.step == self.step)
             batch, self.batch, self.wanted = self.batch, None, None
             if self.stop:
@@ -115,7 +116,9 @@ class Learner(Peer):
         groups = [decode_group(group) for group in batch.groups]
         plan = plan_batch(groups, self.objective, self.methods, self.config.allocation.max_lag, batch.step)
         self.world.promises.of_batch(batch, plan, self.model)
-        yield (seconds := self.training_seconds(plan))
+        began = self.world.now
+        yield from self.training(batch, plan)
+        seconds = self.world.now - began
         if plan.rows:
             rng = random.Random(self.model.mark + batch.step) if self.scenario.reproducible else self.rng
             self.model = Model(rng.random(), self.model.updates + 1)
@@ -128,7 +131,7 @@ class Learner(Peer):
         if step > committed:
             self.unacked[batch.step] = done = m.StepDone(
                 step=batch.step, version=self.version + self.changed, trained=bool(plan.rows), reason="",
-                fates=plan.fates, stats=_stats(batch, plan, seconds),
+                fates=plan.fates, stats=_stats(batch, plan, seconds, began - self.asked_at),
             )  # fmt: skip
             self.send(done)
 
@@ -159,12 +162,12 @@ class Learner(Peer):
         self._wake()
 
 
-def _stats(batch, plan, seconds):
+def _stats(batch, plan, seconds, waited):
     rewards = [[rollout.reward for rollout in group.rollouts] for group in batch.groups]
     return m.StepStats(
         loss=0.0, grad_norm=1.0, reward_mean=sum(map(sum, rewards)) / max(len(plan.lags), 1), groups=len(rewards),
         zero_signal_groups=plan.zero_signal_groups, unsolved_groups=sum(not any(group) for group in rewards),
         mean_lag=0.0, max_lag=max(plan.lags, default=0), mismatch=0.0, effective_sample_size=1.0, seconds=seconds,
         pass_seconds=seconds, computed_tokens=sum(row.num_loss_tokens for row in plan.rows), padding_share=0.0,
-        entropy=0.5, response_tokens=8.0,
+        entropy=0.5, response_tokens=8.0, wait_seconds=waited,
     )  # fmt: skip

@@ -68,6 +68,9 @@ class Producer(Peer):
             self.send(m.Goodbye(reason="stopped", generated_tokens=self.generated))
             self.alive = False
 
+    def loading_seconds(self):
+        return self.about(self.scenario.load_s)
+
     def _ask(self):
         self.send(m.Ask(slots=self.slots, version=self.version, whole_groups=True))
 
@@ -75,7 +78,7 @@ class Producer(Peer):
         self.wanted = weights.version if weights else self.wanted
         if self.wanted != self.version and not self.loading:
             self.loading = True
-            self.after(self.about(self.scenario.load_s), self._loaded, self.wanted)
+            self.after(self.loading_seconds(), self._loaded, self.wanted)
 
     def _loaded(self, version):
         first, self.version, self.loading = self.version < 0, version, False
@@ -99,7 +102,7 @@ class Producer(Peer):
             job = self.jobs.get(rollout_id, [])
             ended = [order for order in job if order.group or order.rollout_id == rollout_id]
             job[:] = [order for order in job if order not in ended]
-            self._report([_rollout(order, Cancelled(reason="cancelled")) for order in ended])
+            self._report([rollout_for(order, Cancelled(reason="cancelled")) for order in ended])
 
     def _finish(self, job, version):
         if job and (self.world.outage or self.world.now < self.slow_until):
@@ -111,9 +114,9 @@ class Producer(Peer):
         world, tokens, heldout = self.world, self.rng.randrange(2, MAX_TOKENS), order.rollout_id < 0
         luck = random.Random(order.step).random()
         if self.scenario.bad_prompts and order.prompt == FAILING:
-            return _rollout(order, Failed(reason="the engine cannot read the prompt"))
+            return rollout_for(order, Failed(reason="the engine cannot read the prompt"))
         if self.scenario.bad_prompts and (self.rng.random() > 3 * luck if heldout else order.prompt == UNSCORABLE):
-            return _rollout(order, Unscorable(reason="verifier crashed", tokens=tokens, seconds=1.0))
+            return rollout_for(order, Unscorable(reason="verifier crashed", tokens=tokens, seconds=1.0))
         rate = 0.3 if heldout else int(order.prompt.rpartition("-")[2]) % 10 / 9
         success = self.rng.random() < rate and (heldout or luck >= self.scenario.silent_share)
         outcome = Scored(
@@ -125,7 +128,9 @@ class Producer(Peer):
         # The means of these components tell what an evaluation has really sampled.
         marks = {"weights": (world.models[first].mark + world.models[self.version].mark) / 2}
         marks["temperature"] = self.config.eval_sampling.temperature
-        return _rollout(order, outcome, payload=pack(*content, spans, truncated=False), parts=marks if heldout else {})
+        return rollout_for(
+            order, outcome, payload=pack(*content, spans, truncated=False), parts=marks if heldout else {}
+        )
 
     def _report(self, rollouts):
         for rollout in rollouts:
@@ -144,5 +149,5 @@ class Producer(Peer):
             self.send(report)
 
 
-def _rollout(order, outcome, **more):
+def rollout_for(order, outcome, **more):
     return m.Rollout(work=order.rollout_id, attempt=order.attempt, outcome=outcome, **more)

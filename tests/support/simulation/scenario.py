@@ -29,22 +29,22 @@ class Scenario:
 
     seed: int
     keys: dict[str, object]
-    faults: tuple[str, ...]
-    fault_every: int
+    faults: tuple[str, ...] = ()
+    fault_every: int = 1
     """Mean number of batches between two faults."""
-    producers: int
-    message_s: float
-    disk_s: float
-    rollout_s: float
-    train_s: float
-    publish_s: float
-    load_s: float
-    silent_share: float
+    producers: int = 1
+    message_s: float = 0.001
+    disk_s: float = 0.001
+    rollout_s: float = 0.5
+    train_s: float = 1.0
+    publish_s: float = 1.0
+    load_s: float = 1.0
+    silent_share: float = 0.0
     """Share of the batches in which all rewards are equal."""
-    reproducible: bool
+    reproducible: bool = True
     """Whether training on the same batches again gives the same weights, as it does not on most GPUs."""
-    whole_groups: bool
-    bad_prompts: bool
+    whole_groups: bool = False
+    bad_prompts: bool = False
     """Whether the engine fails on one prompt, and the reward on another and in some evaluations."""
 
     @classmethod

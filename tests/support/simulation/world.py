@@ -46,11 +46,13 @@ def simulate(scenario: Scenario) -> Outcome:
 
 class World:
     alive = True
+    producer_class, learner_class = Producer, Learner
 
-    def __init__(self, scenario, folder):
+    def __init__(self, scenario, folder, prompts=None):
         self.scenario, self.folder, self.rng = scenario, folder, random.Random(scenario.seed)
         self.now, self.numbers, self._events = 0.0, count(1), []
-        self.prompts = msgspec.structs.replace(prompt_set(PROMPTS), comparing=("judge",) * scenario.whole_groups)
+        prompts = prompts or prompt_set(PROMPTS)
+        self.prompts = msgspec.structs.replace(prompts, comparing=("judge",) * scenario.whole_groups)
         self.disk, self.checkpoints, self.models = Disk(), {}, {}
         (folder / "weights").mkdir()
         self.config, self._changes = scenario.config(folder, {}), {}
@@ -63,12 +65,17 @@ class World:
     def at(self, due, owner, action, *arguments):
         heappush(self._events, (due, next(self.numbers), owner, action, arguments))
 
+    def next_event(self):
+        """Return whether its process was alive to act."""
+        self.now, _, owner, action, arguments = heappop(self._events)
+        if alive := owner.alive:
+            action(*arguments)
+        return alive
+
     def run(self):
         events = 0
         while not self.report:
-            self.now, _, owner, action, arguments = heappop(self._events)
-            if owner.alive:
-                action(*arguments)
+            if self.next_event():
                 self.promises.after_event()
                 events += 1
             if self.allocator.state.allocator.committed_steps > self.committed:
@@ -94,8 +101,8 @@ class World:
     def _start_all(self):
         before, self.config = self.config, self.scenario.config(self.folder, self._changes)
         self.allocator, self.moved_at = Allocator(self, before), self.now
-        self.peers = {f"p{n}": Producer(self, f"p{n}") for n in range(self.scenario.producers)}
-        self.peers["learner"] = Learner(self)
+        self.peers = {f"p{n}": self.producer_class(self, f"p{n}") for n in range(self.scenario.producers)}
+        self.peers["learner"] = self.learner_class(self)
 
     def _after_batch(self):
         self.committed, self.moved_at = self.committed + 1, self.now
@@ -128,7 +135,7 @@ class World:
     def _kill_producer(self):
         def start():
             if self.peers[dead.name] is dead:
-                self.peers[dead.name] = Producer(self, dead.name)
+                self.peers[dead.name] = self.producer_class(self, dead.name)
 
         dead = self.rng.choice(self.producers)
         dead.alive = False
@@ -136,7 +143,7 @@ class World:
 
     def _kill_learner(self):
         self.peers["learner"].alive = False
-        self.peers["learner"] = Learner(self)
+        self.peers["learner"] = self.learner_class(self)
 
     def _kill_allocator(self):
         if self.allocator.broker.stopping:  # the peers may have left
