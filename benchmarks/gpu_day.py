@@ -10,6 +10,7 @@ import operator
 import sys
 from importlib.metadata import distributions
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from benchmarks.report import machine
@@ -18,7 +19,7 @@ from gvm_stream.config.file import load_config
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.memory_needs import learner_memory, reduces_once, shape_of
 from gvm_stream.runner.gpus.placement import described, place, visible_gpus
-from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
+from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
 from gvm_stream.system import total_memory
 from gvm_stream.unmatched import hide_unmatched
 
@@ -65,13 +66,30 @@ def plan_of(run: Path, report: dict[str, Any]) -> dict[str, Any]:
     ranks = len(gpus) or config.learner.ranks or 1
     needs = learner_memory(config, shape, ranks, reduce_once=reduces_once(config, ranks, gpus[0].memory if gpus else 0))
     planned = {"gpus": described(places), "learner_memory": max(needs.training, needs.publishing)}
+    rows = report.get("history", {}).get("steps") or [{"stats": {}}]
     if gpus:
-        planned["training"] = training_seconds(config, shape, gpus[0], ranks)
-        planned["generation"] = sampling_seconds(config, shape, gpus[0], config.run.producers)
-    last = (report.get("history", {}).get("steps") or [{}])[-1].get("stats", {})
+        response = fmean(row["stats"].get("response_tokens") or 0 for row in rows)
+        shared = shares_gpus(config, len(visible_gpus()))
+        training = training_seconds(config, shape, gpus[0], ranks, response=response)
+        sampling = sampling_seconds(config, shape, gpus[0], config.run.producers, shared=shared, response=response)
+        planned |= {"training": training, "generation": sampling}
+        planned["batch"] = batch_seconds(config, training, sampling, shared=shared)
+    last = rows[-1]["stats"]
     measured = {"learner_memory": last.get("gpu_memory"), "lowered_tokens": last.get("lowered_tokens")}
     measured |= (report.get("costs") or {}).get("batch_seconds", {})
+    if rows[1:]:
+        measured["batch"] = (rows[-1]["seconds"] - rows[0]["seconds"]) / len(rows[1:])
     return {"keys": own_keys(values_of(config)), "planned": planned, "measured": measured}
+
+
+def times_of(plan: dict[str, Any]) -> str:
+    """Return the measured seconds of a batch and of its two sides, each beside the predicted ones."""
+
+    def seconds(kind: str, name: str) -> str:
+        return f"{plan[kind][name]:.3g}" if name in plan[kind] else "none"
+
+    names = "batch", "training", "generation"
+    return ", ".join(f"{name} {seconds('measured', name)} / {seconds('planned', name)}" for name in names)
 
 
 def last_lines(folder: Path, name: str) -> dict[str, list[str]]:
@@ -97,6 +115,9 @@ def main() -> None:
         value = "not measured" if target["value"] is None else f"{target['value']:.3g}"
         verdict = {True: "met", False: "missed", None: ""}[target["met"]]
         print(f"{target['figure']:<30}{value:>14}   wanted {target['wanted']:<8}{verdict}")
+    for name, one in found["steps"].items():
+        if "measured" in one:
+            print(f"{name:<14}seconds measured / predicted: {times_of(one)}")
     failed = [name for name, one in found["steps"].items() if one["status"]]
     print(f"{len(found['steps'])} steps; failed: {', '.join(failed) or 'none'}")
     print(f"the file to send back: {folder / 'gpu_day.json'}")

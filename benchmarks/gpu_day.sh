@@ -121,6 +121,8 @@ if [[ $dtype == bfloat16 ]]; then # vLLM has 4 bits with no other type
 fi
 step adamw-8bit "${gvm[@]}" run "$config" --run.dir="$folder/adamw-8bit" "${short[@]}" --learner.optimizer=adamw_8bit
 step top-p "${gvm[@]}" run "$config" --run.dir="$folder/top-p" "${short[@]}" --sampling.top_p=0.9
+step carry-over "${gvm[@]}" run "$config" --run.dir="$folder/carry-over" "${short[@]}" --run.steps=12 \
+    --allocation.carry_over=true --allocation.max_lag=4 --eval.every_steps=4
 step rows "${gvm[@]}" run "$config" --run.dir="$folder/rows" "${short[@]}" --learner.prefix_trees=false
 step kernels "${gvm[@]}" run "$config" --run.dir="$folder/kernels" "${short[@]}" --learner.compile=true \
     --learner.attention="$attention" --learner.gradient_checkpointing=true --learner.offload_activations=true \
