@@ -46,7 +46,9 @@ def schedules(folder: str) -> Runs:
 def sizes(folder: str) -> Runs:
     for gpus in (1, 8, 64):
         for cap, source in ((1024, "phi"), (4096, "nemotron"), (16384, "nemotron"), (32768, "phi")):
-            yield "init", replace(chosen(folder, gpus, cap, source), batches=14 if gpus > 8 else 28)
+            yield "init", (run := replace(chosen(folder, gpus, cap, source), batches=14 if gpus > 8 else 28))
+            if gpus <= 8 and cap <= 4096:
+                yield "init, fast updates", s.fast_updates(run)
 
 
 def ablations(folder: str) -> Runs:

@@ -41,7 +41,7 @@ def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: C
             divisions = _divisions(base, len(gpus), fixed, shared=shared)
             possible = [one for one in divisions if _fits(changed(base, one | sizes[-1]), shape, gpus, memory)]
             tried = [(keys := one | size, changed(base, keys)) for one in possible for size in sizes]
-            tried.sort(key=lambda pair: _preference(*pair, shape, gpus[0], shared=shared))
+            tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
             for keys, candidate in tried:
                 if _fits(candidate, shape, gpus, memory):
                     return _news(config, remedy | keys)
