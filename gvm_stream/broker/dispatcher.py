@@ -238,9 +238,9 @@ class Dispatcher:
 
     # --- the learner ---
 
-    def published(self, version: int, step: int, checksum: str = "") -> None:
+    def published(self, version: int, step: int, checksum: str = "", pinned: tuple[int, ...] = ()) -> None:
         """Note that the learner has published `version`, which was trained on `step` batches."""
-        self._apply(WeightsPublished(version, step, checksum))
+        self._apply(WeightsPublished(version, step, checksum, pinned))
 
     def batch(self, step: int) -> m.Batch | None:
         """Return batch `step` without its payloads, which `wire.payload.fill` adds; None if the batch is not complete
@@ -252,7 +252,7 @@ class Dispatcher:
             scale = self.state.allocator.reward_scale(step)
             self._batch = m.Batch(
                 step=step,
-                groups=tuple(self._outgoing.train_group(group, scale) for group in groups),
+                groups=tuple(self._outgoing.train_group(group, step, scale) for group in groups),
                 evaluated=self.state.record.best(),
                 steps=self.state.expected_steps,
             )

@@ -8,7 +8,7 @@ from gvm_stream.allocator.types import Outcome
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.wire.messages import StepDone
 
-REVISION = 3
+REVISION = 4
 """Revision of the rules by which entries change the state. A journal is replayed by the rules that it was written with,
 so a rule that changes plans needs a new revision."""
 
@@ -79,6 +79,8 @@ class WeightsPublished(_Entry, tag="publish", frozen=True, array_like=True, gc=F
     """Number of batches that these weights were trained on."""
     checksum: str = ""
     """Checksum of their file; empty in the journals of releases whose evaluations took any newer weights."""
+    pinned: tuple[int, ...] = ()
+    """Versions that stay available until they have been evaluated; from revision 4 on."""
 
 
 class RewardCodeRead(_Entry, tag="code", frozen=True, array_like=True, gc=False):

@@ -79,7 +79,8 @@ class Effects:
 
     def __init__(self) -> None:
         self.kept: list[tuple[int, int]] = []
-        """Results whose payload is needed until their batch is covered, as (batch, position in the report)."""
+        """Results whose payload is needed until their batch is covered, as (last batch that may take them, position in
+        the report)."""
         self.unused: list[tuple[int, int]] = []
         """Rollouts whose payload was kept and is not needed, as (batch, rollout id)."""
         self.cancel: list[tuple[int, int]] = []
@@ -300,6 +301,22 @@ class RunState:
         """Number of batches of the run, which is an estimate while a budget is not used up."""
         return self.length.steps if self.length and not self.last else self.steps
 
+    @property
+    def pinned_version(self) -> int | None:
+        """Version of the running evaluation if its weights stay available while training goes on."""
+        current = self.evaluation.current
+        return current.version if current and self._is_pinned(self._published) else None
+
+    @property
+    def waits_for_evaluation(self) -> bool:
+        """True if the learner gets no batch until the running evaluation has ended: because its weights are not pinned,
+        because its score may end the run, or because the next evaluation would follow that batch."""
+        if not self.evaluation.current:
+            return False
+        after, every = self.allocator.committed_steps + 1, self._config.eval.every_steps
+        due = after >= self.steps or (every > 0 and after % every == 0)
+        return self.pinned_version is None or bool(self._config.run.target_accuracy) or due
+
     def estimate_length(self, seconds: float) -> LengthEstimated:
         """Return when the budgets will end the run. Until a batch is done, the guess errs towards a long run, so
         that no schedule decays early: a batch takes a second, and a response an eighth of `max_tokens`."""
@@ -323,9 +340,10 @@ class RunState:
         return Spent(tokens, seconds, epochs, accuracy, self.record.judge_calls, self.record.judge_tokens)
 
     def epochs_before(self, step: int) -> float:
-        """Return the number of groups in the batches before a planned one, divided by that of training prompts."""
+        """Return the number of groups in the batches before `step`, divided by that of training prompts."""
         planned = sum(map(self.allocator.prompts_in, range(self.allocator.committed_steps, step)))
-        return (self.record.groups + planned) / len(self.allocator.prompts.ids)
+        since = sum(row.stats.groups for row in self.record.steps[step:])
+        return (self.record.groups + planned - since) / len(self.allocator.prompts.ids)
 
     def lag(self, version: int, step: int) -> int:
         """Return the number of training batches between policy `version` and the policy that is trained on batch
@@ -338,6 +356,10 @@ class RunState:
     def item(self, rollout_id: int) -> WorkItem | None:
         """Return the running attempt at a rollout of training or evaluation, if there is one."""
         return (self.evaluation if is_evaluation(rollout_id) else self.allocator).ledger.item(rollout_id)
+
+    def step_of(self, item: WorkItem) -> int:
+        """Return the batch that a running rollout is in now, or the step of its evaluation."""
+        return item.step if is_evaluation(item.rollout_id) else self.allocator.steps_of(item)[0]
 
     def group_of(self, rollout_id: int) -> str:
         """Return a name for the group of a rollout in flight if groups are judged as a whole, or else an empty text."""
@@ -479,13 +501,14 @@ class RunState:
         self.allocator.planner.steps = length.steps if length else self._config.run.steps
 
     def _tell(self, result: AttemptResult, effects: Effects) -> int | None:
-        """Record an outcome. Return the batch that needs the payload of this rollout, or None if none does."""
+        """Record an outcome. Return the last batch that may need the payload of this rollout, or None if none does."""
         rollout_id, attempt, outcome = result.rollout_id, result.attempt, result.outcome
         held_out, method = is_evaluation(rollout_id), self.methods.prompts
         item, kept = (self.evaluation if held_out else self.allocator).ledger.item(rollout_id), False
         if item is not None and item.attempt == attempt and isinstance(outcome, Scored):
             replay.pause_rewards_if_unstated(self.allocator, outcome)
             watch_reward(self, item, outcome, result)
+        deadline = self.allocator.steps_of(item)[-1] if item and not held_out else 0
         if held_out:
             truncated_last = self.allocator.settings.truncated_last and self._rules.reward_scale
             reception, finished = self.evaluation.tell(rollout_id, attempt, outcome, truncated_last=truncated_last)
@@ -517,30 +540,38 @@ class RunState:
             if tell_result.closed:
                 effects.cancel += tell_result.cancel
                 effects.closed += tell_result.closed
-                effects.unused += [(group.step, unused) for group in tell_result.closed for unused in group.unused]
+                effects.unused += [(deadline, unused) for group in tell_result.closed for unused in group.unused]
         if reception is not Reception.ACCEPTED or item is None:
             return None
         self.owners.pop(rollout_id, None)
         if isinstance(outcome, JUDGED):
             watch_verdict(self, item, result, quarantine=self._config.verifier.quarantine_flaky)
-        return item.step if kept else None
+        return deadline if kept else None
+
+    def _is_pinned(self, published: WeightsPublished | None) -> bool:
+        current = self.evaluation.current
+        return bool(current and published and current.step < self.steps and current.version in published.pinned)
 
     def _outdates_evaluation(self, new: WeightsPublished) -> bool:
         """Return whether other weights replace those of the running evaluation, or of the run's last one. A learner
         that was killed and has trained again comes to the same weights only if its arithmetic is reproducible."""
         last = [row for row in self.record.evaluations[-1:] if row.step == self.steps and not self.ended]
         evaluation, old = self.evaluation.current or next(iter(last), None), self._published
-        if evaluation is None or new.version <= evaluation.version:
+        if evaluation is None or new.version <= evaluation.version or self._is_pinned(new):
             return False
+        if self._is_pinned(old):  # the file was lost
+            return True
         return not (old and old.version >= evaluation.version and old.checksum == new.checksum)
 
     def _change_measure(self) -> None:
         """Keep the scores so far from competing with later ones. A running, first or last evaluation begins again."""
         self.record.supersede()
-        step = self.allocator.committed_steps
-        if self.evaluation.current or (self.started and step in (0, self.steps)):
+        step, version = self.allocator.committed_steps, self.newest_version
+        if (current := self.evaluation.current) and self._is_pinned(self._published):
+            step, version = current.step, current.version
+        if current or (self.started and step in (0, self.steps)):
             self._abandon_evaluations()
-            self._evaluate_if_due(step, self.newest_version)
+            self._evaluate_if_due(step, version)
             self.ended = False
 
     def _abandon_evaluations(self) -> None:
