@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -56,7 +58,8 @@ def spans(folder: Path, keep: Path) -> tuple[dict[str, Any], int, int]:
 def measure(run: Path, arguments: dict[str, Any], keys: dict[str, Any]) -> dict[str, float]:
     if not (file := run.with_suffix(".json")).exists():
         keys = COMMON | keys | {"stream.address": free_address()}
-        result = gvm_stream.train(**arguments, output_dir=run, config=keys)
+        with redirect_stdout(sys.stderr):
+            result = gvm_stream.train(**arguments, output_dir=run, config=keys)
         lag = fmean(step["stats"]["mean_lag"] for step in result.report["history"]["steps"])
         file.write_text(json.dumps({"before": result.accuracy_before, "after": result.accuracy_after, "mean_lag": lag}))
     return json.loads(file.read_bytes())

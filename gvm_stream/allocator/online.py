@@ -688,6 +688,8 @@ class OnlineAllocator:
         settings, step = self.settings, self.committed_steps + len(self._scheduler.batches)
         if step > self.committed_steps + settings.max_lag or (settings.steps is not None and step >= settings.steps):
             return None
+        if settings.carry_over and (end := self.planner.steps) and step >= max(end, self.committed_steps + 1):
+            return None  # groups that are carried past the expected end would never be trained on
         return step
 
     def _plan_next(self) -> bool:

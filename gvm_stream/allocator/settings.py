@@ -190,7 +190,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if self.estimates == "learned" and (name := self._setting_of_counts()):
             raise ValueError(f'{name} = {getattr(self, name)} has no effect with estimates = "learned"')
         if self.carry_over and not self.max_lag:
-            raise ValueError("carry_over = true has no effect with max_lag = 0; expected a lag of at least 1")
+            raise ValueError("carry_over = true has no effect with max_lag = 0; expected carry_over = false, or a lag")
         if not self.variance_target:
             self._try(policy, design)
 

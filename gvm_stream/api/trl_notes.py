@@ -15,6 +15,7 @@ from gvm_stream.verify.reward_function import function_forms
 
 NOTES = {
     "lag": "Rollouts may be max_lag batches old, and their ratio has a dual clip; max_lag=0 is on-policy.",
+    "carry_over": "A group with a long response may join a later batch, unless allocation.carry_over is false.",
     "functions": "Reward functions run in other processes, and see at most one group a call.",
     "group_sizes": "Groups may have other sizes than num_generations.",
     "unscored": "A completion for which all rewards are None does not count in the mean of the loss.",
@@ -74,6 +75,7 @@ def _of_training(config: Config, fields: GrpoArguments) -> Mapping[str, object]:
     divided, by_tokens = max(passes, sampled) > 1, learner.aggregate == "token_mean"
     return {
         "lag": config.allocation.max_lag,
+        "carry_over": config.allocation.carry_over,
         "skipped": True,
         "truncation": config.sampling.truncates,
         "sampler": config.sampling.truncates and (fields.min_p or not fields.top_k),

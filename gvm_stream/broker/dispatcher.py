@@ -277,7 +277,7 @@ class Dispatcher:
         nothing is left to learn."""
         state = self.state
         if not state.last:
-            reason = state.spent(seconds, len(batch.groups)).reached(self._config.run) if self._has_budget else ""
+            reason = state.spent_with(batch.step, seconds).reached(self._config.run) if self._has_budget else ""
             if self._skipped >= self._config.learner.max_skipped:
                 reason = reason or LEARNED.format(self._skipped)
             if reason:

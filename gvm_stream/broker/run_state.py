@@ -339,6 +339,15 @@ class RunState:
         epochs = groups / max(1, len(self.allocator.prompts.ids))
         return Spent(tokens, seconds, epochs, accuracy, self.record.judge_calls, self.record.judge_tokens)
 
+    def spent_with(self, step: int, seconds: float) -> Spent:
+        """Return how far the run has come with the next batch. With `carry_over`, finished rollouts of later batches do
+        not count yet, or the run would end on the short responses."""
+        groups = self.allocator.batch(step) or ()
+        spent = self.spent(seconds, len(groups))
+        own = sum(member.tokens for group in groups for member in group.members)
+        later = self.allocator.account.tokens[Disposition.PENDING] - own
+        return spent._replace(tokens=spent.tokens - later) if self._config.allocation.carry_over else spent
+
     def epochs_before(self, step: int) -> float:
         """Return the number of groups in the batches before `step`, divided by that of training prompts."""
         planned = sum(map(self.allocator.prompts_in, range(self.allocator.committed_steps, step)))

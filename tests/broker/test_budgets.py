@@ -42,6 +42,15 @@ def test_the_batch_that_uses_up_a_budget_is_the_last_and_is_evaluated(run, steps
     assert [batch.last for batch in learner.all(m.Batch)] == [False] * (steps - 1) + [True]
 
 
+@pytest.mark.parametrize("run", [{"max_generated_tokens": 8 * 18}, {"epochs": 0.4}])
+def test_with_carry_over_a_budget_trains_on_all_that_it_samples(run):
+    plain = with_budget(max_lag=4, **run)
+    stage, _, _ = ready(replace(plain, allocation=replace(plain.allocation, carry_over=True)), p=30)
+    stage.play()
+    tokens = stage.report()["tokens"]
+    assert (stage.report()["steps"], tokens["generated"] - tokens["evaluation"]) == (8, 8 * 18)
+
+
 def test_run_steps_ends_a_run_before_its_budget():
     stage, _, _ = ready(with_budget(steps=2, max_generated_tokens=10**6), p=30)
     stage.play()

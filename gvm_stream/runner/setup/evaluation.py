@@ -18,7 +18,7 @@ SIZES = (32, 64, 128, 256, 512, 1024)
 SAMPLES = EvalSection().samples
 """The only choice of `eval.samples` besides 1, since `--eval.temperature=0` is refused with any other."""
 MIN_INTERVAL = 5
-"""Fewest batches between evaluations. However small one is, the learner waits for its longest response."""
+"""Fewest batches between evaluations. However small one is, engines keep its weights until its longest response."""
 MAX_POINTS = 50
 """Number of evaluations that is enough for a curve."""
 

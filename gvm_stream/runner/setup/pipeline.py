@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gvm_stream.config import step_budget
+from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import capabilities_of
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
@@ -27,6 +27,10 @@ MAX_ROLLOUTS, MAX_CLUSTER_ROLLOUTS = 2048, 4096
 """Largest number of rollouts to which a batch grows with the engines, and for long responses on over eight GPUs."""
 MIN_EPOCH = 8
 """Number of batches that the training prompts must still fill when a batch grows."""
+MIN_BATCHES = 32
+"""Number of batches for which a budget in epochs or tokens must still last when a batch grows for long responses."""
+MAX_STALE_STEPS = 16
+"""Greatest lag in optimiser steps, as many as DAPO makes on one batch (arXiv 2503.14476)."""
 LAG, PROMPTS = "allocation.max_lag", "allocation.prompts_per_step"
 
 
@@ -43,7 +47,8 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
         most = MAX_CLUSTER_ROLLOUTS if long and len(gpus) > 8 else MAX_ROLLOUTS
         wanted = min(places / (USUAL_LAG - 1) if long else running, most)
         group = config.allocation.usual_group
-        size = min(math.ceil(wanted / group), prompts // MIN_EPOCH)
+        affordable = _budget_in_groups(config, prompts) / MIN_BATCHES if long else math.inf
+        size = math.ceil(min(wanted / group, prompts // MIN_EPOCH, affordable))
         if size > config.allocation.prompts_per_step:
             draft.revise(
                 PROMPTS, size, f"{size * group:g} rollouts a batch, to fill the engines; untested at this size"
@@ -51,6 +56,12 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
     if long and LAG not in draft.fixed:
         batch = step_budget(draft.config().allocation)
         lag = min(1 + math.ceil(places / batch), MAX_LAG if batch >= MAX_CLUSTER_ROLLOUTS else USUAL_LAG)
+        lag = max(1, min(lag, MAX_STALE_STEPS // config.learner.mini_batches))
         draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; from a simulation")
     if long and draft.given(LAG) and not capabilities_of(config.allocation).two_stage:
         draft.decide("allocation.carry_over", True, "groups with long responses join a later batch")
+
+
+def _budget_in_groups(config: Config, prompts: int) -> float:
+    tokens = config.allocation.usual_group * config.sampling.max_tokens / TAIL
+    return min(config.run.epochs * prompts or math.inf, config.run.max_generated_tokens / tokens or math.inf)

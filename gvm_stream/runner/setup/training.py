@@ -13,6 +13,7 @@ from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import fit_to_gpus
 from gvm_stream.runner.setup.pipeline import decide_pipeline
+from gvm_stream.runner.setup.workload import estimate_workload
 
 HELD_OUT = 16
 """Number of held-out prompts that is enough for a small data set."""
@@ -102,15 +103,16 @@ def decide_training(
         fit_to_gpus(draft, cards)
     _decide_rate(draft, size, tiny=tiny)
     if size > LARGE_SIZE and "learner.lr" not in draft.fixed:
-        _decide_warmup(draft)
+        _decide_warmup(draft, len(checksums) - heldout, size)
         draft.notes.append(f"learner.lr = {draft.given('learner.lr')} is derived from published runs, and {UNTESTED}.")
     if config.run.recipe == "recommended" and not tiny:
         _decide_decay(draft, len(checksums) - heldout)
 
 
-def _decide_warmup(draft: Draft) -> None:
+def _decide_warmup(draft: Draft, prompts: int, size: float) -> None:
     config = draft.config()
-    steps = min(WARMUP_STEPS, config.run.steps * config.learner.mini_batches // 10)
+    batches = estimate_workload(config, prompts=prompts, prompt_tokens=0, size=size, gpu=True).steps
+    steps = min(WARMUP_STEPS, batches * config.learner.mini_batches // 10)
     if steps > 1 and not config.learner.warmup_steps:
         draft.decide("learner.warmup_steps", steps, f"optimiser steps, while AdamW's moments settle; {UNTESTED}")
 

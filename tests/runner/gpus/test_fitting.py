@@ -119,13 +119,25 @@ def test_long_responses_keep_the_slots_and_get_a_lag_carry_over_and_more_engines
         (["allocation.max_lag=2"], 2, True),
         (["allocation.carry_over=false"], 4, False),
         (["allocation.prompts_per_step=2"], 4, True),
-        (["run.recipe=single", "allocation.policy=gvm_two_stage", "allocation.rollouts_per_prompt=12"], 4, False),
+        (["run.recipe=single", "allocation.policy=gvm_two_stage", "allocation.rollouts_per_prompt=12"], 2, False),
+        (["learner.mini_batches=32"], 1, True),
     ],
 )
 def test_the_lag_for_long_responses_goes_with_the_given_keys(given, lag, carry_over):
     with machine("80 GB", 8, "7B") as gpus:
         allocation = drafted(gpus, "vllm", "sampling.max_tokens=16384", *given).config().allocation
     assert (allocation.max_lag, allocation.carry_over) == (lag, carry_over)
+
+
+@pytest.mark.parametrize(
+    ("budget", "prompts", "warm_up"),
+    [("steps=500", 512, 20), ("epochs=1", 120, 6), ("max_generated_tokens=1e7", 115, 4)],
+)
+def test_a_small_budget_is_not_spent_on_a_few_large_batches_or_on_the_warm_up(budget, prompts, warm_up):
+    with machine("80 GB", 8, "7B") as gpus:
+        given = "sampling.max_tokens=4096", f"run.{budget}", "data.heldout=other.jsonl"
+        config = drafted(gpus, "vllm", *given, prompts=3840 if "epochs" in budget else 8192).config()
+    assert (config.allocation.prompts_per_step, config.learner.warmup_steps) == (prompts, warm_up)
 
 
 def test_a_gpu_that_vllm_is_not_built_for_gets_the_other_engine():
