@@ -51,7 +51,7 @@ def earlier(run: Run) -> Run:
 
 
 def fast_updates(run: Run) -> Run:
-    """Return the run with a kept cache, and with updates of a second, as NCCL should give."""
+    """Return the run with a kept cache, and with updates of a second, as from GPU to GPU without a file."""
     hardware = msgspec.structs.replace(run.hardware, publish_s=0.1, load_s=1.0)
     return replace(with_keys(run, {KV_POLICY: "keep"}), hardware=hardware)
 

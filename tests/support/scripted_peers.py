@@ -444,7 +444,7 @@ class Stage:
 
     def _filled(self, batch: m.Batch) -> m.Batch:
         works = rollout_ids_of(batch)
-        payloads = self.disk.rollouts(batch.step)
+        payloads = self.disk.rollouts(batch.step, works)
         return fill(batch, [*frames_of(payloads[work] for work in works)])
 
 
