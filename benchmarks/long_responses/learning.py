@@ -60,9 +60,10 @@ def measure(run: Path, arguments: dict[str, Any], keys: dict[str, Any]) -> dict[
         keys = COMMON | keys | {"stream.address": free_address()}
         with redirect_stdout(sys.stderr):
             result = gvm_stream.train(**arguments, output_dir=run, config=keys)
-        lag = fmean(step["stats"]["mean_lag"] for step in result.report["history"]["steps"])
-        file.write_text(json.dumps({"before": result.accuracy_before, "after": result.accuracy_after, "mean_lag": lag}))
-    return json.loads(file.read_bytes())
+        file.write_text(json.dumps({"before": result.accuracy_before, "after": result.accuracy_after}))
+    steps = json.loads((run / "report.json").read_bytes())["history"]["steps"]
+    means = {key: fmean(step["stats"][key] for step in steps) for key in ("mean_lag", "mismatch")}
+    return json.loads(file.read_bytes()) | means
 
 
 def main() -> None:
