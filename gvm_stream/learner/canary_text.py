@@ -35,6 +35,7 @@ def canary_text(groups: Sequence[TrainGroup], model: PreTrainedModel) -> list[in
 
 def _image_marks(model: PreTrainedModel) -> set[int]:
     """Return the tokens for which a model would look for an image."""
-    named = (getattr(model.config, f"{name}_token_id", -1) for name in ("image", "video", "vision_start", "vision_end"))
+    keys = "image_token_id", "video_token_id", "vision_start_token_id", "vision_end_token_id"
+    named = (getattr(model.config, key, -1) for key in keys)
     vision = vision_of(model)
     return {*named, *(vision.images.tokens(PROBE).tolist() if vision else ())}

@@ -394,7 +394,7 @@ async def test_an_engine_that_stays_wrong_ends_its_producer_with_the_figures(tmp
 
 async def test_orders_asked_for_follow_what_the_engine_can_keep_running(tmp_path: Path) -> None:
     async with staged(tmp_path) as stage:
-        stage.engine.fullness = EngineLoad(running=2, waiting=2, cache_used=1.0, preemptions=3)
+        stage.engine.fullness = EngineLoad(running=2, waiting=2, cache_used=0.4, preemptions=3)
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
         assert await stage.allocator.receive() == m.Ask(slots=3, version=0, whole_groups=True)  # two, and one at hand
