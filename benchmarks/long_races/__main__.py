@@ -2,7 +2,7 @@
 
     python -m benchmarks.long_races FOLDER KEEP QUEUE
 
-Each line of the file QUEUE is `TASK SEED RECIPE [KEY=JSON ...]`. The file is read again after each run. The folder KEEP
+Each line of the file QUEUE is `TASK SEED TOKENS RECIPE [KEY=JSON ...]`. The file is read again after each run. The folder KEEP
 gets the warmed-up models and `results.jsonl`. Several of these commands can share it, and one that is killed loses only
 its current run. `python -m benchmarks.long_races.table KEEP/results.jsonl` shows the results.
 """
@@ -21,8 +21,8 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.long_races.heldout import HeldOut
-from benchmarks.long_races.measure import LAST_SAMPLES, measure
+from benchmarks.long_races.heldout import accuracies
+from benchmarks.long_races.measure import measure
 from benchmarks.long_races.supervised import fine_tune, with_small_vocabulary
 from benchmarks.long_races.tasks import TASKS, Splits
 from benchmarks.long_races.trial import Trial
@@ -47,17 +47,17 @@ def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
 
 def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     task = TASKS[trial.task]
-    splits = task.read(folder)
-    model = warmed_up(trial.task, splits, own.parent) if task.warm_up else Path(task.model)
+    splits, spent = task.splits(folder), {}
+    model = warmed_up(task.read.__name__, splits, own.parent) if task.warm_up else Path(task.model)
     if trial.recipe == "supervised":
         parts = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
         fine_tune(*parts, splits.train, *(CEILING | trial.own_keys).values())
         for part in parts:
-            part.save_pretrained(model := own)
-    heldout = HeldOut(task, getattr(splits, trial.split), model)
-    if trial.recipe in ("start", "supervised"):
-        return heldout.measure(LAST_SAMPLES)
-    return measure(trial, folder, model, heldout, own)
+            part.save_pretrained(model := own / "model")
+    elif trial.recipe != "start":
+        (own / "rows.json").write_text(json.dumps(splits.train))
+        spent, model = measure(trial, model, own), own / "model"
+    return spent | accuracies(task, getattr(splits, trial.split), model)
 
 
 def run_once(trial: Trial, folder: Path, keep: Path) -> None:
@@ -73,8 +73,8 @@ def run_once(trial: Trial, folder: Path, keep: Path) -> None:
             results.write(json.dumps({"trial": str(trial)} | result_of(trial, folder, own)) + "\n")
         except subprocess.CalledProcessError:
             say(f"{trial} has failed; see {own / 'log'}")
-        for weights in own.rglob("*.safetensors"):
-            weights.unlink()
+        for large in ("model", "run/checkpoints", "run/weights"):
+            shutil.rmtree(own / large, ignore_errors=True)
 
 
 def main() -> None:

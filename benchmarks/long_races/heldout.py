@@ -1,4 +1,4 @@
-"""Held-out accuracies of a weights file, measured outside the run so that they cost it no time."""
+"""Held-out accuracies of a model, measured outside the run so that they cost it no time."""
 
 from __future__ import annotations
 
@@ -7,24 +7,20 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.long_races.tasks import Task
+from benchmarks.long_races.tasks import Task, as_chat
 from benchmarks.real_tasks.judge import Rows
 from benchmarks.real_tasks.sources import Row
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 
+SAMPLED_PROMPTS, SAMPLES = 400, 8
 
-class HeldOut:
-    def __init__(self, task: Task, rows: list[Row], model: Path) -> None:
-        chats = rows
-        if isinstance(rows[0]["prompt"], str):
-            chats = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in rows]
-        self._rows, self._kinds = Rows(task, chats, str(model)), np.array([row["kind"] for row in rows])
 
-    def measure(self, samples: int, weights: Path | None = None) -> dict[str, Any]:
-        """Return the accuracy at temperature 1, overall and by kind, and pass@`samples`."""
-        engine = TransformersEngine(**self._rows.engine_arguments(256, seed=0))
-        if weights:
-            engine.load_weights(weights, 0)
-        rewards = self._rows.rewards(engine, range(len(self._kinds)), samples)
-        kinds = {str(kind): round(float(rewards[self._kinds == kind].mean()), 4) for kind in np.unique(self._kinds)}
-        return {"accuracy": float(rewards.mean()), "pass": float(rewards.any(1).mean()), "kinds": kinds}
+def accuracies(task: Task, rows: list[Row], model: Path) -> dict[str, Any]:
+    """Return the greedy accuracy, overall and by kind, and of the first prompts that at temperature 1 and pass@8."""
+    heldout = Rows(task, [row | {"prompt": as_chat(row)} for row in rows], str(model))
+    engine = TransformersEngine(**heldout.engine_arguments(128, seed=0))
+    greedy = heldout.rewards(engine, range(len(rows)), 1, temperature=0)
+    sampled, kinds = heldout.rewards(engine, range(SAMPLED_PROMPTS), SAMPLES), np.array([row["kind"] for row in rows])
+    figures = {"greedy": greedy, "sampled": sampled, "pass": sampled.any(1)}
+    by_kind = {str(kind): round(float(greedy[kinds == kind].mean()), 3) for kind in np.unique(kinds)}
+    return {name: round(float(values.mean()), 4) for name, values in figures.items()} | {"kinds": by_kind}

@@ -12,6 +12,7 @@ from tokenizers import Tokenizer
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast, get_linear_schedule_with_warmup
 
+from benchmarks.long_races.tasks import as_chat
 from benchmarks.real_tasks.sources import Row
 
 ROWS_PER_STEP = 16
@@ -51,13 +52,29 @@ def fine_tune(
     optimizer = torch.optim.AdamW(model.parameters(), rate, (0.9, 0.98), weight_decay=0, fused=True)
     schedule = get_linear_schedule_with_warmup(optimizer, steps // 10, steps)
     for _ in range(steps):
-        tokens, labels = [], []
-        for row in islice(epochs, ROWS_PER_STEP):
-            prompt, solution = tokenizer([row["prompt"] + "\n", row["solution"] + tokenizer.eos_token]).input_ids
-            tokens.append(torch.tensor(prompt + solution))
-            labels.append(torch.tensor([-100] * len(prompt) + solution))
-        model(pad_sequence(tokens, True), labels=pad_sequence(labels, True, -100)).loss.backward()
+        tokens, labels = _padded(tokenizer, islice(epochs, ROWS_PER_STEP))
+        model(tokens, labels=labels).loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
+
+
+def solution_logprobs(model: torch.nn.Module, tokenizer: PreTrainedTokenizerFast, rows: Iterable[Row]) -> torch.Tensor:
+    """Return the log-prob of each row's solution with its end token."""
+    tokens, labels = _padded(tokenizer, rows)
+    states, known = model.base_model(tokens[:, :-1], use_cache=False).last_hidden_state, labels[:, 1:] >= 0
+    logits = model.get_output_embeddings()(states[known])
+    losses = torch.nn.functional.cross_entropy(logits, labels[:, 1:][known], reduction="none")
+    return -torch.zeros(known.shape).masked_scatter(known, losses).sum(1)
+
+
+def _padded(tokenizer: PreTrainedTokenizerFast, rows: Iterable[Row]) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the token ids of prompts and solutions, and the labels, which leave out the prompts."""
+    tokens, labels = [], []
+    for row in rows:
+        prompt = tokenizer.apply_chat_template(as_chat(row), add_generation_prompt=True).input_ids
+        solution = tokenizer.encode(row["solution"] + tokenizer.eos_token, add_special_tokens=False)
+        tokens.append(torch.tensor(prompt + solution))
+        labels.append(torch.tensor([-100] * len(prompt) + solution))
+    return pad_sequence(tokens, True), pad_sequence(labels, True, -100)

@@ -1,4 +1,4 @@
-"""One run of `gvm_stream.train`. As a program: `python -m benchmarks.long_races.trial FOLDER MODEL RUN LINE`."""
+"""One run of `gvm_stream.train`. As a program: `python -m benchmarks.long_races.trial MODEL FOLDER LINE`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from typing import Any, NamedTuple
 import gvm_stream
 from benchmarks.long_races.tasks import TASKS
 from benchmarks.report import free_address
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.config.recipes import recipe_keys
+from gvm_stream.config.resolve import with_options
 
 FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
+ORACLE = "benchmarks.long_races.oracle:Oracle"
 COMMON = {
     "producer.engine": "transformers",
     "learner.kl_coefficient": 0.0,
+    "learner.schedule": "linear",
+    "learner.warmup_steps": 10,
     "eval.prompts": 1,
     "eval.samples": 1,
     "eval.greedy": False,
@@ -28,16 +32,18 @@ COMMON = {
 class Trial(NamedTuple):
     task: str
     seed: int
+    tokens: int
+    """Budget in generated tokens, within which the rate decays."""
     arm: str
-    """A recipe or `trl`, followed by KEY=JSON for each key that differs from it."""
+    """A recipe or `oracle`, followed by KEY=JSON for each key that differs from it."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
-        task, seed, *arm = line.split()
-        return cls(task, int(seed), " ".join(arm))
+        task, seed, tokens, *arm = line.split()
+        return cls(task, int(seed), int(tokens), " ".join(arm))
 
     def __str__(self) -> str:
-        return f"{self.task} {self.seed} {self.arm}"
+        return f"{self.task} {self.seed} {self.tokens} {self.arm}"
 
     @property
     def split(self) -> str:
@@ -51,26 +57,24 @@ class Trial(NamedTuple):
     def own_keys(self) -> dict[str, Any]:
         return {key: json.loads(value) for key, value in (word.split("=", 1) for word in self.arm.split()[1:])}
 
-    def config(self) -> dict[str, Any]:
+    def config(self, model: str, folder: str) -> dict[str, Any]:
         task = TASKS[self.task]
-        run = {"run.recipe": self.recipe, "run.seed": self.seed} | task.keys
-        return COMMON | run | {"sampling.max_tokens": task.max_tokens} | self.own_keys
+        run = {"run.recipe": self.recipe, "run.seed": self.seed, "run.max_generated_tokens": self.tokens}
+        keys = COMMON | run | task.keys | {"sampling.max_tokens": task.max_tokens} | self.own_keys
+        if self.recipe != "oracle":
+            return keys
+        keys = {"allocation.prompts_per_step": 16} | keys | {"run.recipe": "recommended"}
+        places = {"allocation.options.model": model, "allocation.options.folder": folder}
+        return with_options(recipe_keys(keys)) | keys | places | {"allocation.policy": ORACLE, "run.recipe": ""}
 
 
-def main(folder: str, model: str, run: str, line: str) -> None:
-    trial = Trial.parse(line)
-    task, config = TASKS[trial.task], trial.config() | {"stream.address": free_address()}
-    train, heldout = (
-        [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
-        for rows in task.read(Path(folder))[:2]
-    )
-    if trial.recipe == "trl":
-        hide_unmatched()
-        from benchmarks.long_races import with_trl
-
-        with_trl.train(task, model, train, Path(run), trial.own_keys | {"seed": trial.seed})
-    else:
-        gvm_stream.train(model, train, task.reward, eval_data=heldout, output_dir=run, config=config)
+def main(model: str, folder: str, line: str) -> None:
+    trial, rows = Trial.parse(line), json.loads(Path(folder, "rows.json").read_bytes())
+    config = trial.config(model, folder) | {"stream.address": free_address()}
+    *train, last = ({key: row[key] for key in ("prompt", "answer", "kind")} for row in rows)
+    reward, run = TASKS[trial.task].reward, Path(folder, "run")
+    result = gvm_stream.train(model, train, reward, eval_data=[last], output_dir=run, config=config)
+    result.save_model(Path(folder, "model"))
 
 
 if __name__ == "__main__":

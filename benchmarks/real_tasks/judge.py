@@ -35,20 +35,22 @@ class Rows:
             "seed": seed,
         }
 
-    def request(self, id: int, row: int, *, keep_prompt: bool = False) -> Request:
+    def request(self, id: int, row: int, *, keep_prompt: bool = False, temperature: float = 1) -> Request:
         tokens, max_tokens = self.tokens[row], self.task.max_tokens
-        return Request(id=id, prompt_tokens=tokens, max_tokens=max_tokens, temperature=1, keep_prompt=keep_prompt)
+        return Request(
+            id=id, prompt_tokens=tokens, max_tokens=max_tokens, temperature=temperature, keep_prompt=keep_prompt
+        )
 
     def reward(self, row: int, done: Completion) -> float:
         """A truncated response has no reward."""
         text = self._tokenizer.decode(done.tokens, skip_special_tokens=True)
         return float(done.finish == "stop" and score(self.task, text, self.rows[row]))
 
-    def rewards(self, engine: Engine, rows: Sequence[int], samples: int) -> Floats:
-        """Return the rewards [rows, samples] of an idle engine, at temperature 1."""
+    def rewards(self, engine: Engine, rows: Sequence[int], samples: int, temperature: float = 1) -> Floats:
+        """Return the rewards [rows, samples] of an idle engine."""
         found = np.zeros(len(rows) * samples)
         for number in sorted(range(len(found)), key=lambda number: self.tokens[rows[number // samples]].tobytes()):
-            engine.submit(self.request(number, rows[number // samples]))
+            engine.submit(self.request(number, rows[number // samples], temperature=temperature))
         while engine.has_work():
             for done in engine.step():
                 found[done.id] = self.reward(rows[done.id // samples], done)

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from gvm_stream.config import Config
-from gvm_stream.sample import Sample
+from gvm_stream.sample import Sample, SampleKind
 
 DRIFT_FACTOR = 2.0
 """Margin on the measured drift, which comes from other rollouts than those that are judged."""
@@ -28,6 +28,7 @@ class MismatchLimit:
 
     def for_lag(self, rows: Sequence[Sample], mismatch: float, *, trained: bool) -> float:
         """Return what is added to the limit for rows with this mismatch. `trained` is false before the first update."""
+        rows = [row for row in rows if row.kind is SampleKind.TRAINING] or rows
         lag, tokens = max(row.lag for row in rows), sum(row.num_loss_tokens for row in rows)
         limit = self._limit * (1 + sum(row.lag * row.num_loss_tokens for row in rows) / tokens)
         unexplained = 0.0

@@ -17,6 +17,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config
+from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.learner import random_states
 from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
@@ -29,6 +30,7 @@ from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.sampling_variance import affordable_responses, measure_variance
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
+from gvm_stream.learner.success_replay import SuccessReplay
 from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.metrics.labels import SkipCause
@@ -99,6 +101,9 @@ class Trainer:
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
         self._average = make_average(model, config.learner)
+        advantage = self._methods.advantage
+        share = advantage.replay if isinstance(advantage, PosteriorBaseline) else 0.0
+        self._replay = SuccessReplay(share, config.run.seed)
         self.trained_steps = 0
         """Number of optimiser steps."""
         self.skipped_in_a_row = 0
@@ -129,6 +134,7 @@ class Trainer:
             else parts_of(mini_batch, plan, divided=bool(learner.gradient_agreement), seed=step)
             for k, mini_batch in enumerate(dealt)
         ]
+        parts = self._replay.added_to(parts, decoded, step)
         variance = self._measure_variance(decoded, plan, step, on_progress) if measured and plan.rows else None
         done: list[_Done] = []
         for prepared in (packed := self._guard.run(lambda: self._gradient.prepare(parts, on_progress))):
@@ -145,6 +151,8 @@ class Trainer:
         skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
         self.skipped_in_a_row = self.skipped_in_a_row + 1 if skipped else 0
         self._warn(step, metrics, skipped, skips)
+        if not skipped:
+            self._replay.store([group.prompt for group in groups], decoded)
         passes = [batch for d in done for batch in d.packed.micro_batches]
         computed, shared = map(
             sum, zip(*self._ranks.gather((computed_tokens(passes), shared_tokens(passes))), strict=True)
@@ -200,7 +208,7 @@ class Trainer:
             "skipped_in_a_row": self.skipped_in_a_row,
             f"random_{self._ranks.rank}": random_states.capture(self._device),
         }
-        state |= self._methods.state_dict(LearnerMethod)
+        state |= self._methods.state_dict(LearnerMethod) | self._replay.state_dict()
         return state | self._rates.state_dict() | (self._average.state_dict() if self._average else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -211,6 +219,7 @@ class Trainer:
         if content := state.get(f"random_{self._ranks.rank}"):
             random_states.restore(content, self._device)
         self._rates.load_state_dict(state)
+        self._replay.load_state_dict(state)
         self._methods.load_state_dict(LearnerMethod, state)
         if self._average is not None:
             self._average.load_state_dict(state)
