@@ -2,9 +2,9 @@
 
     python -m benchmarks.long_races FOLDER KEEP QUEUE
 
-Each line of the file QUEUE is `TASK SEED TOKENS RECIPE [KEY=JSON ...]`. The file is read again after each run. The folder KEEP
-gets the warmed-up models and `results.jsonl`. Several of these commands can share it, and one that is killed loses only
-its current run. `python -m benchmarks.long_races.table KEEP/results.jsonl` shows the results.
+Each line of the file QUEUE is `TASK SEED TOKENS RECIPE [KEY=JSON ...]`. The file is read again after each run. The
+folder KEEP gets the warmed-up models and `results.jsonl`. Several of these commands can share it, and one that is
+killed loses only its current run. `python -m benchmarks.long_races.table KEEP/results.jsonl` shows the results.
 """
 
 from __future__ import annotations

@@ -88,9 +88,7 @@ class SuccessReplay:
             if found := _first_success(group):
                 self._stored.pop(prompt, None)
                 self._stored[prompt] = found
-        kept = [pair for pair in self._stored.items() if pair[1].priority > MIN_PRIORITY][-MAX_SUCCESSES:]
-        totals = np.cumsum([success.tokens for _, success in reversed(kept)])
-        self._stored = dict(kept[np.count_nonzero(totals > MAX_TOKENS) :])
+        self._prune()
 
     def state_dict(self) -> dict[str, Any]:
         return {"successes": msgspec.msgpack.encode(self._stored)} if self._share else {}
@@ -106,7 +104,13 @@ class SuccessReplay:
         drawn = [stored[i] for i in rng.choice(len(stored), count, replace=False, p=priorities / priorities.sum())]
         for success in drawn:
             success.priority /= 2
+        self._prune()
         return drawn
+
+    def _prune(self) -> None:
+        kept = [pair for pair in self._stored.items() if pair[1].priority > MIN_PRIORITY][-MAX_SUCCESSES:]
+        totals = np.cumsum([success.tokens for _, success in reversed(kept)])
+        self._stored = dict(kept[np.count_nonzero(totals > MAX_TOKENS) :])
 
 
 def _first_success(group: SampleGroup) -> StoredSuccess | None:
