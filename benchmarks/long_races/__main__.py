@@ -14,7 +14,6 @@ import hashlib
 import json
 import os
 import shutil
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,6 +26,9 @@ from benchmarks.long_races.supervised import fine_tune, with_small_vocabulary
 from benchmarks.long_races.tasks import TASKS, Splits
 from benchmarks.long_races.trial import Trial
 from benchmarks.report import say
+from gvm_stream.errors import GvmStreamError
+from gvm_stream.forks.client import wait_for_imports
+from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 
 VOCABULARY_ROWS = 1500
 CEILING = {"steps": 600, "lr": 3e-4}
@@ -55,8 +57,7 @@ def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
         for part in parts:
             part.save_pretrained(model := own / "model")
     elif trial.recipe != "start":
-        (own / "rows.json").write_text(json.dumps(splits.train))
-        spent, model = measure(trial, model, own), own / "model"
+        spent, model = measure(trial, model, splits.train, own), own / "model"
     return spent | accuracies(task, getattr(splits, trial.split), model)
 
 
@@ -71,8 +72,8 @@ def run_once(trial: Trial, folder: Path, keep: Path) -> None:
         own.mkdir()
         try:
             results.write(json.dumps({"trial": str(trial)} | result_of(trial, folder, own)) + "\n")
-        except subprocess.CalledProcessError:
-            say(f"{trial} has failed; see {own / 'log'}")
+        except GvmStreamError as error:
+            say(f"{trial} has failed: {error}")
         for large in ("model", "run/checkpoints", "run/weights"):
             shutil.rmtree(own / large, ignore_errors=True)
 
@@ -84,9 +85,11 @@ def main() -> None:
     options, seen = arguments.parse_args(), set()
     options.keep.mkdir(parents=True, exist_ok=True)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    while lines := [line for line in options.queue.read_text().splitlines() if line.strip() and line not in seen]:
-        seen.add(lines[0])
-        run_once(Trial.parse(lines[0]), options.folder, options.keep)
+    with fork_server(modules=WITH_PROCESSORS) as server:  # so that no run is charged for imports
+        wait_for_imports(server)
+        while lines := [line for line in options.queue.read_text().splitlines() if line.strip() and line not in seen]:
+            seen.add(lines[0])
+            run_once(Trial.parse(lines[0]), options.folder, options.keep)
 
 
 if __name__ == "__main__":

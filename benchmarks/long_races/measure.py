@@ -3,33 +3,40 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from contextlib import suppress
+import os
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import gvm_stream
+from benchmarks.long_races.tasks import TASKS
 from benchmarks.long_races.trial import Trial
 from benchmarks.published import cpu_seconds
+from benchmarks.real_tasks.sources import Row
+from benchmarks.report import free_address
 
 
-def measure(trial: Trial, model: Path, own: Path) -> dict[str, Any]:
-    """Make the run on `own/rows.json`, and save its model in `own/model`. Raise CalledProcessError if it fails."""
-    command, seconds = [sys.executable, "-m", "benchmarks.long_races.trial", str(model), str(own), str(trial)], 0.0
-    with (own / "log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
-        while process.returncode is None:
-            seconds = max(seconds, cpu_seconds(process.pid))
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(1)
-    if process.returncode:
-        raise subprocess.CalledProcessError(process.returncode, command)
-    report = json.loads((own / "run" / "report.json").read_bytes())
+def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
+    """Make the run in the folder `own`, and save its model in `own/model`."""
+    (own / "rows.json").write_text(json.dumps(rows))
+    rows = [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
+    before = cpu_seconds(os.getpid())
+    with (own / "log").open("w", buffering=1) as log, redirect_stdout(log), redirect_stderr(log):
+        figures = _with_stream(trial, model, rows, own)
+    return {"seconds": round(cpu_seconds(os.getpid()) - before)} | figures
+
+
+def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
+    config, run = trial.config(str(model), str(own)) | {"stream.address": free_address()}, own / "run"
+    reward = TASKS[trial.task].reward
+    result = gvm_stream.train(model, rows[:-1], reward, eval_data=rows[-1:], output_dir=run, config=config)
+    result.save_model(own / "model")
+    report = json.loads((run / "report.json").read_bytes())
     steps = report["history"]["steps"]
     means = {name: fmean(step["stats"][name] for step in steps) for name in ("groups", "reward_mean", "mean_lag")}
     return {
         "tokens": steps[-1]["generated"],
-        "seconds": round(seconds),
         "batches": len(steps),
         "gain": (report["allocation"]["gain_over_uniform"] or {}).get("gain"),
         **{name: round(value, 2) for name, value in (means | {"epochs": report["epochs"]}).items()},

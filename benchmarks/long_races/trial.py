@@ -1,15 +1,11 @@
-"""One run of `gvm_stream.train`. As a program: `python -m benchmarks.long_races.trial MODEL FOLDER LINE`."""
+"""A line of the queue, and the keys of its run."""
 
 from __future__ import annotations
 
 import json
-import sys
-from pathlib import Path
 from typing import Any, NamedTuple
 
-import gvm_stream
 from benchmarks.long_races.tasks import TASKS
-from benchmarks.report import free_address
 from gvm_stream.config.recipes import recipe_keys
 from gvm_stream.config.resolve import with_options
 
@@ -63,19 +59,6 @@ class Trial(NamedTuple):
         keys = COMMON | run | task.keys | {"sampling.max_tokens": task.max_tokens} | self.own_keys
         if self.recipe != "oracle":
             return keys
-        keys = {"allocation.prompts_per_step": 16} | keys | {"run.recipe": "recommended"}
+        keys = {"allocation.prompts_per_step": 32} | keys | {"run.recipe": "recommended"}
         places = {"allocation.options.model": model, "allocation.options.folder": folder}
         return with_options(recipe_keys(keys)) | keys | places | {"allocation.policy": ORACLE, "run.recipe": ""}
-
-
-def main(model: str, folder: str, line: str) -> None:
-    trial, rows = Trial.parse(line), json.loads(Path(folder, "rows.json").read_bytes())
-    config = trial.config(model, folder) | {"stream.address": free_address()}
-    *train, last = ({key: row[key] for key in ("prompt", "answer", "kind")} for row in rows)
-    reward, run = TASKS[trial.task].reward, Path(folder, "run")
-    result = gvm_stream.train(model, train, reward, eval_data=[last], output_dir=run, config=config)
-    result.save_model(Path(folder, "model"))
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
