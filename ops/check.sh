@@ -62,6 +62,6 @@ newest=$(resolved_vllm --extra=vllm)
 [[ $(resolved_vllm --extra={vllm,agents}) == "$newest" ]] # agents and tools do not hold it back
 
 say 'prometheus'
-promtool check config ops/prometheus/prometheus.yml
+promtool check config ops/prometheus/{prometheus,local}.yml
 (cd ops/prometheus && promtool test rules alerts.test.yml)
 say 'all deployment files are well'

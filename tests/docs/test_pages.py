@@ -101,7 +101,7 @@ def commands(text: str, page: Path) -> Iterator[str]:
         for line in lines:
             if found := re.match(r"(?:\w+=\S* )*(?:\S*/)?gvm-stream (.*)", line):
                 words = shlex.split(found[1], comments=True)
-                end = next((i for i, word in enumerate(words) if word in ("|", ">", "&&")), None)
+                end = next((i for i, word in enumerate(words) if word in ("|", ">", "&", "&&")), None)
                 try:
                     check_command(words[:end], whole=whole)
                 except ConfigError as error:

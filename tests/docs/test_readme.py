@@ -1,0 +1,126 @@
+"""The README's examples run. Only their sizes and ports are changed, and Python programs start as forks."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import urlopen
+
+import pytest
+
+from gvm_stream.config.file import load_config
+from tests.support import ROOT
+from tests.support.forks import output
+from tests.support.gate import Gate
+from tests.support.ports import occupied, reserved_port
+from tests.support.stream_processes import TIMEOUT_S, free_address, started
+
+SMALL = {"run.steps": 2, "allocation.prompts_per_step": 4, "eval.prompts": 8, "metrics.port": 0}
+
+
+def blocks(heading: str, page: str = "README.md") -> list[str]:
+    section = (ROOT / page).read_text().split(f"# {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"^```\w+\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+
+
+def commands(block: str) -> list[list[str]]:
+    return [shlex.split(line, comments=True) for line in block.replace("\\\n", "").splitlines()]
+
+
+def small_run(changed: dict[str, object]) -> list[str]:
+    return [f"--{key}={value}" for key, value in (SMALL | {"stream.address": free_address()} | changed).items()]
+
+
+def wait_for_series(server: str, query: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(OSError), urlopen(f"http://{server}/api/v1/query?{urlencode({'query': query})}") as answer:
+            if json.load(answer)["data"]["result"]:
+                return
+        time.sleep(0.2)
+    pytest.fail(f"no series for {query}")
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    shutil.copytree(ROOT / "ops", tmp_path / "ops")
+    return tmp_path
+
+
+def test_the_first_commands_are_make_run_and_make_test() -> None:
+    assert commands(blocks("gvm-stream")[0]) == [["make", "run"], ["make", "test"]]
+
+
+def test_the_installation_is_that_of_the_manual() -> None:
+    (block,) = blocks("Install")
+    assert blocks("Install", "docs/start.md")[0].startswith(block)
+
+
+@pytest.mark.stream
+def test_training_from_python(checkout: Path) -> None:
+    (block,) = blocks("Train from Python")
+    config = SMALL | {"stream.address": free_address(), "eval.prompts": 32}
+    script, calls = re.subn(r"(gvm_stream\.train\(.*)\)", rf"\1, config={config})", block)
+    assert calls == 1
+    (checkout / "example.py").write_text(script)
+    (before,) = re.findall(r"held-out accuracy: (\S+) -> ", output("example.py", cwd=checkout))
+    assert 0 < float(before) < 1  # the reward function tells right from wrong
+    assert (checkout / "runs/my-model/model.safetensors").exists()
+
+
+@pytest.mark.stream
+def test_the_stream_from_a_shell(checkout: Path) -> None:
+    (block,) = blocks("Run the stream from a shell")
+    small, processes = small_run({}), []
+    with ExitStack() as stack:
+        for program, verb, *words in commands(block):
+            assert program == "gvm-stream"
+            arguments = [verb, *(word for word in words if word != "&"), *(small if verb != "prompts" else ())]
+            processes.append(stack.enter_context(started(arguments, checkout / f"{verb}.txt", cwd=checkout)))
+            assert words[-1] == "&" or processes[-1].wait(TIMEOUT_S) == 0
+        assert [process.wait(TIMEOUT_S) for process in processes] == [0] * 4
+    assert re.search(r"stopped after \d+ rollouts: variance", (checkout / "prompts.txt").read_text())
+
+
+@pytest.mark.stream
+@pytest.mark.skipif(not shutil.which("prometheus"), reason="prometheus is not installed")
+def test_watching_a_run(checkout: Path) -> None:
+    (block,) = blocks("Watch a run")
+    with occupied(3) as port:  # free after the block, and outside the range from which the kernel chooses
+        server = f"127.0.0.1:{reserved_port()}"
+    prometheus, run, plot, stop = commands(block.replace("127.0.0.1:9490", server))
+    assert (prometheus.pop(), run.pop(0), plot.pop(0), stop) == ("&", "gvm-stream", "python", ["kill", "$!"])
+    settings, shift = checkout / "ops/prometheus/local.yml", port - load_config(ROOT / run[1]).metrics.port
+    text = re.sub(r"(?<=:)\d+", lambda found: str(int(found[0]) + shift), settings.read_text())
+    settings.write_text(re.sub(r"scrape_interval: \w+", "scrape_interval: 500ms", text))
+    run += small_run({"metrics.port": port, "run.steps": 4, "allocation.max_lag": 0})
+    with ExitStack() as stack:
+        stack.callback(stack.enter_context(subprocess.Popen(prometheus, cwd=checkout)).terminate)
+        with Gate(checkout) as gate:
+            process = stack.enter_context(started(run, checkout / "run.txt", cwd=checkout))
+            gate.hold(1)
+            wait_for_series(server, "sum(max_over_time(up[1h])) == 3")
+            gate.hold(2)
+            wait_for_series(server, "count_over_time((gvm_batches_settled >= 2)[1h:1s]) >= 2")
+        assert process.wait(TIMEOUT_S) == 0
+        assert output(*plot, cwd=checkout) == "wrote runs/dashboard.png\n"  # and no panel is without data
+    assert (checkout / "runs/dashboard.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_allocator_in_an_asyncio_loop() -> None:
+    (block,) = blocks("Use the allocator in your own loop")
+    script = f"import random, sys\nrandom.seed(0)\n{block}\nassert 'torch' not in sys.modules"
+    counts, variance = subprocess.check_output([sys.executable, "-c", script], text=True).split(" variance: ")
+    spent = ast.literal_eval(counts)
+    assert 1.4 < spent["medium"] / max(spent["easy"], spent["hard"]) < 3.5
+    assert float(variance) == pytest.approx(0.5, abs=0.1)
