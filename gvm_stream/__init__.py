@@ -26,7 +26,7 @@ else:
         """Import `train` only when it is used: the allocator library works without the packages that it needs."""
         if name not in ("train", "TrainResult"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from gvm_stream.installed import install_advice, missing, unsupported_system
+        from gvm_stream.dependencies.installed import install_advice, missing, unsupported_system
 
         if problem := unsupported_system():
             raise ImportError(f"gvm_stream.{name}: {problem}")

@@ -3,8 +3,8 @@
 import sys
 from importlib.metadata import version
 
-from gvm_stream.installed import install_advice, missing, unsupported_system
-from gvm_stream.program import run_program
+from gvm_stream.dependencies.installed import install_advice, missing, unsupported_system
+from gvm_stream.processes.program import run_program
 
 
 def main() -> int:

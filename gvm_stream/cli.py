@@ -31,10 +31,10 @@ from gvm_stream.commands.rollouts import add_command as add_rollouts_command
 from gvm_stream.commands.simulate.commands import add_command as add_simulate_command
 from gvm_stream.commands.verify.commands import add_commands as add_verify_commands
 from gvm_stream.commands.watch.commands import add_status_command, add_top_command
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, GvmStreamError
 from gvm_stream.files import require_access
 from gvm_stream.runner.export import checkpoint_of, learner_folder
-from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config
@@ -92,7 +92,7 @@ def _run_command(arguments: Sequence[str] | None) -> int:
             raise ConfigError(f"unknown argument {unknown[0]!r}; {OVERRIDES}")
         return int(options.command(options, overrides))
     except Exception as error:
-        from gvm_stream.attempts import VARIABLE, note_releases, report_failure
+        from gvm_stream.processes.attempts import VARIABLE, note_releases, report_failure
 
         report_failure(error)
         if not isinstance(error, GvmStreamError):
@@ -214,7 +214,7 @@ def _load(path: Path, overrides: list[str]) -> Resolved:
 
 def _logging(name: str, role: str, config: Config) -> AbstractContextManager[None]:
     """Log to standard error from now on, and in the returned context also to the run directory."""
-    from gvm_stream.logs import also_logging_to, set_up_logging
+    from gvm_stream.processes.logs import also_logging_to, set_up_logging
 
     set_up_logging(name or role, role, form=config.run.log_format)
     stem = name if name.startswith(role) else f"{role}-{name or f'{socket.gethostname()}-{os.getpid()}'}"
@@ -231,7 +231,7 @@ def _run(options: argparse.Namespace, overrides: list[str]) -> int:
         raise ConfigError(
             "give either a configuration file, or --example NAME, or --resume DIR with the directory of a run"
         )
-    from gvm_stream.logs import PlainFormatter
+    from gvm_stream.processes.logs import PlainFormatter
 
     handler = logging.StreamHandler()
     handler.setFormatter(PlainFormatter())
@@ -278,7 +278,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
     if options.parent:
-        from gvm_stream.system import end_with_parent
+        from gvm_stream.processes.system import end_with_parent
 
         end_with_parent(signal.SIGTERM, options.parent)
     config = _load(config_path(options), overrides).config

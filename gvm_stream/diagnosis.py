@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gvm_stream.rewards import RewardScale
+from gvm_stream.reward_signal import RewardScale
 from gvm_stream.wire.messages import StepStats
 
 SEVERAL = 3

@@ -7,8 +7,8 @@ import os
 import subprocess
 from typing import NamedTuple
 
+from gvm_stream.dependencies.installed import build_of
 from gvm_stream.errors import ConfigError
-from gvm_stream.installed import build_of
 
 BFLOAT16 = 8.0
 """Compute capability from which a GPU has bfloat16, flash attention and TF32."""

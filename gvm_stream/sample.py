@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from gvm_stream.rewards import RewardScale
+from gvm_stream.reward_signal import RewardScale
 
 Int32 = npt.NDArray[np.int32]
 Float32 = npt.NDArray[np.float32]

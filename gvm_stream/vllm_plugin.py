@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gvm_stream.installed import missing
+from gvm_stream.dependencies.installed import missing
 
 
 def register() -> None:

@@ -45,7 +45,7 @@ PUBLIC: dict[str, str] = {
     "verify.verdict": "VerifyItem VerdictScored VerdictUnscorable Verdict Cause Verifier",
     "producers.engines.base": "Request Completion EngineLoad Engine",
     "models.tokens": "load_tokenizer",
-    "unmatched": "hide_unmatched",
+    "dependencies.unmatched": "hide_unmatched",
     "integrations.trl": "GRPOTrainer AsyncGRPOTrainer",
     "integrations.verl": "Manager Sampler SamplerAsync",
     "errors": "GvmStreamError ConfigError DataError ModelError WireError StreamError WeightsError TrainingError",

@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis disk_needs memory_needs compat.replay",
+    "diagnosis sizing compat.replay",
     "weights",
     "wire",
     "metrics",
@@ -32,8 +32,8 @@ DOWNWARDS = (
     "integrations",
     "allocator images",
     "sample forks",
-    "files logs process program user_code unmatched children installed rewards private_names system attempts"
-    " gpu_info wording",
+    "processes files user_code children reward_signal gpu_info wording",
+    "dependencies",
     "errors",
 )
 """The folders and modules of docs/extending.md, each above those that it may import."""

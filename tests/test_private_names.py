@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import gvm_stream
-from gvm_stream import private_names
-from gvm_stream.private_names import IN_PLACE, NAMES, find, require_overridden
+from gvm_stream.dependencies import private_names
+from gvm_stream.dependencies.private_names import IN_PLACE, NAMES, find, require_overridden
 
 PACKAGE = Path(gvm_stream.__path__[0])
 DOCUMENTED = {"_replace", "_asdict", "_exit"}
@@ -74,7 +74,7 @@ def unlisted(sources):
 
 def test_no_module_uses_a_private_name_that_is_not_listed():
     sources = {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py")}
-    sources = {file: text for file, text in sources.items() if not file.startswith(("private_names", "compat"))}
+    sources = {file: text for file, text in sources.items() if not file.startswith(("dependencies/private", "compat"))}
     assert unlisted(sources) == []
 
 

@@ -35,7 +35,7 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
-from gvm_stream.rewards import GroupRewards, RewardScale
+from gvm_stream.reward_signal import GroupRewards, RewardScale
 
 DISPOSITION_OF: dict[type[Outcome], Disposition] = {
     Scored: Disposition.PENDING,

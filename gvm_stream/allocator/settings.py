@@ -22,7 +22,7 @@ from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Pol
 from gvm_stream.allocator.selection.retirement import Retirement
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.target.conflicts import target_conflicts
-from gvm_stream.rewards import SUCCESS_REWARD
+from gvm_stream.reward_signal import SUCCESS_REWARD
 
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 

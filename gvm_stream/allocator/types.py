@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
 
-from gvm_stream.rewards import SUCCESS_REWARD
+from gvm_stream.reward_signal import SUCCESS_REWARD
 
 PromptId = str
 """Stable identity of a prompt: a row id, never the text of the prompt."""

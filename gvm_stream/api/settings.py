@@ -26,7 +26,7 @@ from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.resolve import follow, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError, plain
-from gvm_stream.program import importing
+from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
 from gvm_stream.runner.setup.draft import Draft

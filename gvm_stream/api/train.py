@@ -31,19 +31,19 @@ from gvm_stream.api.script_check import script_check
 from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
 from gvm_stream.api.staging import InputFiles, staging_folder
 from gvm_stream.api.trl_notes import differences
-from gvm_stream.attempts import note_releases
 from gvm_stream.broker.resuming import SPOOL
 from gvm_stream.config.file import load_config
 from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
+from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.display.progress import ExtraOutput
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, plain
 from gvm_stream.files import checkpoint_folders
-from gvm_stream.memory_needs import shape_of
+from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
 from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
-from gvm_stream.unmatched import hidden_meanwhile
+from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.reward_function import forget_functions
 from gvm_stream.wire.measure import heldout_changes, measure_of, only_sampled_rose
 from gvm_stream.wire.report import HeldoutChange, rows_by_reason

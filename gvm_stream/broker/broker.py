@@ -27,8 +27,8 @@ from gvm_stream.config import Config
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import left_out
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.logs import set_version
 from gvm_stream.metrics import Metrics
+from gvm_stream.processes.logs import set_version
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.report import RunReport
 

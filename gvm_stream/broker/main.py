@@ -12,7 +12,6 @@ from typing import Protocol
 import msgspec
 import trio
 
-from gvm_stream.attempts import report_working
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.comparability import code_checksum
 from gvm_stream.broker.completions.tracking import CompletionTables
@@ -33,13 +32,14 @@ from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, sa
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
 from gvm_stream.files import write_atomically
 from gvm_stream.forks.client import fork_module
-from gvm_stream.logs import PROGRESS_S
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
-from gvm_stream.process import run_process, set_on_signal
-from gvm_stream.program import module_command
-from gvm_stream.system import PARENT
+from gvm_stream.processes.attempts import report_working
+from gvm_stream.processes.event_loop import run_process, set_on_signal
+from gvm_stream.processes.logs import PROGRESS_S
+from gvm_stream.processes.program import module_command
+from gvm_stream.processes.system import PARENT
 from gvm_stream.wire.messages import Status
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket

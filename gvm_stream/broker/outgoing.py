@@ -14,7 +14,7 @@ from gvm_stream.broker.evaluation import GREEDY
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.data.prompts import Prompt, PromptSet
-from gvm_stream.rewards import RewardScale
+from gvm_stream.reward_signal import RewardScale
 from gvm_stream.sample import Int32, is_evaluation
 from gvm_stream.wire import messages as m
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 import xxhash
 
-from gvm_stream.system import sync_data
+from gvm_stream.processes.system import sync_data
 
 FILE_BYTES = 64 * 2**20
 """Size of a file from which on the next commit goes into another file."""

@@ -20,7 +20,7 @@ from gvm_stream.allocator.types import ClosedGroup, PromptId, Scored, Unscorable
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.errors import DataError
 from gvm_stream.files import write_atomically
-from gvm_stream.rewards import MAX_EXPLANATION, MAX_PARTS
+from gvm_stream.reward_signal import MAX_EXPLANATION, MAX_PARTS
 from gvm_stream.sample import is_evaluation
 from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.messages import Rollout

@@ -8,7 +8,7 @@ import sys
 
 from threadpoolctl import threadpool_limits
 
-from gvm_stream.system import keep_freed_memory
+from gvm_stream.processes.system import keep_freed_memory
 
 SWITCH_S = 5e-4
 """Switch interval of the interpreter in seconds. While the event loop is busy, the writing thread waits this long each

@@ -1,5 +1,5 @@
 """Hides packages that vLLM's child processes must not import. Python runs this module first in these processes (see
-`unmatched.py`)."""
+`dependencies/unmatched.py`)."""
 
 import os
 import sys

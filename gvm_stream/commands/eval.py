@@ -41,7 +41,7 @@ from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ModelError, StreamError, plain
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
-from gvm_stream.process import run_process
+from gvm_stream.processes.event_loop import run_process
 from gvm_stream.producers.engine_thread import Completed, EngineDied, Event, run_engine
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm import environment

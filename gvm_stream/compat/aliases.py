@@ -85,7 +85,7 @@ MOVED = {
     "learner.__main__": "compat.learner_main",
     "learner.batch": "compat.learner_batch",
     "learner.objective": "compat.learner_objective",
-    "commands.memory_needs": "memory_needs",
+    "commands.memory_needs": "sizing.memory_needs",
     "learner.energy": "models.grad_norm",
     "learner.figures": "learner.step_metrics",
     "learner.gradient": "learner.forward_backward",
@@ -130,6 +130,11 @@ MOVED = {
     "data.encode": "data.chat_template",
     "data.template": "data.column_template",
     "data.sampling": "data.row_sample",
+    **_folder("", "processes", "attempts logs program system"),
+    **_folder("", "dependencies", "installed private_names unmatched"),
+    **_folder("", "sizing", "disk_needs memory_needs"),
+    "process": "processes.event_loop",
+    "rewards": "reward_signal",
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -147,7 +152,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "SHRINK_COST": "allocator.estimates.table.SHRINK_COST",
         "GLOBAL_MEMORY": "allocator.estimates.table.GLOBAL_MEMORY",
         "MAX_LOG_ODDS": "allocator.estimates.forgetting.MAX_LOG_ODDS",
-        "SUCCESS_REWARD": "rewards.SUCCESS_REWARD",
+        "SUCCESS_REWARD": "reward_signal.SUCCESS_REWARD",
     },
     "allocator.estimates.learned": {
         "LearnedEstimates": "compat.removed.learned_estimates",
@@ -201,7 +206,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Estimates.visits": "groups",
         "Estimates.visit_costs": "group_costs",
         "Estimates.set_visit_costs": "set_group_costs",
-        "SUCCESS_REWARD": "rewards.SUCCESS_REWARD",
+        "SUCCESS_REWARD": "reward_signal.SUCCESS_REWARD",
         **{name: f"allocator.estimates.forgetting.{name}" for name in ("MIN_SURPRISE", "MAX_LOG_ODDS")},
         "Estimates.last_version": "compat.removed.last_version",
     },
@@ -275,7 +280,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "parameter_energies": "compat.removed.parameter_energies",
     },
     "models.logprobs": {"token_energies": "token_grad_sq_norms"},
-    "process": {"end_with_parent": "system.end_with_parent"},
+    "processes.event_loop": {"end_with_parent": "processes.system.end_with_parent"},
     "producers.engines.vllm.server_client": {"Server": "VllmServer", "Chunk": "StreamChunk", "Named": "_reaching"},
     "producers.engines.vllm.server_engine": {"Failed": "RequestFailed"},
     "producers.environment": {"Told": "EnvironmentEvent"},

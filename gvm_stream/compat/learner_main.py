@@ -6,7 +6,7 @@ import argparse
 import sys
 
 from gvm_stream import cli
-from gvm_stream.program import run_program
+from gvm_stream.processes.program import run_program
 
 
 def main() -> int:

@@ -38,8 +38,8 @@ from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.models.tokens import load_tokenizer as load_tokenizer
-from gvm_stream.program import run_program
-from gvm_stream.system import PARENT, end_with_parent
+from gvm_stream.processes.program import run_program
+from gvm_stream.processes.system import PARENT, end_with_parent
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.golds import require_settings
 

@@ -37,8 +37,8 @@ from gvm_stream.data.limits import (
 from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.tables import Header, csv_rows, sheet_names, sheet_rows
 from gvm_stream.data.totals import with_total_labels
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, DataError
-from gvm_stream.installed import install_advice
 from gvm_stream.verify.reward_function import needs_gold
 
 

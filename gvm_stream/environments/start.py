@@ -22,7 +22,7 @@ from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.request import VARIABLE, off
 from gvm_stream.models.files import base_of, holder_of, small_files, split_revision
 from gvm_stream.models.tokens import TOKENIZER, named_end_tokens, read_template
-from gvm_stream.program import module_command
+from gvm_stream.processes.program import module_command
 from gvm_stream.verify.frames import frame, read_frame
 
 WORKER = "gvm_stream.environments.worker"

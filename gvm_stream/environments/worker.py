@@ -36,7 +36,7 @@ from gvm_stream.environments.messages import (
     ToEnvironment,
     ToolCall,
 )
-from gvm_stream.program import run_program
+from gvm_stream.processes.program import run_program
 
 OPEN_FILES = 2**16
 """Limit of open files. An episode may hold both ends of a connection, so the usual 1,024 are too few."""

@@ -31,7 +31,7 @@ from gvm_stream.estimators.base import ExtraAnswers as ExtraAnswers
 from gvm_stream.estimators.base import Group as Group
 from gvm_stream.estimators.base import Measured as Measured
 from gvm_stream.estimators.base import in_unit_range, same, scales_of
-from gvm_stream.rewards import RewardScale
+from gvm_stream.reward_signal import RewardScale
 
 MIN_GRAD_SQ_NORM = 1e-200
 """Lower bound on squared gradient norms. That of a response with probability 1 is 0, up to rounding."""

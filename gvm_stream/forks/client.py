@@ -33,8 +33,8 @@ from gvm_stream.forks.request import (
     circumstances,
     why_off,
 )
-from gvm_stream.logs import NOT_FORKED
-from gvm_stream.program import module_command
+from gvm_stream.processes.logs import NOT_FORKED
+from gvm_stream.processes.program import module_command
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Mapping
 from importlib.machinery import PathFinder
 
+from gvm_stream.dependencies.unmatched import CHILDREN
 from gvm_stream.forks.request import CannotFork, ForkRequest
-from gvm_stream.unmatched import CHILDREN
 
 
 def python_path(environment: Mapping[str, str], folder: str = "") -> list[str]:

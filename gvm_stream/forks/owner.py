@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 from gvm_stream.forks.import_path import python_path, start_up_hook
 from gvm_stream.forks.request import SOCKET, VARIABLE, off, why_off
-from gvm_stream.program import module_command
+from gvm_stream.processes.program import module_command
 
 MODULES = (
     *("gvm_stream.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight", "gvm_stream.data.prepare"),

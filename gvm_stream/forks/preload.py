@@ -11,8 +11,8 @@ import weakref
 from collections.abc import Iterable
 from importlib import import_module
 
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.forks.request import CannotFork
-from gvm_stream.unmatched import hide_unmatched
 
 ASK_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """With this variable, torch answers whether there is a GPU without initialising CUDA."""

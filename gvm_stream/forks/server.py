@@ -23,8 +23,8 @@ from gvm_stream.forks.become import become, show_command
 from gvm_stream.forks.import_path import import_path
 from gvm_stream.forks.preload import preload, require_forkable
 from gvm_stream.forks.request import FAILED, NUMBER, READY, CannotFork, ForkRequest, circumstances, differing
-from gvm_stream.program import run_program
-from gvm_stream.system import end_with_parent
+from gvm_stream.processes.program import run_program
+from gvm_stream.processes.system import end_with_parent
 
 STOPS = {signal.SIGINT, signal.SIGTERM}
 """Blocked in the server: a scheduler sends them to all processes of a job, and the forks need time to end in order."""

@@ -16,12 +16,12 @@ from msgspec import structs
 
 from gvm_stream.allocator import FixedGroups, Rollouts, Settings
 from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import STATE, load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.trl_advantages import normalize_then_sum, sum_then_normalize, summed
 from gvm_stream.integrations.versions import check
-from gvm_stream.private_names import require_overridden
 
 check("trl", "1.20", "1.20")
 

@@ -15,11 +15,11 @@ from typing import Any
 from msgspec import DecodeError, msgpack, structs
 
 from gvm_stream.allocator import BatchAllocator, Rollouts, Settings
+from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
-from gvm_stream.private_names import require_overridden
 
 check("trl", "1.20", "1.20")
 

@@ -30,11 +30,11 @@ import numpy as np
 from gvm_stream.allocator import BatchAllocator
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import FIXED, down_sample
+from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
-from gvm_stream.private_names import require_overridden
 
 check("verl", "0.9", "0.9")
 

@@ -6,7 +6,7 @@ import re
 import warnings
 from importlib.metadata import PackageNotFoundError, version
 
-from gvm_stream.installed import install_advice
+from gvm_stream.dependencies.installed import install_advice
 
 
 def check(package: str, oldest: str, newest: str) -> None:

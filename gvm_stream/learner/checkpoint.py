@@ -32,6 +32,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 from transformers import GenerationConfig, PreTrainedModel
 
+from gvm_stream.dependencies.private_names import leaves, map_leaves
 from gvm_stream.errors import ModelError, StreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.learner.distributed import gather_weights, weights_of
@@ -40,7 +41,6 @@ from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.description import Files, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of
-from gvm_stream.private_names import leaves, map_leaves
 from gvm_stream.weights.adapter_file import is_adapter_file
 from gvm_stream.weights.files import checksum, checksum_like, let_read
 from gvm_stream.weights.tensor_file import TensorStream

@@ -20,11 +20,11 @@ from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.learner.out_of_memory import OUT_OF_MEMORY
 from gvm_stream.learner.probe import Probe
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.memory_needs import learner_memory, shape_of
 from gvm_stream.methods import load_methods
 from gvm_stream.models import switches
 from gvm_stream.models.loading import first_line
-from gvm_stream.system import available_memory
+from gvm_stream.processes.system import available_memory
+from gvm_stream.sizing.memory_needs import learner_memory, shape_of
 
 log = logging.getLogger(__name__)
 

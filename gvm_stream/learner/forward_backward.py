@@ -28,7 +28,6 @@ from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.learner.tree_costs import TreeCosts, TreeRows, why_rows
 from gvm_stream.learner.variance import PartObserver
-from gvm_stream.memory_needs import reduces_once
 from gvm_stream.methods import Forward, Methods, OptimizerStep
 from gvm_stream.models.files import is_adapter
 from gvm_stream.models.forward import (
@@ -42,6 +41,7 @@ from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import MicroBatch, computed_tokens, micro_batch, padding_share
 from gvm_stream.models.sharing import hook_attention
 from gvm_stream.sample import Sample, SampleKey, SampleKind
+from gvm_stream.sizing.memory_needs import reduces_once
 
 T = TypeVar("T")
 MAX_SCORE_WEIGHT = 3.0

@@ -20,8 +20,8 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from gvm_stream.config import LearnerSection
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
-from gvm_stream.installed import install_advice
 from gvm_stream.models.adapters import (
     NAME,
     PREFIX,

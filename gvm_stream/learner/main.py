@@ -20,11 +20,9 @@ from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.attempts import report_working
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.shared import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
-from gvm_stream.disk_needs import bytes_to_come
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.checkpoint import (
@@ -43,14 +41,16 @@ from gvm_stream.learner.model_card import trained_files
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import StepResult, Trainer
-from gvm_stream.logs import Throttle, set_version
-from gvm_stream.memory_needs import copy_bytes
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
-from gvm_stream.system import available_memory, keep_freed_memory, return_freed_memory
+from gvm_stream.processes.attempts import report_working
+from gvm_stream.processes.logs import Throttle, set_version
+from gvm_stream.processes.system import available_memory, keep_freed_memory, return_freed_memory
+from gvm_stream.sizing.disk_needs import bytes_to_come
+from gvm_stream.sizing.memory_needs import copy_bytes
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching

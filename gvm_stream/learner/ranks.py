@@ -23,7 +23,7 @@ from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr
 from torch.distributed.rendezvous import rendezvous
 
 from gvm_stream.errors import GvmStreamError, StreamError
-from gvm_stream.system import end_with_parent
+from gvm_stream.processes.system import end_with_parent
 
 T = TypeVar("T")
 

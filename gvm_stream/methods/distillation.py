@@ -14,9 +14,9 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.estimators.losses import Loss, PolicyGradientTopK, TeacherLogprobs, reverse_kl
-from gvm_stream.installed import install_advice
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import small_files

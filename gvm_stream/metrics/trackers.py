@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gvm_stream.config import TrackerName
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, plain
-from gvm_stream.installed import install_advice
 
 logger = logging.getLogger(__name__)
 

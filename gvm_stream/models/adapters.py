@@ -19,8 +19,8 @@ from torch.distributed.tensor import DTensor
 from torch.func import functional_call
 from transformers import PreTrainedModel
 
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.installed import install_advice
 from gvm_stream.models.files import split_revision
 from gvm_stream.models.loading import has_text_class, text_model
 from gvm_stream.models.quantized_layers import dequantize

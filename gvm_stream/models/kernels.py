@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 from transformers import PreTrainedModel
 
+from gvm_stream.dependencies.private_names import attention_kernel
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.loading import decoder_layers, first_line
-from gvm_stream.private_names import attention_kernel
 
 
 def set_attention(model: PreTrainedModel, name: str) -> None:

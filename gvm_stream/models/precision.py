@@ -13,8 +13,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.hooks import RemovableHandle
 from transformers import PreTrainedModel
 
+from gvm_stream.dependencies.private_names import dispatch_mode, has_native_bfloat16
 from gvm_stream.models import switches
-from gvm_stream.private_names import dispatch_mode, has_native_bfloat16
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
 
+from gvm_stream.dependencies.private_names import attention_kernel
 from gvm_stream.gpu_info import BFLOAT16
 from gvm_stream.models.kernels import avoid_cudnn_attention
 from gvm_stream.models.loading import text_model
 from gvm_stream.models.precision import fast_attention
-from gvm_stream.private_names import attention_kernel
 
 TYPES = {
     *("llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "gemma2", "gemma3_text", "granite", "phi", "phi3", "olmo2"),

@@ -23,7 +23,8 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.models.files import ADAPTER, is_adapter, read_settings
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
-from gvm_stream.process import meanwhile, run_process, set_on_signal
+from gvm_stream.processes.event_loop import meanwhile, run_process, set_on_signal
+from gvm_stream.processes.system import keep_freed_memory
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.extra_requests import run_extra_requests
@@ -33,7 +34,6 @@ from gvm_stream.producers.quantized_base import holding_base, quantized_base
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.producers.tools import run_episodes
-from gvm_stream.system import keep_freed_memory
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.weights.adapter_file import as_file
 from gvm_stream.weights.host_cache import check_root

@@ -22,8 +22,8 @@ from gvm_stream.models.loading import load_base, load_skeleton
 from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.vision.hooks import hook_images, layout_argument
 from gvm_stream.models.vision.processor import PromptImages
-from gvm_stream.program import module_command
-from gvm_stream.system import cpu_count
+from gvm_stream.processes.program import module_command
+from gvm_stream.processes.system import cpu_count
 from gvm_stream.weights.adapter_file import AdapterLoader, is_adapter_file
 
 BYTES_PER_THREAD = 1 << 30

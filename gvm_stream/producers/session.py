@@ -20,9 +20,9 @@ from gvm_stream.allocator.types import Cancelled, Failed
 from gvm_stream.config import Config
 from gvm_stream.config.sampling import Sampling
 from gvm_stream.errors import ModelError
-from gvm_stream.logs import Throttle
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S, Health
+from gvm_stream.processes.logs import Throttle
 from gvm_stream.producers.credits import Credits
 from gvm_stream.producers.delivery import Delivery
 from gvm_stream.producers.engine_thread import (

@@ -10,9 +10,9 @@ import trio
 
 from gvm_stream.config import Config
 from gvm_stream.errors import ModelError, WeightsError
-from gvm_stream.logs import set_version
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S
+from gvm_stream.processes.logs import set_version
 from gvm_stream.producers.engine_thread import EngineThread, WeightsFailed, WeightsLoaded
 from gvm_stream.producers.relay import Relay
 from gvm_stream.weights.source import AnnouncedFile, WeightsSource

@@ -10,10 +10,10 @@ import sys
 import uuid
 from collections.abc import Sequence
 
-from gvm_stream.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.program import module_command
+from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
+from gvm_stream.processes.program import module_command
 from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
 
 log = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from gvm_stream.environments.notices import NoticeFile
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
 from gvm_stream.forks.client import wait_for_imports
 from gvm_stream.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
-from gvm_stream.process import leaf_error, set_on_signal
+from gvm_stream.processes.event_loop import leaf_error, set_on_signal
 from gvm_stream.runner.child import Child
 from gvm_stream.runner.gpus.placement import (
     Placement,

@@ -13,8 +13,8 @@ import msgspec
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import used_kinds, verifier_problem
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
-from gvm_stream.installed import install_advice
 from gvm_stream.verify import code
 from gvm_stream.verify.answers import UnreadableGold, gold_text
 from gvm_stream.verify.choice import read_choice_gold

@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from gvm_stream.rewards import is_success
+from gvm_stream.reward_signal import is_success
 from gvm_stream.verify.faults import Fault, fault_of_error
 
 _LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")

@@ -19,7 +19,7 @@ from cachetools import LRUCache, cached
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import WireError
-from gvm_stream.system import keep_freed_memory
+from gvm_stream.processes.system import keep_freed_memory
 from gvm_stream.weights.deflate_delta import encode_deflate_delta
 from gvm_stream.weights.delta import CHUNK_BYTES as CHUNK_BYTES
 from gvm_stream.weights.delta import encode_delta

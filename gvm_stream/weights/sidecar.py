@@ -19,9 +19,9 @@ import trio
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import GvmStreamError, StreamError
-from gvm_stream.logs import set_up_logging
-from gvm_stream.process import run_process
-from gvm_stream.program import module_command
+from gvm_stream.processes.event_loop import run_process
+from gvm_stream.processes.logs import set_up_logging
+from gvm_stream.processes.program import module_command
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from gvm_stream.allocator.outcome_check import outcome_problem
 from gvm_stream.allocator.types import Scored
-from gvm_stream.rewards import MAX_PART_NAME
+from gvm_stream.reward_signal import MAX_PART_NAME
 from gvm_stream.wire.kept import kept_problem
 from gvm_stream.wire.messages import Rollout
 from gvm_stream.wire.payload import CONTEXT, Payload, unpack

@@ -18,7 +18,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from gvm_stream.errors import StreamError
-from gvm_stream.process import leaf_error
+from gvm_stream.processes.event_loop import leaf_error
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ import msgspec
 
 from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.types import Cancelled, Failed, HasRolloutId, Scored, Unscorable
-from gvm_stream.rewards import RewardScale, is_success
+from gvm_stream.reward_signal import RewardScale, is_success
 
 PROTOCOL = 4
 MAX_ANSWER_CHARACTERS = 80

@@ -71,7 +71,9 @@ print(*sorted({name.partition(".")[0] for name in sys.modules} - known - set(sys
 def test_without_the_packages_that_the_commands_need_they_say_how_to_install_them(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("gvm_stream.installed.find_spec", lambda name: None if name in ("torch", "zmq") else name)
+    monkeypatch.setattr(
+        "gvm_stream.dependencies.installed.find_spec", lambda name: None if name in ("torch", "zmq") else name
+    )
     assert main() == 2
     assert capsys.readouterr().err == (
         "gvm-stream: torch, zmq not installed. The allocator library works without, the commands need more packages: "
@@ -117,9 +119,9 @@ def test_the_documentation_lists_every_budget_and_objective() -> None:
 
 def test_vllm_starts_without_a_word_where_only_the_allocator_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     (plugin,) = entry_points(group="vllm.general_plugins", name="gvm_stream")
-    monkeypatch.setattr("gvm_stream.installed.find_spec", lambda name: None if name == "trio" else name)
+    monkeypatch.setattr("gvm_stream.dependencies.installed.find_spec", lambda name: None if name == "trio" else name)
     monkeypatch.setitem(sys.modules, "gvm_stream.weights.vllm_transfer", None)  # importing it would be an error
     plugin.load()()
-    monkeypatch.setattr("gvm_stream.installed.find_spec", lambda name: name)
+    monkeypatch.setattr("gvm_stream.dependencies.installed.find_spec", lambda name: name)
     with pytest.raises(ImportError):
         plugin.load()()

@@ -96,7 +96,7 @@ BATCHES = [
     {"gradient_accumulation_steps": 4, "steps_per_generation": 2, "num_train_epochs": 1.5},
 ]
 ASK_TRAINER = f"""
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 import inspect, json, datasets, trl

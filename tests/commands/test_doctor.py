@@ -17,11 +17,11 @@ import pytest
 from gvm_stream.commands.doctor import content, engines, machine, memory, network
 from gvm_stream.config import Config, MetricsSection, ProducerSection, StreamSection
 from gvm_stream.config.file import load_config
-from gvm_stream.disk_needs import rollout_bytes
 from gvm_stream.errors import ConfigError
-from gvm_stream.memory_needs import Shape
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu
+from gvm_stream.sizing.disk_needs import rollout_bytes
+from gvm_stream.sizing.memory_needs import Shape
 from gvm_stream.verify.code.protection import Protection
 from gvm_stream.wire.keys import create_keys, fingerprint, load_pair
 from tests.support import ROOT, forks
@@ -381,7 +381,7 @@ def test_an_engine_that_is_not_installed_fails_with_the_command(monkeypatch: pyt
     def missing(name: str) -> str:
         raise PackageNotFoundError(name)
 
-    monkeypatch.setattr("gvm_stream.installed.version", missing)
+    monkeypatch.setattr("gvm_stream.dependencies.installed.version", missing)
     finding = engines.engine(ProducerSection(engine="vllm"))
     assert (finding.result, finding.found) == ("fail", 'producer.engine = "vllm", and vLLM is not installed')
     assert ".[vllm]" in finding.advice

@@ -42,7 +42,7 @@ def keys_of(way, model, url):
         case "reward model":
             AutoModelForSequenceClassification.from_pretrained(model, num_labels=1).save_pretrained(model / "reward")
             AutoTokenizer.from_pretrained(model).save_pretrained(model / "reward")
-            hide = "from gvm_stream.unmatched import hide_unmatched; hide_unmatched()"
+            hide = "from gvm_stream.dependencies.unmatched import hide_unmatched; hide_unmatched()"
             (model / "sitecustomize.py").write_text(f"{hide}; import tests.support.environments.faulty_classifier")
             return {"verifier.kind": "reward_model", "verifier.reward_model.paths": {str(model / "reward"): 1}}
         case "tool":

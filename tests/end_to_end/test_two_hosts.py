@@ -17,7 +17,7 @@ import zmq
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import GvmStreamError
-from gvm_stream.process import run_process
+from gvm_stream.processes.event_loop import run_process
 from gvm_stream.wire.keys import create_keys
 from gvm_stream.wire.messages import Role
 from gvm_stream.wire.sockets import connect_dealer

@@ -18,7 +18,7 @@ from gvm_stream.forks import preload
 from gvm_stream.forks.client import ForkedProcess, fork_module, start_module, wait_for_imports
 from gvm_stream.forks.owner import fork_server
 from gvm_stream.forks.request import OFF, VARIABLE, CannotFork, why_off
-from gvm_stream.logs import NOT_FORKED
+from gvm_stream.processes.logs import NOT_FORKED
 from tests.support.stream_processes import TIMEOUT_S, gone_within
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems have no fork server")
@@ -190,7 +190,7 @@ def test_a_file_on_the_import_path_that_a_fork_would_not_read_gets_a_new_python(
 
 def test_the_reason_for_a_new_python_is_in_its_log_or_in_that_of_the_caller(server, tmp_path, caplog):
     code, reason = (
-        "from gvm_stream import logs; logs.set_up_logging('p', 'producer')",
+        "from gvm_stream.processes import logs; logs.set_up_logging('p', 'producer')",
         "environment variables have changed since the fork server began: X",
     )
     assert f"p I this process is not forked: {reason}" in output(server, tmp_path, code, not_forked=reason, X="1")

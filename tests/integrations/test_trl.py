@@ -11,7 +11,7 @@ from tests.support import forks
 from tests.support.effort import effort
 
 SCRIPT = """
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 import gc

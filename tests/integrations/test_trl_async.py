@@ -19,7 +19,7 @@ SERVED_WITH = [flag for flag in FLAGS if flag not in ("--skip-tokenizer-init", "
 LORA = ["--enable-lora", "--max-lora-rank=16", "--max-loras=6"]
 
 SCRIPT = """
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 import json

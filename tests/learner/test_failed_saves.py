@@ -8,9 +8,9 @@ import signal
 
 import pytest
 
-from gvm_stream.disk_needs import bytes_to_come
 from gvm_stream.errors import ModelError
 from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.sizing.disk_needs import bytes_to_come
 from tests.support.gate import Gate
 from tests.support.matrix.life import wait_until
 from tests.support.matrix.rows import Row

@@ -24,7 +24,7 @@ from gvm_stream.config import (
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
-from gvm_stream.process import leaf_error
+from gvm_stream.processes.event_loop import leaf_error
 from gvm_stream.producers.engine_thread import Event, run_engine
 from gvm_stream.producers.main import relayed
 from gvm_stream.producers.session import Session

@@ -14,7 +14,7 @@ import pytest
 
 from examples.trl_grpo import TASK, questions
 from gvm_stream.allocator import Rollouts, Settings
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from tests.support.host_rewards import SHAPES
 
 hide_unmatched()

@@ -15,7 +15,7 @@ import zmq
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.process import leaf_error
+from gvm_stream.processes.event_loop import leaf_error
 from gvm_stream.wire import zap
 from gvm_stream.wire.handshake import HandshakeWatch
 from gvm_stream.wire.keys import PUBLIC, Server, add_key, create_keys, fingerprint, load_pair, revoke_key

@@ -6,7 +6,7 @@ import trio.testing
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import ConfigError, StreamError, WireError
-from gvm_stream.process import leaf_error
+from gvm_stream.processes.event_loop import leaf_error
 from gvm_stream.wire.link import Link, new_epoch, open_link
 from gvm_stream.wire.messages import (
     PROTOCOL,

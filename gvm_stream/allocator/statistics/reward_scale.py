@@ -12,7 +12,7 @@ from statistics import median
 
 import msgspec
 
-from gvm_stream.rewards import GroupRewards, RewardScale
+from gvm_stream.reward_signal import GroupRewards, RewardScale
 
 TOLERANCE = 0.01
 """Share of the gap up to which rewards count as equal."""

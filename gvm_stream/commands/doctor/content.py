@@ -20,14 +20,14 @@ from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import source_rows
 from gvm_stream.data.store import describe, describe_answered, describe_unused_images
 from gvm_stream.data.tasks import prepare_tasks
-from gvm_stream.disk_needs import published_bytes, rollout_bytes
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
 from gvm_stream.images.store import ImageStore
-from gvm_stream.memory_needs import shape_of, state_bytes, trained_parameters
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import base_of, split_revision, text_settings
 from gvm_stream.runner.preflight import preflight
+from gvm_stream.sizing.disk_needs import published_bytes, rollout_bytes
+from gvm_stream.sizing.memory_needs import shape_of, state_bytes, trained_parameters
 
 OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""

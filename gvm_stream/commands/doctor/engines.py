@@ -8,7 +8,7 @@ from urllib.request import urlopen
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.commands.doctor.network import TIMEOUT_S
 from gvm_stream.config import ProducerSection
-from gvm_stream.installed import install_advice, vllm_release
+from gvm_stream.dependencies.installed import install_advice, vllm_release
 
 
 def engine(producer: ProducerSection) -> Finding:

@@ -7,7 +7,9 @@ from typing import Literal
 from gvm_stream.commands.doctor.finding import Finding, gib
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.memory_needs import (
+from gvm_stream.processes.system import available_memory, total_memory
+from gvm_stream.runner.gpus.placement import described, names_of, place, shortage, visible_gpus
+from gvm_stream.sizing.memory_needs import (
     Shape,
     cache_bytes,
     cache_rows,
@@ -19,8 +21,6 @@ from gvm_stream.memory_needs import (
     shape_of,
     trained_parameters,
 )
-from gvm_stream.runner.gpus.placement import described, names_of, place, shortage, visible_gpus
-from gvm_stream.system import available_memory, total_memory
 from gvm_stream.wire.sockets import is_loopback, parse_address
 
 

@@ -23,22 +23,22 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from gvm_stream.attempts import report_failure
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.trial import TrialResult
 from gvm_stream.config import Config, VerifierSection
 from gvm_stream.data.prompts import Prompt
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import GvmStreamError, ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.models.files import base_of, is_adapter
-from gvm_stream.process import run_process
+from gvm_stream.processes.attempts import report_failure
+from gvm_stream.processes.event_loop import run_process
+from gvm_stream.processes.program import run_program
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.quantized_base import holding_base
-from gvm_stream.program import run_program
 from gvm_stream.sample import Sample
-from gvm_stream.unmatched import hide_unmatched
 from gvm_stream.verify.verdict import VerdictScored
 from gvm_stream.wire.images import run_images
 

@@ -10,7 +10,7 @@ import trio
 
 from gvm_stream.config import StreamSection
 from gvm_stream.errors import StreamError
-from gvm_stream.process import run_process
+from gvm_stream.processes.event_loop import run_process
 from gvm_stream.wire.link import Link, open_link
 from gvm_stream.wire.messages import Status
 

@@ -27,7 +27,7 @@ from gvm_stream.config import StreamSection
 from gvm_stream.display import terminal
 from gvm_stream.display.top_view import WIDE, TopView, picture
 from gvm_stream.errors import StreamError, WireError
-from gvm_stream.process import leaf_error, run_process, set_on_signal
+from gvm_stream.processes.event_loop import leaf_error, run_process, set_on_signal
 from gvm_stream.wire.link import open_link
 
 INTERVAL_S = 1.0

@@ -21,9 +21,9 @@ from gvm_stream.config.checks.engine import check_engine
 from gvm_stream.config.checks.images import check_images
 from gvm_stream.config.checks.quantization import check_quantization
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.base import Advantage
-from gvm_stream.installed import install_advice
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import (
     ADAPTER,

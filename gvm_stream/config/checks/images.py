@@ -7,8 +7,8 @@ from operator import attrgetter
 
 from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
-from gvm_stream.installed import install_advice
 from gvm_stream.models.files import base_of, read_settings
 from gvm_stream.models.vision.processor import MODEL_TYPES
 

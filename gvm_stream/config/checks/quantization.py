@@ -6,8 +6,8 @@ import logging
 from importlib.util import find_spec
 
 from gvm_stream.config import Config
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError
-from gvm_stream.installed import install_advice
 from gvm_stream.models.files import text_settings
 from gvm_stream.models.quantization import stored_quantization, trained_on
 

@@ -26,7 +26,7 @@ from gvm_stream.display.report.thumbnails import thumbnail
 from gvm_stream.display.report.verdicts import Z95, selects_prompts, verdicts
 from gvm_stream.display.terminal import SELECTED_REWARD, count, duration, share
 from gvm_stream.errors import DataError, GvmStreamError
-from gvm_stream.rewards import MAX_PARTS
+from gvm_stream.reward_signal import MAX_PARTS
 from gvm_stream.wire.measure import Measure, estimate, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.wire.report import BatchReport, EvaluationReport, HeldoutResult, RunReport
 

@@ -14,11 +14,11 @@ import numpy as np
 import numpy.typing as npt
 from cachetools import LRUCache, cached
 
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.models.files import base_of, split_revision
 from gvm_stream.sample import Int32
-from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
     from PIL.Image import Image

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import BFLOAT16, Gpu
-from gvm_stream.memory_needs import (
+from gvm_stream.runner.gpus.timing import training_seconds
+from gvm_stream.sizing.memory_needs import (
     USABLE,
     VLLM_SHARE,
     Shape,
@@ -22,7 +23,6 @@ from gvm_stream.memory_needs import (
     main_memory_bytes,
     reward_model_bytes,
 )
-from gvm_stream.runner.gpus.timing import training_seconds
 
 MIN_SLOTS, CACHE_SHARE = 16, 0.5
 """A chosen cache of vLLM holds at least so many rollouts, at this share of the longest length. Producers ask for no

@@ -15,10 +15,10 @@ from gvm_stream.config import Config
 from gvm_stream.config.checks.before_start import needs_bfloat16_on_vllm
 from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.gpu_info import BFLOAT16, Gpu
-from gvm_stream.memory_needs import PREFILL_OPTION, Shape, engine_devices
 from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, has_local_engines
 from gvm_stream.runner.gpus.free_memory import assign_free
 from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
+from gvm_stream.sizing.memory_needs import PREFILL_OPTION, Shape, engine_devices
 
 Keys = dict[str, Any]
 LORA_RANK, QUANTIZATION = 16, "nf4-double"

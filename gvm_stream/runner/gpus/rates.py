@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from gvm_stream.config import Config
 from gvm_stream.gpu_info import BFLOAT16, Gpu
-from gvm_stream.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
+from gvm_stream.sizing.memory_needs import DTYPE_BYTES, Shape, cache_bytes, engine_devices
 
 LAYER_TRAFFIC, HEAD_TRAFFIC, SAMPLER_TRAFFIC = 138, 132, 30
 """Bytes that operations other than products move for a token: per hidden and intermediate unit of a trained layer, per

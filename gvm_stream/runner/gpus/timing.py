@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 from gvm_stream.config import Config, step_budget
 from gvm_stream.gpu_info import Gpu
-from gvm_stream.memory_needs import (
+from gvm_stream.runner.gpus.rates import PCIE, EngineRates, LearnerRates, Speeds, frozen_models
+from gvm_stream.sizing.memory_needs import (
     DTYPE_BYTES,
     USABLE,
     VLLM_SHARE,
@@ -16,7 +17,6 @@ from gvm_stream.memory_needs import (
     engine_devices,
     learner_memory,
 )
-from gvm_stream.runner.gpus.rates import PCIE, EngineRates, LearnerRates, Speeds, frozen_models
 
 RESPONSE_SHARE, PROMPT_SHARE = 1 / 4, 1 / 8
 """Assumed mean lengths, as shares of their limits."""

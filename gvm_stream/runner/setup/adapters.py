@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.gpu_info import Gpu
-from gvm_stream.memory_needs import Shape, weight_bytes
 from gvm_stream.models.quantization import trained_on
 from gvm_stream.runner.gpus.fitting import LORA_RANK, changed
 from gvm_stream.runner.gpus.placement import shortage
 from gvm_stream.runner.gpus.timing import RESPONSE_SHARE, sampling_seconds
 from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.sizing.memory_needs import Shape, weight_bytes
 
 SLOWDOWN = 0.2
 """Assumed share by which an adapter slows down the generation on a GPU."""

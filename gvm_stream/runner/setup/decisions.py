@@ -28,11 +28,11 @@ from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.data.store import describe_bad_rows
+from gvm_stream.dependencies.installed import vllm_release
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.gpu_info import visible_gpus
-from gvm_stream.installed import vllm_release
-from gvm_stream.memory_needs import shape_of
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
+from gvm_stream.processes.system import usable_cpus
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.setup.adapters import decide_quantized, decide_updates
 from gvm_stream.runner.setup.answers import (
@@ -53,7 +53,7 @@ from gvm_stream.runner.setup.images import decide_by_keys, note_images
 from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
 from gvm_stream.runner.setup.training import decide_recipe, decide_training
 from gvm_stream.runner.setup.workload import estimate_workload
-from gvm_stream.system import usable_cpus
+from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.reward_function import function_forms
 from gvm_stream.wording import Wording

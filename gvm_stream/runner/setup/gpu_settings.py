@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from gvm_stream.config.printing import toml_value
 from gvm_stream.gpu_info import BFLOAT16, OLDEST_FOR_VLLM, Gpu
-from gvm_stream.memory_needs import shape_of
+from gvm_stream.processes.system import total_memory, usable_cpus
 from gvm_stream.runner.gpus.fitting import PREFILL, changed, fit
 from gvm_stream.runner.gpus.placement import names_of, place, shortage
 from gvm_stream.runner.gpus.reward_models import DEVICE, fit_with_reward_models
 from gvm_stream.runner.gpus.timing import running_rollouts, shares_gpus
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.system import total_memory, usable_cpus
+from gvm_stream.sizing.memory_needs import shape_of
 
 REASONS = {
     "model.dtype": "nothing fits in float32",

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
-from gvm_stream.system import memory_file
+from gvm_stream.processes.system import memory_file
 
 JAIL = Path(__file__).with_name("jail.py")
 GRACE_S = 5.0

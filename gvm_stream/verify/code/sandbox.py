@@ -13,7 +13,7 @@ from typing import Self
 import msgspec
 
 from gvm_stream.config import CodeSection
-from gvm_stream.system import memory_file
+from gvm_stream.processes.system import memory_file
 from gvm_stream.verify.code.jail_process import GRACE_S, JAIL, JailProcess, content, failure
 from gvm_stream.verify.code.jail_process import SHOWN as SHOWN
 from gvm_stream.verify.code.jail_process import SandboxError as SandboxError

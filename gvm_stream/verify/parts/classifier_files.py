@@ -15,8 +15,8 @@ import torch
 from safetensors import SafetensorError
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
+from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.installed import install_advice
 from gvm_stream.models.adapters import PREFIX
 from gvm_stream.models.files import base_of, holder_of, is_adapter, split_revision
 from gvm_stream.models.loading import default_attention, first_line

@@ -20,8 +20,8 @@ import msgspec
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import FUNCTION
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError
-from gvm_stream.unmatched import hide_unmatched
 from gvm_stream.verify.external import HttpVerifier, awaited_function
 from gvm_stream.verify.frames import HEADER, content_length, frame
 from gvm_stream.verify.golds import require_settings

@@ -6,7 +6,7 @@ import math
 import numbers
 from collections.abc import Mapping
 
-from gvm_stream.rewards import MAX_EXPLANATION
+from gvm_stream.reward_signal import MAX_EXPLANATION
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 REASONS = ("reason", "reasoning", "explanation")

@@ -10,7 +10,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from gvm_stream.config.verifier import ANSWER_KINDS, FUNCTION, VerifierSection, functions_of
-from gvm_stream.rewards import MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD
+from gvm_stream.reward_signal import MAX_PART_NAME, MAX_PARTS, SUCCESS_REWARD
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable
 
 _CORRECTNESS = re.compile(r"(?<![a-z])(acc|accuracy|correct|correctness|success)(?![a-z])", re.IGNORECASE)

@@ -12,9 +12,9 @@ from gvm_stream.config import step_budget
 from gvm_stream.config.checks.engine import check_engine
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory
 from gvm_stream.runner.gpus.placement import division_advice, place, shortage
 from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
+from gvm_stream.sizing.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
 from tests.support.effort import effort

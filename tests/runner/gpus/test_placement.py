@@ -11,9 +11,9 @@ from transformers import Qwen2Config, Qwen2ForCausalLM
 from gvm_stream.config import Config
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
-from gvm_stream.memory_needs import Shape, layer_bytes, learner_memory, shape_of
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.gpus.placement import Gpu, Placement, described, openmp_environment, place, visible_gpus
+from gvm_stream.sizing.memory_needs import Shape, layer_bytes, learner_memory, shape_of
 from tests.support import ROOT
 from tests.support.described_cards import drafted, environment, machine
 

@@ -8,7 +8,7 @@ if os.environ["BROKEN_PROCESS"] in sys.orig_argv[3:4] and "GVM_STREAM_ATTEMPT" i
     how = os.environ["BROKEN_HOW"]
     if how == "instruction":
         signal.raise_signal(signal.SIGILL)
-    from gvm_stream.unmatched import hide_unmatched
+    from gvm_stream.dependencies.unmatched import hide_unmatched
 
     hide_unmatched()
     if how == "attribute":

@@ -23,10 +23,10 @@ from unittest.mock import patch
 
 import psutil
 
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.owner import MODULES, fork_server
 from gvm_stream.forks.request import VARIABLE, circumstances
-from gvm_stream.unmatched import hide_unmatched
 from tests.support import ROOT
 from tests.support.process_tree import below
 

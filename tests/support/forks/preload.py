@@ -8,8 +8,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from gvm_stream.config.file import load_config
+from gvm_stream.dependencies.unmatched import CHILDREN
 from gvm_stream.forks.request import READ_LATE
-from gvm_stream.unmatched import CHILDREN
 from tests.support import ROOT, gate
 
 for module in (

@@ -3,9 +3,9 @@
 import os
 from importlib import import_module
 
+from gvm_stream.dependencies.unmatched import allow_torchvision
 from gvm_stream.forks.request import VARIABLE
 from gvm_stream.producers.engines.vllm import environment
-from gvm_stream.unmatched import allow_torchvision
 
 environment.prepare()
 allow_torchvision()

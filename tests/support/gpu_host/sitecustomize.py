@@ -3,7 +3,7 @@
 import sys
 
 from gvm_stream import config, gpu_info
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 config.available_device = lambda: "cuda"

@@ -4,7 +4,7 @@ GPUs."""
 import sys
 
 from gvm_stream import config
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 config._has_nccl = lambda device: True

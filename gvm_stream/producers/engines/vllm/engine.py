@@ -34,7 +34,6 @@ from gvm_stream.config.checks.before_start import check_engine_options
 from gvm_stream.config.checks.engine import VLLM_RANKS
 from gvm_stream.errors import ConfigError, DataError, ModelError, WeightsError
 from gvm_stream.gpu_info import BFLOAT16, visible_gpus
-from gvm_stream.memory_needs import VLLM_SHARE
 from gvm_stream.models.vision.processor import PromptImages
 from gvm_stream.producers.engines.base import Completion, EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.budget import step_tokens
@@ -50,6 +49,7 @@ from gvm_stream.producers.engines.vllm.pixels import (
     max_model_len,
     tile_size,
 )
+from gvm_stream.sizing.memory_needs import VLLM_SHARE
 from gvm_stream.weights.adapter_file import AdapterHeader, as_folder, read_header
 from gvm_stream.weights.causal_lm import Shapes, check_weights_file, expected_shapes
 from gvm_stream.weights.nccl_receiver import NcclWeights

@@ -6,11 +6,11 @@ from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from gvm_stream.config import Config
+from gvm_stream.dependencies.private_names import attention_kernel
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import is_adapter
 from gvm_stream.models.quantization import bytes_per_weight, stored_quantization
 from gvm_stream.models.vision.processor import FEATURE_BYTES, MODEL_TYPES, PIXEL_BYTES
-from gvm_stream.private_names import attention_kernel
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -6,10 +6,10 @@ import signal
 import pytest
 import zmq
 
-from gvm_stream import attempts as module
-from gvm_stream.attempts import failure_of, report_failure, report_working, watch_attempts
 from gvm_stream.errors import ModelError, StreamError
-from gvm_stream.process import run_process
+from gvm_stream.processes import attempts as module
+from gvm_stream.processes.attempts import failure_of, report_failure, report_working, watch_attempts
+from gvm_stream.processes.event_loop import run_process
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from gvm_stream.config.file import load_config
+from gvm_stream.dependencies.unmatched import UNUSED
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.unmatched import UNUSED
 from tests.support import ROOT
 
 SHOW = f"import sys; print(*(name for name in {UNUSED} if sys.modules.get(name, 1) is None))"
@@ -43,7 +43,7 @@ def python(folder, *arguments):
 def test_only_packages_for_another_torch_are_hidden_also_from_children(tmp_path, builds, pinned, hidden):
     install(tmp_path, builds, pinned)
     child = f"import subprocess; subprocess.run([sys.executable, '-Sc', {'import sitecustomize;' + SHOW!r}])"
-    hide = "from gvm_stream.unmatched import hide_unmatched; hide_unmatched()"
+    hide = "from gvm_stream.dependencies.unmatched import hide_unmatched; hide_unmatched()"
     assert python(tmp_path, "-c", f"{hide}; {SHOW}; {child * bool(hidden)}") == 2 * hidden
 
 

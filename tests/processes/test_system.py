@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from gvm_stream import system
 from gvm_stream.commands.doctor import machine, memory
+from gvm_stream.processes import system
 from gvm_stream.verify.code import isolation_works
 from tests.support.refusing_kernel import NO_NAMESPACES, OLD_KERNEL, wrapper
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, free_address, gone_within, overrides
@@ -103,7 +103,7 @@ def test_a_temporary_folder_too_long_for_a_socket_does_not_stop_the_verifier(tmp
 
 @pytest.mark.parametrize("calls", ["", "prctl"])
 def test_a_process_ends_with_its_parent(calls):
-    child = "import signal, time; from gvm_stream.system import end_with_parent; import os\n"
+    child = "import signal, time; from gvm_stream.processes.system import end_with_parent; import os\n"
     child += "end_with_parent(signal.SIGKILL); print(os.getpid(), flush=True); time.sleep(99)"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
     with subprocess.Popen([*wrapper(calls), sys.executable, "-c", parent], stdout=subprocess.PIPE) as process:
@@ -136,7 +136,7 @@ def test_windows_is_refused_in_one_sentence(tmp_path):
 
 KEEPS = """
 import psutil
-from gvm_stream.system import keep_freed_memory, return_freed_memory
+from gvm_stream.processes.system import keep_freed_memory, return_freed_memory
 
 def resident_after(*steps):
     for step in steps:

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import msgspec
 
+from gvm_stream.dependencies.installed import versions
 from gvm_stream.errors import GvmStreamError, StreamError
-from gvm_stream.installed import versions
 
 VARIABLE = "GVM_STREAM_ATTEMPT"
 HOPELESS = "has failed twice in the same way before it ever worked"

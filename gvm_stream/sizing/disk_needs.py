@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gvm_stream.config import Config
 from gvm_stream.config.sampling import max_kept
-from gvm_stream.memory_needs import DTYPE_BYTES
+from gvm_stream.sizing.memory_needs import DTYPE_BYTES
 
 PUBLISHED = 6
 """Largest number of weight files at the same time: the newest four, the best, and one that is being evaluated."""

@@ -10,7 +10,7 @@ from importlib import import_module
 from inspect import getattr_static
 from typing import Any
 
-from gvm_stream.installed import versions
+from gvm_stream.dependencies.installed import versions
 
 NAMES = {
     "dispatch mode": "torch.utils._python_dispatch:TorchDispatchMode",

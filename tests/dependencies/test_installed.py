@@ -3,7 +3,8 @@ from importlib.metadata import PathDistribution, version
 
 import pytest
 
-from gvm_stream import __main__, installed
+from gvm_stream import __main__
+from gvm_stream.dependencies import installed
 
 
 def test_the_version_needs_no_extra(monkeypatch, capsys):

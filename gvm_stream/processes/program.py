@@ -20,7 +20,7 @@ RARELY = 10_000
 def module_command(module: str, environment: Mapping[str, str] = os.environ, folder: str | None = None) -> list[str]:
     """Return the command that runs a module with this process's gvm_stream, in a child with this environment and
     working directory. These may lead to another checkout, as may the import path that a stored reward brings."""
-    package = Path(__file__).resolve().parent
+    package = Path(__file__).resolve().parents[1]
     entries = ["", *environment.get("PYTHONPATH", "").split(os.pathsep), *site.getsitepackages()]
     files = [Path(folder or "", entry, package.name, "__init__.py") for entry in entries]
     editable = (finder for finder in sys.meta_path if "__editable__" in getattr(finder, "__module__", ""))

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gvm_stream.logs import BURST, WINDOW_S, Format, ProcessLog, also_logging_to, set_up_logging, set_version
+from gvm_stream.processes.logs import BURST, WINDOW_S, Format, ProcessLog, also_logging_to, set_up_logging, set_version
 
 log = logging.getLogger("gvm_stream.test")
 

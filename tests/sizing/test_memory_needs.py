@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from gvm_stream import memory_needs
 from gvm_stream.config.file import load_config
-from gvm_stream.memory_needs import (
+from gvm_stream.sizing import memory_needs
+from gvm_stream.sizing.memory_needs import (
     EncoderShape,
     Shape,
     engine_bytes,

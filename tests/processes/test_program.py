@@ -10,7 +10,7 @@ import pytest
 
 PROGRAM = """
 import atexit, logging, sys
-from gvm_stream.program import run_program
+from gvm_stream.processes.program import run_program
 
 class Costly:
     def __del__(self):

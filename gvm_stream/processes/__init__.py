@@ -1,0 +1,1 @@
+"""Start-up, shutdown, logging and system calls, shared by all processes of a run."""
