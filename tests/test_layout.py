@@ -25,8 +25,9 @@ DOWNWARDS = (
     "data",
     "environments",
     "verify",
-    "config",
+    "checks",
     "methods",
+    "config",
     "models",
     "estimators",
     "integrations",
@@ -74,12 +75,15 @@ def test_imports_go_downwards_only_and_no_entry_point_or_process_imports_another
     wrong = []
     for path, tree in trees().items():
         own = layer_of(".".join(path.relative_to(PACKAGE).with_suffix("").parts))
-        if own == "methods":  # they are handed a `Config`, and name its type
-            tree = ast.Module([node for node in tree.body if not isinstance(node, ast.If)], [])
         others = {layer_of(name) for name in imported(tree) if name.startswith("gvm_stream.")} - {own}
         upwards = [name for name in others if LEVEL[name] < LEVEL[own] + (own in APART)]
         wrong += [f"{path.relative_to(PACKAGE)} imports {name}" for name in upwards]
     assert wrong == []
+
+
+def test_config_and_methods_do_not_import_each_other():
+    names = {name for path, tree in trees().items() if folder_of(path) == "config" for name in imported(tree)}
+    assert [name for name in names if name.startswith("gvm_stream.methods")] == []
 
 
 def test_the_processes_name_no_optional_method():

@@ -5,15 +5,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config.shared import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL_KEYS
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.shared_config import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL_KEYS
 
 
 def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) -> None:
     """Raise StreamError with the reason if a process may not join. `shared_config` has the allocator's values of what
-    must be the same in all processes (`config.shared.shared_config_of`).
+    must be the same in all processes (`wire.shared_config.shared_config_of`).
 
     An allocator need not have the model on its machine. What it does not know of the model's content is taken from the
     first process that joins, and added to `shared_config`. So is a `model.dtype` of `auto`, from the first learner, or

@@ -22,11 +22,10 @@ from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import MemorySpool, Spool
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
+from gvm_stream.checks.before_start import check_user_classes
 from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import check_user_classes
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.origins import Origins
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
@@ -41,6 +40,7 @@ from gvm_stream.processes.logs import PROGRESS_S
 from gvm_stream.processes.program import module_command
 from gvm_stream.processes.system import PARENT
 from gvm_stream.wire.messages import Status
+from gvm_stream.wire.shared_config import shared_config_of
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 

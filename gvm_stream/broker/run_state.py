@@ -59,10 +59,10 @@ from gvm_stream.broker.journal import (
     Upgraded,
     WeightsPublished,
 )
+from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.compat import replay
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.config.checks.groups import MIN_GROUP
 from gvm_stream.data.mixing import add_training_sets
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.errors import StreamError

@@ -26,10 +26,10 @@ from msgspec.structs import replace
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import set_row
+from gvm_stream.checks.before_start import check_template
+from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.commands.eval_weights import as_whole_model, with_weights
 from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import check_template
-from gvm_stream.config.checks.groups import MIN_GROUP
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.data.groups import grouped_parts
 from gvm_stream.data.prompts import Prompt, measured

@@ -114,7 +114,7 @@ MOVED = {
     **_folder("commands.report.", "display.report", "census charts file objective page template thumbnails verdicts"),
     **_folder("broker.", "broker.history", "entropy record"),
     **_folder("verify.", "broker.history", "flaky rejected"),
-    **_folder("config.", "config.checks", "groups images unused"),
+    **_folder("config.", "checks", "groups images unused"),
     "commands.gpus": "runner.gpus",
     "commands.placement": "runner.gpus.placement",
     "commands.init.card": "runner.setup.gpu_settings",
@@ -123,7 +123,7 @@ MOVED = {
     "commands.watch.top_view": "display.top_view",
     "commands.watch.prints": "display.reward_prints",
     "commands.watch.recent": "display.completions",
-    "config.rules": "config.checks.before_start",
+    "config.rules": "checks.before_start",
     "cards": "gpu_info",
     "learner.card": "learner.model_card",
     "data.checkpoint": "data.context_window",
@@ -135,6 +135,10 @@ MOVED = {
     **_folder("", "sizing", "disk_needs memory_needs"),
     "process": "processes.event_loop",
     "rewards": "reward_signal",
+    "config.checks": "checks",
+    **_folder("config.checks.", "checks", "before_start engine groups images quantization unused"),
+    "config.checks.on_load": "config.validation",
+    "config.shared": "wire.shared_config",
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -242,9 +246,19 @@ RENAMED: dict[str, dict[str, str]] = {
     "commands.verify.cases": {"Report": "CaseReport"},
     "commands.verify.dataset": {"Seen": "KnownPrompts"},
     "display.top_view": {"View": "TopView"},
-    "config": {"Config.most_cost": "compat.removed.most_cost", "Config.extra_answers": "compat.removed.extra_answers"},
-    "config.file": {"agreed_values": "shared_config_of", "AGREED": "SHARED_KEYS"},
-    "config.checks.before_start": {"check_tokens": "methods.distillation.check_tokens"},
+    "config": {
+        "checks": "config.checks",
+        "ConfigError": "errors.ConfigError",
+        "Config.most_cost": "compat.removed.most_cost",
+        "Config.extra_answers": "compat.removed.extra_answers",
+    },
+    "config.file": {
+        **_folder("", "wire.shared_config", "MODEL OF_TARGET OPEN_DTYPE OPTIONAL_KEYS SHARED_KEYS shared_config_of"),
+        "agreed_values": "wire.shared_config.shared_config_of",
+        "AGREED": "wire.shared_config.SHARED_KEYS",
+        "model_content": "models.content.model_content",
+    },
+    "checks.before_start": {"check_tokens": "methods.distillation.check_tokens"},
     "data.prepare": {"read_prompt": "data.rows.prompt.read_prompt"},
     "environments.messages": {
         "Ended": "EpisodeEnded",
@@ -326,7 +340,7 @@ member, for which the new one is in the same class."""
 
 SPLIT = {
     "verify.pool": ("verify.scheduler", "verify.stats", "verify.verdict", "config.verifier"),
-    "config": ("config.checks.on_load", "config.model", "config.producer", "config.sampling"),
+    "config": ("config.validation", "config.model", "config.producer", "config.sampling"),
     "config.file": tuple(
         f"config.{name}"
         for name in (
@@ -336,7 +350,6 @@ SPLIT = {
             "overrides",
             "printing",
             "recipes",
-            "shared",
             "synonyms",
         )
     ),

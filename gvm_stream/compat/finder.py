@@ -61,7 +61,9 @@ class OldNames(MetaPathFinder, Loader):
 
 
 def find(path: str) -> object:
-    """Return what has this path within gvm_stream: a module, a dot, and a name in it."""
+    """Return what has this path within gvm_stream: a name in a module, or a module that has moved."""
+    if path in MOVED:
+        return import_module(PACKAGE + path)
     module, _, name = path.rpartition(".")
     return getattr(import_module(PACKAGE + module), name)
 
@@ -77,6 +79,8 @@ def _add_names(module: ModuleType, names: dict[str, str]) -> None:
             setattr(kind, member, find(new) if "." in new else found)
         elif "." not in new:
             setattr(module, old, getattr(module, new))
+            exported = [*exported, old]
+        elif module.__name__.removeprefix(PACKAGE) in SPLIT:
             exported = [*exported, old]
     vars(module).update(__all__=exported, __getattr__=partial(_elsewhere, module.__name__, names))
 

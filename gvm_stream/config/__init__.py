@@ -1,6 +1,6 @@
 """The configuration of a run: one frozen struct per section, in which every key has its default, bounds and meaning.
 
-Each section has a module of its name. `config/file.py` reads files, and `config/checks/` compares keys with each other.
+Each section has a module of its name. `config/file.py` reads files, and `config/validation.py` finds conflicts.
 `derived` returns numbers that follow from a configuration. This package imports nothing heavy.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import msgspec
 
 from gvm_stream.config.allocation import AllocationSection as AllocationSection
-from gvm_stream.config.checks.on_load import check_config
 from gvm_stream.config.data import DataSection as DataSection
 from gvm_stream.config.data import HeldoutSet as HeldoutSet
 from gvm_stream.config.data import ReasoningGymSection as ReasoningGymSection
@@ -31,6 +30,7 @@ from gvm_stream.config.sampling import Sampling as Sampling
 from gvm_stream.config.sampling import SamplingSection as SamplingSection
 from gvm_stream.config.section import Section as Section
 from gvm_stream.config.stream import StreamSection as StreamSection
+from gvm_stream.config.validation import check_config
 from gvm_stream.config.verifier import CodeSection as CodeSection
 from gvm_stream.config.verifier import HttpSection as HttpSection
 from gvm_stream.config.verifier import MathSection as MathSection

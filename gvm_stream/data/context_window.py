@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from gvm_stream.checks.before_start import check_room
 from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import check_room
 from gvm_stream.data.prompts import Prompt
 from gvm_stream.errors import ModelError
 from gvm_stream.models.files import base_of, max_positions, split_revision, text_settings

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gvm_stream.checks.groups import group_problem
 from gvm_stream.config import Config, DataSection, VerifierSection
-from gvm_stream.config.checks.groups import group_problem
 from gvm_stream.config.data import PromptSource, prompt_sources
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import MAX_CATEGORIES

@@ -92,6 +92,10 @@ class ExtraAnswers(msgspec.Struct, frozen=True, kw_only=True):
     def count(self) -> int:
         return self.greedy + len(self.cuts)
 
+    def token_limits(self, max_tokens: int) -> list[int]:
+        """Return the maximum length of each answer, given that of a response."""
+        return [max_tokens] * self.greedy + [min(self.max_tokens, max_tokens)] * len(self.cuts)
+
 
 @dataclass(frozen=True, eq=False)
 class Measured:

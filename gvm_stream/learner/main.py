@@ -21,7 +21,6 @@ from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config, EvalSection
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
@@ -55,6 +54,7 @@ from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching
 from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats, TrainGroup
+from gvm_stream.wire.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from inspect import isfunction, signature
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
+from gvm_stream.config import Config
+from gvm_stream.config.method_rules import built_in_estimators, check_methods
+from gvm_stream.config.rollout_cost import max_cost, max_sampling_cost
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Advantage
 from gvm_stream.estimators.losses import LOSSES, Loss
@@ -30,9 +33,6 @@ from gvm_stream.methods.measured_advantage import MeasuredAdvantageMethod
 from gvm_stream.methods.router_shift import RouterShiftMethod
 from gvm_stream.methods.solution_prefix import SolutionPrefixMethod
 from gvm_stream.user_code import import_class
-
-if TYPE_CHECKING:
-    from gvm_stream.config import Config
 
 __all__ = [
     "ExtraRequest",
@@ -70,21 +70,17 @@ class Methods:
         self.first_pass = any(method.first_pass for method in self.learner)
         self.needs_solution = any(method.needs_solution for method in self.learner)
         self.needs_no_reward = any(method.needs_no_reward for method in self.learner)
-        self._max_extra_tokens = self.requests.max_extra_tokens() if self.requests else ()
-        self.num_extra_requests = len(self._max_extra_tokens)
+        extra_tokens = self.requests.max_extra_tokens() if self.requests else ()
+        self.num_extra_requests = len(extra_tokens)
+        self._extra_tokens = sum(extra_tokens)
 
     @property
     def max_cost(self) -> int | None:
-        """Largest cost of a rollout, in tokens; None if a judge or environments may add any amount."""
-        judge = self.config.verifier.judge
-        return None if judge.url and judge.token_cost else self.max_sampling_cost
+        return max_cost(self.config, self._extra_tokens)
 
     @property
     def max_sampling_cost(self) -> int | None:
-        """Largest cost of a rollout before its verdict, in tokens; None if environments may add any amount."""
-        if self.config.environment.second_cost or self.config.environment.turn_cost:
-            return None
-        return self.config.sampling.max_tokens + sum(self._max_extra_tokens)
+        return max_sampling_cost(self.config, self._extra_tokens)
 
     def models(self) -> dict[str, str]:
         """Return the sources of the models that the learner loads beside the policy, by their keys."""
@@ -116,18 +112,20 @@ class Methods:
 def load_methods(config: Config, user_code: Literal["none", "shared", "all"]) -> Methods:
     """Return the methods of a run after their validation. Raise ConfigError if one refuses the configuration.
 
-    `user_code` says which of the user's classes are imported. `none`: reading a configuration runs no code. `shared`,
+    `user_code` says which of the user's classes are imported. `none`: no class. `shared`,
     for allocator and producers: `run.methods`, and the advantage if it is on this machine. `all`: also the loss.
     """
-    learner, advantage, loss = config.learner, Advantage(), Loss()
+    learner = config.learner
     try:
-        if ":" not in learner.advantage or user_code != "none":
-            with suppress(*([ValueError] if ":" in learner.advantage and user_code == "shared" else [])):
+        advantage, loss = built_in_estimators(learner)
+        if ":" in learner.advantage and user_code != "none":
+            with suppress(*([ValueError] if user_code == "shared" else [])):
                 advantage = ADVANTAGES.make(learner.advantage, learner.advantage_options)
-        if ":" not in learner.loss or user_code == "all":
+        if ":" in learner.loss and user_code == "all":
             loss = LOSSES.make(learner.loss, learner.loss_options)
         own = [_own_method(path) for path in config.run.methods if user_code != "none"]
         methods = Methods(config, advantage, loss, own)
+        check_methods(config, advantage, loss)
         for method in methods.all:
             method.validate()
     except ValueError as error:

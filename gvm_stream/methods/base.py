@@ -15,6 +15,8 @@ import numpy as np
 
 from gvm_stream.allocator import ClosedGroup, OnlineAllocator, Scored, WorkItem
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.config import Config
+from gvm_stream.config.method_rules import require_single_turn, require_whole_responses
 from gvm_stream.estimators.base import Advantage, Group
 from gvm_stream.estimators.losses import Loss, Responses
 from gvm_stream.sample import Int32, Sample, SampleGroup, SampleKey
@@ -23,7 +25,6 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedModel
 
-    from gvm_stream.config import Config
     from gvm_stream.models.packing import MicroBatch
 
 T = TypeVar("T")
@@ -94,11 +95,7 @@ class RequestMethod(Method):
     advantage as `Group.answers`: first those of `prompt_requests`, then those of `response_requests`."""
 
     def validate(self) -> None:
-        if self.config.environment.multi_turn:
-            raise ValueError(
-                f'learner.advantage = "{self.config.learner.advantage}" needs extra answers to every prompt, which '
-                f"rollouts in an environment ({self.config.environment.setting}) do not have"
-            )
+        require_single_turn(self.config)
 
     def max_extra_tokens(self) -> Sequence[int]:
         """Return `max_tokens` of every extra request that a rollout can have."""
@@ -224,10 +221,4 @@ class LearnerMethod(Method):
 
     def require_whole_responses(self) -> None:
         """Raise ValueError in a run with an environment, where a response may be several rows."""
-        if self.config.environment.multi_turn:
-            learner = self.config.learner
-            raise ValueError(
-                f"learner.advantage = {learner.advantage!r} and learner.loss = {learner.loss!r} compare whole "
-                f"responses, but an environment may divide them into several contexts "
-                f"({self.config.environment.setting})"
-            )
+        require_whole_responses(self.config)

@@ -48,9 +48,6 @@ class CriticMethod(LearnerMethod):
     def enabled(self) -> bool:
         return isinstance(self.advantage, WithCritic)
 
-    def validate(self) -> None:
-        self.require_whole_responses()
-
     def setup(self, learner: LearnerContext) -> None:
         """All ranks reduce the states in the same way, and so does a run that continues."""
         import torch

@@ -33,20 +33,6 @@ class DemonstrationsMethod(LearnerMethod):
     def enabled(self) -> bool:
         return self.config.learner.demonstrations != "none" or bool(self.config.learner.demonstrations_options)
 
-    def validate(self) -> None:
-        learner = self.config.learner
-        compared = ":" not in learner.demonstrations and self.rule.compared
-        if compared and self.advantage.extra_answers(self.config.sampling.max_tokens).count:
-            raise ValueError(
-                f'learner.demonstrations = "{learner.demonstrations}" compares solutions with rollouts, and '
-                f'learner.advantage = "{learner.advantage}" needs extra answers, which solutions do not have'
-            )
-        if not self.config.data.solution_column:
-            raise ValueError(
-                f'learner.demonstrations = "{learner.demonstrations}" needs data.solution_column, the column with a '
-                "worked solution of each prompt"
-            )
-
     def validate_models(self, skeleton: Callable[[], object]) -> None:
         _ = self.rule  # a class of the user is imported only here and in the learner
 

@@ -14,9 +14,10 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.config import Config
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError, ModelError
-from gvm_stream.estimators.losses import Loss, PolicyGradientTopK, TeacherLogprobs, reverse_kl
+from gvm_stream.estimators.losses import TeacherLogprobs, reverse_kl
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import small_files
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedModel
 
-    from gvm_stream.config import Config
     from gvm_stream.models.packing import MicroBatch
 
 UNKNOWN_LOGPROB = -20.0
@@ -60,33 +60,6 @@ class DistillationMethod(LearnerMethod):
     @property
     def needs_no_reward(self) -> bool:
         return self.loss.taught
-
-    def validate(self) -> None:
-        learner, temperature = self.config.learner, self.config.sampling.temperature
-        if not learner.teacher:
-            raise ValueError(
-                f'learner.loss = "{learner.loss}" needs learner.teacher, a model that scores the responses'
-            )
-        if type(self.loss) is not Loss and not (self.loss.needs_lesson or self.loss.taught):
-            raise ValueError(
-                f'learner.teacher = "{learner.teacher}" is of no use to learner.loss = "{learner.loss}"; the losses '
-                "distill, distill_top_k and pg_top_k use it"
-            )
-        if isinstance(self.loss, PolicyGradientTopK) and self.config.sampling.truncates:
-            raise ValueError(
-                f'learner.loss = "{learner.loss}" normalises over the tokens of the teacher, and sampling.top_p, top_k '
-                'or min_p over those of the sampler; expected learner.loss = "pg", or none of these keys'
-            )
-        if not self.models() and self.config.data.images:
-            raise ValueError(
-                f'learner.teacher = "{learner.teacher}" is a server, which gets no images; with data.images = true, '
-                "expected a folder or a hub name"
-            )
-        if not self.models() and temperature != 1:
-            raise ValueError(
-                f"sampling.temperature = {temperature:g} must be 1 if learner.teacher is a server, which gives "
-                "log-probs at that temperature only"
-            )
 
     def models(self) -> dict[str, str]:
         source = self.config.learner.teacher_source

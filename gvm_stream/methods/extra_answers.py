@@ -35,8 +35,7 @@ class ExtraAnswersMethod(RequestMethod):
         return {"learner.advantage": name, "learner.advantage_options": str(options)}
 
     def max_extra_tokens(self) -> Sequence[int]:
-        max_tokens, wanted = self.config.sampling.max_tokens, self.wanted
-        return [max_tokens] * wanted.greedy + [min(wanted.max_tokens, max_tokens)] * len(wanted.cuts)
+        return self.wanted.token_limits(self.config.sampling.max_tokens)
 
     def setup_producer(self) -> None:
         if not self.wanted.cuts:

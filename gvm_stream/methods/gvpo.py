@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.estimators.choice import check_pair
 from gvm_stream.methods.base import Forward, LearnerContext, LearnerMethod, OptimizerStep
 from gvm_stream.sample import SampleKey
 
@@ -20,10 +19,6 @@ class GvpoMethod(LearnerMethod):
     @property
     def enabled(self) -> bool:
         return self.loss.peers
-
-    def validate(self) -> None:
-        check_pair(self.config.learner.advantage, self.advantage, self.config.learner.loss, self.loss)
-        self.require_whole_responses()
 
     def setup(self, learner: LearnerContext) -> None:
         super().setup(learner)

@@ -19,9 +19,6 @@ class MeasuredAdvantageMethod(LearnerMethod):
     def enabled(self) -> bool:
         return bool(self.advantage.measured)
 
-    def validate(self) -> None:
-        self.require_whole_responses()
-
     def setup(self, learner: LearnerContext) -> None:
         super().setup(learner)
         self._measured: dict[SampleKey, tuple[Floats, Floats]] = {}

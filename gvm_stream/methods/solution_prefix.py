@@ -13,18 +13,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from gvm_stream.allocator import ClosedGroup, OnlineAllocator, Scored, WorkItem
+from gvm_stream.config import Config
 from gvm_stream.estimators.base import Advantage
 from gvm_stream.estimators.losses import Loss
 from gvm_stream.methods.base import PromptMethod
 from gvm_stream.sample import Int32
-
-if TYPE_CHECKING:
-    from gvm_stream.config import Config
 
 MAX_SHARE = 0.5
 """Largest part of a solution that is given away. The response still has to contain the answer."""
@@ -41,13 +39,6 @@ class SolutionPrefixMethod(PromptMethod):
     @property
     def enabled(self) -> bool:
         return bool(self.config.data.solution_starts or self.config.data.solution_after_failure)
-
-    def validate(self) -> None:
-        for key in ("solution_starts", "solution_after_failure"):
-            if (value := getattr(self.config.data, key)) and not self.config.data.solution_column:
-                raise ValueError(
-                    f"data.{key} = {str(value).lower()} needs data.solution_column, the column with the solutions"
-                )
 
     def choose(self, item: WorkItem, prompt_ids: Int32, solution_ids: Int32, allocator: OnlineAllocator) -> int:
         data = self.config.data

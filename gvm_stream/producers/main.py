@@ -16,7 +16,6 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config, VerifierSection
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
@@ -41,6 +40,7 @@ from gvm_stream.weights.source import weights_source
 from gvm_stream.wire.images import fetching_images, run_images, stop_fetching
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.messages import Goodbye
+from gvm_stream.wire.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 

@@ -7,16 +7,16 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import (
+from gvm_stream.checks.before_start import (
     check_models,
     check_settings,
     check_user_classes,
     models_of,
     named_kinds,
 )
-from gvm_stream.config.checks.groups import group_problem
-from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.checks.groups import group_problem
+from gvm_stream.checks.unused import unused_keys
+from gvm_stream.config import Config
 from gvm_stream.config.variance_target import budget_warnings
 from gvm_stream.config.verifier import functions_of
 from gvm_stream.environments.tools.check import check_tools

@@ -26,8 +26,8 @@ from gvm_stream.broker.resuming import (
     require_same_run,
     way_on,
 )
+from gvm_stream.checks.before_start import runs_programs
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.config.checks.before_start import runs_programs
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins

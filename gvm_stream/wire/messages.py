@@ -38,7 +38,7 @@ class Hello(Message, tag="hello", frozen=True, kw_only=True):
     name: str
     epoch: int
     agreed: dict[str, str]
-    """Configuration values that must be the same in all processes (`config.shared.shared_config_of`)."""
+    """Configuration values that must be the same in all processes (`wire.shared_config.shared_config_of`)."""
     checkpoints: tuple[int, ...] = ()
     """Learner: for each complete checkpoint that it could start from, the number of batches trained on before it."""
     step: int | None = None

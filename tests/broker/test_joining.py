@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from gvm_stream.broker.joining import check_hello, first_batch
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config.shared import OPEN_DTYPE
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.shared_config import OPEN_DTYPE
 from tests.support.scripted_peers import config
 
 AGREED = {"sampling.temperature": "1.0", "model.path": "model"}

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from gvm_stream.config import Config, DataSection, LearnerSection, ModelSection, ReasoningGymSection, derived
 from gvm_stream.config.file import load_config, parse_config
 from gvm_stream.config.printing import documented
-from gvm_stream.config.shared import SHARED_KEYS, shared_config_of
 from gvm_stream.config.synonyms import SYNONYMS
 from gvm_stream.errors import ConfigError
+from gvm_stream.wire.shared_config import SHARED_KEYS, shared_config_of
 from tests.support import ROOT
 
 REPOSITORY = ROOT

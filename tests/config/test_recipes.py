@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from gvm_stream.allocator import OnlineAllocator, Scored
+from gvm_stream.checks.unused import unused_keys
 from gvm_stream.cli import main
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.config.checks.unused import unused_keys
 from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config, parse_config, written
 from gvm_stream.config.recipes import RECIPES

@@ -2,9 +2,9 @@ import re
 
 import pytest
 
+from gvm_stream.checks.groups import group_problem
+from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config.allocator_settings import allocator_settings
-from gvm_stream.config.checks.groups import group_problem
-from gvm_stream.config.checks.unused import unused_keys
 from gvm_stream.config.file import load_config
 from gvm_stream.config.variance_target import budget_warnings
 from gvm_stream.errors import ConfigError

@@ -20,8 +20,8 @@ from pyarrow import parquet
 import gvm_stream
 from gvm_stream.api.arguments import Arguments, translate
 from gvm_stream.api.inputs import data_source
+from gvm_stream.checks.before_start import check_models
 from gvm_stream.config import DataSection, VerifierSection
-from gvm_stream.config.checks.before_start import check_models
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.file import parse_config
 from gvm_stream.data.chat_template import PromptEncoder

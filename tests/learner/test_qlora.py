@@ -11,9 +11,9 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
+from gvm_stream.checks.before_start import check_models
 from gvm_stream.commands.eval_weights import as_whole_model
 from gvm_stream.config import EvalSection
-from gvm_stream.config.checks.before_start import check_models
 from gvm_stream.config.file import parse_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.best import BestModel

@@ -18,7 +18,6 @@ from transformers import AutoTokenizer
 from gvm_stream.allocator.types import Cancelled, Failed, Scored
 from gvm_stream.config import Config, DataSection, EnvironmentSection, LearnerSection, ModelSection, VerifierSection
 from gvm_stream.config.file import load_config
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.config.verifier import OverlongSection
 from gvm_stream.errors import ConfigError
 from gvm_stream.estimators.advantages import ADVANTAGES, Group
@@ -34,6 +33,7 @@ from gvm_stream.wire.check import open_rollouts
 from gvm_stream.wire.messages import ToAllocator
 from gvm_stream.wire.payload import pack as payload_of
 from gvm_stream.wire.payload import unpack
+from gvm_stream.wire.shared_config import shared_config_of
 from tests.support import ROOT, train_groups
 from tests.support.doubles import ENDLESS
 from tests.support.sessions import FOR_EVER, Stage, order, staged

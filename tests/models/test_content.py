@@ -15,11 +15,11 @@ from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 
 from gvm_stream.broker.joining import check_hello
 from gvm_stream.config.file import load_config
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.errors import StreamError
 from gvm_stream.models.content import model_content
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.shared_config import shared_config_of
 from tests.support import ROOT
 
 EXAMPLE = ROOT / "examples" / "arithmetic.toml"

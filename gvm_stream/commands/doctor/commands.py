@@ -37,8 +37,8 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
+    from gvm_stream.checks.before_start import models_of, runs_programs
     from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward, trial
-    from gvm_stream.config.checks.before_start import models_of, runs_programs
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
@@ -115,8 +115,8 @@ def _extras(config: Config) -> list[str]:
 def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
+    from gvm_stream.checks.before_start import check_settings
     from gvm_stream.commands.verify.commands import escape_foreign_characters
-    from gvm_stream.config.checks.before_start import check_settings
     from gvm_stream.config.file import load_config
 
     escape_foreign_characters()

@@ -7,10 +7,10 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
+from gvm_stream.checks.groups import MIN_GROUP, group_problem, in_words
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
-from gvm_stream.config.checks.groups import MIN_GROUP, group_problem, in_words
 from gvm_stream.data.groups import grouped_parts
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.images.store import ImageStore

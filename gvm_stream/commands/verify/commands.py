@@ -164,7 +164,7 @@ def _check(options: argparse.Namespace, overrides: list[str]) -> int:
 
 def _encoder(config: Config) -> PromptEncoder | None:
     """Return the prompt encoder, or None if the model's tokenizer is not on this machine."""
-    from gvm_stream.config.checks.before_start import check_template
+    from gvm_stream.checks.before_start import check_template
     from gvm_stream.data.chat_template import PromptEncoder
     from gvm_stream.data.prepare import load_tokenizer, without_torch
     from gvm_stream.environments.tools.functions import data_with_tools

@@ -5,8 +5,8 @@ from __future__ import annotations
 from torch import nn
 from torch.optim import Optimizer
 
+from gvm_stream.checks.before_start import check_learner
 from gvm_stream.config import LearnerSection
-from gvm_stream.config.checks.before_start import check_learner
 from gvm_stream.learner.optimizers.adamw import make_optimizer
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.optimizers.average import Average, WeightAverage

@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from gvm_stream.checks.before_start import check_learner
 from gvm_stream.config import Config, LearnerSection
-from gvm_stream.config.checks.before_start import check_learner
 from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.wire.messages import NoiseStats
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
+from gvm_stream.checks.before_start import needs_bfloat16_on_vllm
+from gvm_stream.checks.engine import adapter_problem
 from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import needs_bfloat16_on_vllm
-from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, has_local_engines
 from gvm_stream.runner.gpus.free_memory import assign_free

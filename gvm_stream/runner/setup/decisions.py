@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gvm_stream.checks.before_start import check_template, needs_bfloat16_on_vllm
+from gvm_stream.checks.engine import kept_message_mib
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
-from gvm_stream.config.checks.before_start import check_template, needs_bfloat16_on_vllm
-from gvm_stream.config.checks.engine import kept_message_mib
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.overrides import AnyOverrides
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from gvm_stream.checks.groups import MIN_GROUP
 from gvm_stream.config import Config, EvalSection
-from gvm_stream.config.checks.groups import MIN_GROUP
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import Workload

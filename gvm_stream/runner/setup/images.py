@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from gvm_stream.config.checks.images import IMAGE_KEYS, check_images, model_type, takes_images
+from gvm_stream.checks.images import IMAGE_KEYS, check_images, model_type, takes_images
 from gvm_stream.config.data import PLACEHOLDER
 from gvm_stream.data.columns import listed
 from gvm_stream.data.files import Row

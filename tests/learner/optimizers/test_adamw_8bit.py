@@ -13,8 +13,8 @@ from torch.distributed import checkpoint
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from gvm_stream.checks import before_start
 from gvm_stream.config import LearnerSection
-from gvm_stream.config.checks import before_start
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.optimizers import Optimizers, adamw_8bit, make_optimizers
 from gvm_stream.learner.ranks import join_ranks

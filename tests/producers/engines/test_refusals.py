@@ -5,8 +5,8 @@ import json
 import msgspec
 import pytest
 
+from gvm_stream.checks import engine
 from gvm_stream.config import Config, Sampling
-from gvm_stream.config.checks import engine
 from gvm_stream.errors import ConfigError
 
 ADAPTER = {"producer.weights": "adapter", "learner.lora_rank": 8}

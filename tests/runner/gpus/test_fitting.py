@@ -8,8 +8,8 @@ from itertools import product
 
 import pytest
 
+from gvm_stream.checks.engine import check_engine
 from gvm_stream.config import step_budget
-from gvm_stream.config.checks.engine import check_engine
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.gpus.placement import division_advice, place, shortage

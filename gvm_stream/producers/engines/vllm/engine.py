@@ -29,9 +29,9 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreRequest, FinishReason
 from vllm.v1.engine.core_client import InprocClient
 from vllm.v1.request import Request as VllmRequest
 
+from gvm_stream.checks.before_start import check_engine_options
+from gvm_stream.checks.engine import VLLM_RANKS
 from gvm_stream.config import VLLM_TEMPERATURES, StreamSection
-from gvm_stream.config.checks.before_start import check_engine_options
-from gvm_stream.config.checks.engine import VLLM_RANKS
 from gvm_stream.errors import ConfigError, DataError, ModelError, WeightsError
 from gvm_stream.gpu_info import BFLOAT16, visible_gpus
 from gvm_stream.models.vision.processor import PromptImages

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 import trio
 
-from gvm_stream.config.checks.engine import VLLM_RANKS
+from gvm_stream.checks.engine import VLLM_RANKS
 from gvm_stream.errors import ModelError
 from gvm_stream.producers.engines.base import EngineLoad, Float32, Int32, Request
 from gvm_stream.producers.engines.vllm.kept import kept_of

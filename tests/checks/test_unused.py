@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config.file import load_config, parse_config
 from gvm_stream.config.overrides import apply_override
 from tests.support import ROOT

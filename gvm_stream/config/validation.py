@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from gvm_stream.config.data import data_problem
 from gvm_stream.config.environment import tools_problem
 from gvm_stream.config.eval import EvalSection
+from gvm_stream.config.rollout_cost import max_cost
 from gvm_stream.config.run import UNLIMITED_STEPS
 from gvm_stream.config.sampling import VLLM_TEMPERATURES
 from gvm_stream.config.variance_target import check_target
@@ -15,24 +16,21 @@ from gvm_stream.config.verifier import (
     used_kinds,
     verifier_problem,
 )
-from gvm_stream.errors import ConfigError
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config
-    from gvm_stream.methods import Methods
+    from gvm_stream.estimators.base import Advantage
 
 
 def check_config(config: Config) -> None:
     """Raise ValueError for the first keys that do not go together."""
     _check_learner(config)
     check_target(config)
-    from gvm_stream.methods import load_methods  # imports numpy, so only when a configuration is made
+    from gvm_stream.config.method_rules import built_in_estimators, check_methods  # imports numpy
 
-    try:
-        methods = load_methods(config, "none")
-    except ConfigError as error:
-        raise ValueError(error.args[0]) from error
-    _check_allocation(config, methods)
+    advantage, loss = built_in_estimators(config.learner)
+    check_methods(config, advantage, loss)
+    _check_allocation(config, advantage)
     _check_engine(config)
     _check_evaluation(config)
     _check_length(config)
@@ -169,7 +167,7 @@ def _check_learner(config: Config) -> None:
         )
 
 
-def _check_allocation(config: Config, methods: Methods) -> None:
+def _check_allocation(config: Config, advantage: Advantage) -> None:
     a = config.allocation
     if not a.min_rollouts <= a.rollouts_per_prompt <= a.max_rollouts:
         raise ValueError(
@@ -179,5 +177,6 @@ def _check_allocation(config: Config, methods: Methods) -> None:
     if min(a.prior) <= 0:
         raise ValueError(f"allocation.prior = {list(a.prior)} must hold two numbers above 0")
     if ":" not in a.policy:  # reading a configuration imports no code of the user
-        config.check_policy(methods.max_cost)
-    config.check_estimator(single=methods.advantage.single or ":" in config.learner.advantage)
+        length = config.sampling.max_tokens
+        config.check_policy(max_cost(config, sum(advantage.extra_answers(length).token_limits(length))))
+    config.check_estimator(single=advantage.single or ":" in config.learner.advantage)

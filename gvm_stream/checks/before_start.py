@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
+from gvm_stream.checks.engine import check_engine
+from gvm_stream.checks.images import check_images
+from gvm_stream.checks.quantization import check_quantization
 from gvm_stream.config import Config, LearnerSection
-from gvm_stream.config.checks.engine import check_engine
-from gvm_stream.config.checks.images import check_images
-from gvm_stream.config.checks.quantization import check_quantization
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.dependencies.installed import install_advice
 from gvm_stream.errors import ConfigError

@@ -10,6 +10,7 @@ import msgspec
 from gvm_stream.config import Config
 from gvm_stream.config.printing import toml_value
 from gvm_stream.config.verifier import with_function_files
+from gvm_stream.methods import load_methods
 from gvm_stream.models.content import model_content
 
 SHARED_KEYS = (
@@ -56,8 +57,6 @@ MODEL = "model: "
 def shared_config_of(config: Config) -> dict[str, str]:
     """Return the values of the keys in `SHARED_KEYS`, and the content of the model under names that begin with `MODEL`,
     as text. A hub model is looked up, which may take seconds."""
-    from gvm_stream.methods import load_methods  # imports numpy
-
     built = msgspec.to_builtins(config)
     built["verifier"] = msgspec.to_builtins(with_function_files(config.verifier, os.path.basename))
     values = {}

@@ -8,9 +8,9 @@ from fnmatch import fnmatchcase
 
 from gvm_stream.allocator.policies import Capabilities
 from gvm_stream.allocator.settings import has_one_round
+from gvm_stream.checks.before_start import named_kinds
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings, capabilities_of
-from gvm_stream.config.checks.before_start import named_kinds
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import defaults, implied_keys, values_of
 from gvm_stream.config.printing import toml_value

@@ -1,1 +1,0 @@
-"""Checks of keys against each other. Each module runs at the time when what it needs is known."""
