@@ -9,6 +9,12 @@ from pathlib import Path
 from gvm_stream.files import INPUTS
 
 
+class Detail(str):
+    """A notice without effect on the result. `train` writes it to its log only."""
+
+    __slots__ = ()
+
+
 class Wording:
     """The words of the command line."""
 

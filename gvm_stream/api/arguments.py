@@ -46,7 +46,7 @@ from gvm_stream.config.trl_fields import TRL_NAMES, GrpoArguments
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.files import max_positions, text_settings, with_revision
-from gvm_stream.wording import PYTHON_CALL
+from gvm_stream.wording import PYTHON_CALL, Detail
 
 if TYPE_CHECKING:
     from gvm_stream.api.model_objects import Origin
@@ -161,7 +161,8 @@ def translate(call: Arguments, staging: Path) -> Translated:
     found.code += code_of_tools + code_of_agent
     if complete:
         found.trl = grpo.arguments
-        findings.notes.append("Arguments that are not given have TRL's defaults (docs/trl.md).")
+        note = "Arguments that are not given have TRL's defaults (docs/trl.md)."
+        findings.notes.append(note if call.args is None else Detail(note))
     if complete or of_trainer:
         as_in_trl = complete and (rewards.get("verifier.kind") == "python" or "verifier.reward_model.paths" in rewards)
         if (

@@ -1,10 +1,13 @@
-"""Collects what is wrong with the arguments of a call and what is ignored of them, so that all is said at once."""
+"""Errors and notices about a call's arguments, collected so that all are reported at once."""
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
+from collections.abc import Iterable
 
-from gvm_stream.errors import ConfigError
+from gvm_stream.errors import ConfigError, plain
+from gvm_stream.wording import Detail
 
 MAX_SHOWN = 80
 
@@ -15,13 +18,13 @@ class Findings:
         self.earlier: dict[str, object] = {}
         """The keys that earlier releases have made otherwise of the same arguments. None stands for no key."""
         self._problems: list[str] = []
-        self._ignored: dict[str, list[str]] = defaultdict(list)
+        self._ignored: dict[tuple[str, bool], list[str]] = defaultdict(list)
 
     def refuse(self, problem: str) -> None:
         self._problems.append(problem)
 
-    def ignore(self, name: str, reason: str) -> None:
-        self._ignored[reason].append(name)
+    def ignore(self, name: str, reason: str, *, detail: bool = False) -> None:
+        self._ignored[reason, detail].append(name)
 
     def conclude(self) -> list[str]:
         """Return the notes for the user. Raise ConfigError with all problems if there are any."""
@@ -30,7 +33,15 @@ class Findings:
             raise ConfigError(f"{len(self._problems)} arguments cannot be used: {listed}")
         if self._problems:
             raise ConfigError(self._problems[0])
-        return [*(f"Ignored: {', '.join(names)}; {reason}." for reason, names in self._ignored.items()), *self.notes]
+        ignored = [
+            (Detail if detail else str)(f"Ignored: {', '.join(names)}; {reason}.")
+            for (reason, detail), names in self._ignored.items()
+        ]
+        return [*ignored, *self.notes]
+
+
+def print_notes(notes: Iterable[str]) -> None:
+    sys.stdout.writelines(f"{plain(note)}\n" for note in notes if not isinstance(note, Detail))
 
 
 def shown(value: object) -> str:

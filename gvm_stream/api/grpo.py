@@ -15,7 +15,8 @@ import msgspec
 from gvm_stream.api.findings import Findings, shown
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
 from gvm_stream.config.recipes import RECIPES
-from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
+from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
+from gvm_stream.wording import Detail
 
 SHARED = frozenset(
     {
@@ -135,7 +136,7 @@ class GrpoTranslation:
                     self._findings.refuse(f"{name} = {shown(value)} is not supported: {reason}")
             elif name in IGNORED:
                 if value is not None and (value is not False or name in ON_ANYWAY):
-                    self._findings.ignore(name, IGNORED[name])
+                    self._findings.ignore(name, IGNORED[name], detail=name not in AFFECT_RESULT)
             elif name not in types:
                 self._findings.refuse(f"{name} = {shown(value)} is not a field of GRPOConfig that is known here")
             elif (value is not None and (name, value) != ("lr_scheduler_kwargs", "")) or name in (
@@ -268,7 +269,7 @@ class GrpoTranslation:
         elif a.optim in ADAMW_8BIT:
             self._findings.earlier["learner.optimizer"] = "adamw"
             if "paged" in a.optim:
-                self._findings.notes.append(f'optim = "{a.optim}" gives a new run 8-bit AdamW without paging.')
+                self._findings.notes.append(Detail(f'optim = "{a.optim}" gives a new run 8-bit AdamW without paging.'))
             return "adamw_8bit"
         if a.optim not in PLAIN_ADAMW:
             self._findings.notes.append(f'optim = "{a.optim}" becomes AdamW with its state in float32{reason}.')

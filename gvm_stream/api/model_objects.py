@@ -8,13 +8,15 @@ from __future__ import annotations
 import copy
 import json
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import xxhash
 from transformers import BitsAndBytesConfig, GenerationConfig, PreTrainedModel
+from transformers.utils.logging import disable_progress_bar, enable_progress_bar, is_progress_bar_enabled
 
 from gvm_stream.api.findings import Findings
 from gvm_stream.api.object_state import has_own_code, lost_in_copy, model_settings, settings_checksum, tokenizer_rules
@@ -42,6 +44,19 @@ _trained: weakref.WeakKeyDictionary[torch.nn.Module, tuple[Origin, str]] = weakr
 """The objects that a run has updated, with where that run began and the checksum of the weights after it."""
 
 
+@contextmanager
+def _no_progress_bars() -> Iterator[None]:
+    """Hide the progress bars of transformers for loads and copies that the script has not asked for."""
+    enabled = is_progress_bar_enabled()
+    disable_progress_bar()
+    try:
+        yield
+    finally:
+        if enabled:
+            enable_progress_bar()
+
+
+@_no_progress_bars()
 def origin_of(
     model: Any,  # noqa: ANN401
     tokenizer: Any,  # noqa: ANN401
@@ -180,6 +195,7 @@ def own_template(tokenizer: Any, source: str) -> str:  # noqa: ANN401
     return template if isinstance(template, str) and template != load_tokenizer(source).chat_template else ""
 
 
+@_no_progress_bars()
 def update(model: Any, origin: Origin, checkpoint: Path, computed_in: str = "float32") -> None:  # noqa: ANN401
     """Give the object the weights or the adapter of a checkpoint of the run that began at `origin`.
     `computed_in` is its `model.dtype`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import sys
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
@@ -25,7 +24,7 @@ from gvm_stream.config.file import load_config, parse_config, resolve_config, wr
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.resolve import follow, with_options
-from gvm_stream.errors import ConfigError, GvmStreamError, StreamError, plain
+from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
 from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
@@ -39,27 +38,27 @@ METHOD = (
 """Prefixes of the keys that say how a run learns, and not how it fits on a machine."""
 
 
-def new_config(keys: Mapping[str, object], inputs: InputFiles) -> Config:
-    """Decide what the call leaves open, and write the result with its reasons to run.toml."""
+def new_config(keys: Mapping[str, object], inputs: InputFiles, notes: list[str]) -> Config:
+    """Decide what the call leaves open, write the result with its reasons to run.toml, and add to `notes`."""
     file, draft = inputs.folder / "run.toml", _draft(keys, inputs)
-    sys.stdout.writelines(f"{plain(note)}\n" for note in draft.notes)
+    notes += draft.notes
     inputs.write(file.name, draft.text().encode())
     return load_config(file)
 
 
-def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles) -> Config:
+def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles, notes: list[str]) -> Config:
     """Return the configuration with which a run goes on. What the last call gave and this one does not is gone."""
     folder, before = match.folder, match.before.keys if match.before else {}
     stored = values_of(load_config(folder))
     if not (folder / SPOOL).exists():
-        return new_config(keys, inputs)
+        return new_config(keys, inputs, notes)
     # A data file may have moved. Its content is the same, and the run has its prompts.
     files = {key: stored[key] for key in ("data.train", "data.heldout") if before.get(key, "").startswith(OF_FILE)}
     if match.before and {*match.changed} - {CODE}:
         named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
         decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
-        new_config({**kept, **kept_evaluation(stored, before), **keys}, inputs)
+        new_config({**kept, **kept_evaluation(stored, before), **keys}, inputs, notes)
         config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
         return _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed), inputs)
     usual = {**defaults(), **implied_keys(keys)}

@@ -26,6 +26,7 @@ from gvm_stream.api.calls import (
     in_folder,
     unfinished_run,
 )
+from gvm_stream.api.findings import print_notes
 from gvm_stream.api.inputs import Data, Reward
 from gvm_stream.api.script_check import script_check
 from gvm_stream.api.settings import call_origins, new_config, on_free_port, resumed_config
@@ -37,7 +38,7 @@ from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.display.progress import ExtraOutput
-from gvm_stream.errors import ConfigError, DataError, GvmStreamError, plain
+from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
@@ -169,8 +170,8 @@ def train(
         ```
 
     Only `model` and `data` are required. The other settings are chosen from the model, the data and the machine, and
-    `inputs/run.toml` in the run directory gives the reason for each. GPUs are used if there are any. The call starts
-    its own processes, so use plain `python` or a notebook, not torchrun or accelerate.
+    `inputs/run.toml` in the run directory gives the reason for each. `logs/train.log` has all notices. GPUs are used if
+    there are any. The call starts its own processes, so use plain `python` or a notebook, not torchrun or accelerate.
 
     Args:
         model: A name on the Hugging Face hub, a folder, or a loaded model of transformers or peft. A loaded model has
@@ -290,15 +291,17 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
     """Run to the end, and return True if the run was interrupted. The `inputs` stay only if it has started."""
     folder, kept = inputs.folder.parent, False
     try:
-        sys.stdout.writelines(f"{plain(note)}\n" for note in given.notes)
-        settings = resumed_config(given.keys, match, inputs) if match else new_config(given.keys, inputs)
+        print_notes(given.notes)
+        notes: list[str] = []
+        settings = resumed_config(given.keys, match, inputs, notes) if match else new_config(given.keys, inputs, notes)
         settings = settings if "stream.address" in given.keys else on_free_port(settings)
         if match and (done := already_done(settings, folder)):
             _require_result(match, done)
             sys.stdout.write(f"{done}\n")
             return False
         if given.trl:
-            sys.stdout.write(differences(settings, given.trl))
+            notes += differences(settings, given.trl)
+        print_notes(notes)
         resume = folder if match else None
         start = check_run(settings, resume, decided=not match)
         start.changes.extend([CODE] if match and CODE in match.changed else [])
@@ -318,6 +321,7 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
                 extra=extra,
                 wording=PYTHON_CALL,
                 origins=origins,
+                notes=[*given.notes, *notes],
             )
         )
     except DataError:

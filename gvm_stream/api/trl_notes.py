@@ -1,4 +1,4 @@
-"""The ways in which a run differs from TRL's. A call prints those that apply to it, and docs/trl.md lists all."""
+"""The ways in which a run differs from TRL's. A call logs those that apply to it, and docs/trl.md lists all."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from gvm_stream.data.groups import always_whole_groups
 from gvm_stream.models.files import holder_of, read_settings, text_settings
 from gvm_stream.models.tokens import end_of_turn, end_token_ids, framing_tokens, load_tokenizer
 from gvm_stream.verify.reward_function import function_forms
+from gvm_stream.wording import Detail
 
 NOTES = {
     "lag": "Rollouts may be max_lag batches old, and their ratio has a dual clip; max_lag=0 is on-policy.",
-    "carry_over": "A group with a long response may join a later batch, unless allocation.carry_over is false.",
-    "functions": "Reward functions run in other processes, and see at most one group a call.",
+    "carry_over": Detail("A group with a long response may join a later batch, unless allocation.carry_over is false."),
+    "functions": Detail("Reward functions run in other processes, and see at most one group a call."),
     "group_sizes": "Groups may have other sizes than num_generations.",
-    "unscored": "A completion for which all rewards are None does not count in the mean of the loss.",
+    "unscored": Detail("A completion for which all rewards are None does not count in the mean of the loss."),
     "skipped": "A step without any advantage is skipped, KL penalty and entropy bonus included.",
     "held_out": "Without eval_dataset, a share of the rows is held out.",
     "not_finite": "NaN and infinity in a column may reach rewards as None.",
@@ -26,10 +27,12 @@ NOTES = {
     "ends": "A response also stops at the end tokens of config.json and of the chat template.",
     "tags": "Rewards see special tokens such as </think>, which TRL removes.",
     "generation_config": "Of the model's generation_config, only the end tokens count.",
-    "truncation": "Log-probs are normalised over the tokens that top_p, top_k and min_p keep, as in TRL with vLLM.",
+    "truncation": Detail(
+        "Log-probs are normalised over the tokens that top_p, top_k and min_p keep, as in TRL with vLLM."
+    ),
     "sampler": "min_p is applied before top_k and top_p, and top_k is 256 unless it is given.",
-    "warmup": "The warm-up begins at its first increment, not at 0.",
-    "decay": "Embeddings have no weight decay.",
+    "warmup": Detail("The warm-up begins at its first increment, not at 0."),
+    "decay": Detail("Embeddings have no weight decay."),
     "token_mean": "The mean over tokens is taken over the whole batch, not over each of its parts.",
     "entropy": "The entropy bonus is averaged like the loss, not over the tokens of each pass.",
     "reference": "The KL penalty refers to the model as it is passed, not to the files that it was loaded from.",
@@ -38,11 +41,11 @@ NOTES = {
     "unsaved": "Settings of loaded objects that transformers does not save and load again are lost.",
     "code": "Hooks, replaced methods and own classes of a loaded model are not used.",
     "environments": "Only reward functions that name environments get it, with one rollout a call.",
-    "instances": "Environments run side by side in another process, each in its own thread.",
+    "instances": Detail("Environments run side by side in another process, each in its own thread."),
     "results": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
-    "cut_calls": "The tool calls of a turn that is cut off may be read otherwise, and are not made.",
+    "cut_calls": Detail("The tool calls of a turn that is cut off may be read otherwise, and are not made."),
 }
-"""`python -m benchmarks.against_trl` fails on a difference that no printed note covers."""
+"""`python -m benchmarks.against_trl` fails on a difference that no note of the call covers."""
 OF_SAMPLER = (
     *("suppress_tokens", "begin_suppress_tokens", "bad_words_ids", "sequence_bias", "no_repeat_ngram_size", "min_p"),
     *("min_length", "min_new_tokens", "forced_eos_token_id", "stop_strings", "epsilon_cutoff", "eta_cutoff"),
@@ -50,11 +53,12 @@ OF_SAMPLER = (
 """Fields of a generation_config that TRL's own do not replace."""
 
 
-def differences(config: Config, fields: GrpoArguments) -> str:
-    """Return the lines that say how a run differs from that of TRL's trainer. Those about loaded objects are said where
-    these are read."""
+def differences(config: Config, fields: GrpoArguments) -> list[str]:
+    """Return the notes on how a run differs from TRL's. Those about loaded objects are made where these are read."""
     applies = {**_of_rewards(config, fields), **_of_training(config, fields), **_of_model(config)}
-    return "Unlike in TRL:\n" + "".join(f"- {note}\n" for name, note in NOTES.items() if applies.get(name))
+    regularised = config.learner.kl_coefficient or config.learner.entropy_bonus
+    notes = NOTES if regularised else NOTES | {"skipped": Detail(NOTES["skipped"])}
+    return [type(note)(f"Unlike in TRL: {note}") for name, note in notes.items() if applies.get(name)]
 
 
 def _of_rewards(config: Config, fields: GrpoArguments) -> Mapping[str, object]:

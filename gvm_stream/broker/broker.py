@@ -96,7 +96,8 @@ class Broker:
         """Number of producers that would be connected if none had died."""
         self.spool_bytes = self.spool_waiting = 0
         """Size of the spool in bytes and number of turns that wait to be written; `broker.writer` sets both."""
-        self._seconds_before = self.dispatcher.state.seconds
+        self.seconds_before = self.dispatcher.state.seconds
+        """Duration of the run before this allocator process was started."""
         self._started_at = self._ticked_at = self._repeated_at = self.progress_at = now
         self.connected_s = self.verifying_s = 0.0
         """Sum of the time that producers were connected, and of the part in which they only waited for verdicts, since
@@ -550,7 +551,7 @@ class Broker:
 
     def seconds(self, now: float) -> float:
         """Return the time since the run began, including earlier allocator processes of the same run."""
-        return self._seconds_before + now - self._started_at
+        return self.seconds_before + now - self._started_at
 
     def waits(self, now: float) -> tuple[m.Wait, ...]:
         """Return what the run and its processes wait for."""

@@ -120,7 +120,7 @@ def status(broker: Broker, now: float) -> Status:
     allocator, record = state.allocator, state.record
     ledgers = allocator.ledger, state.evaluation.ledger
     gain = comparable_gain(allocator)
-    recent = record.steps[-PACE_BATCHES:]
+    recent = [row for row in record.steps[-PACE_BATCHES:] if row.seconds > round(broker.seconds_before, 3)]
     return Status(
         run=broker.run,
         phase=phase(broker),

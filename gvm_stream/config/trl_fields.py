@@ -149,7 +149,14 @@ IGNORED = _each(
         "training happens in other processes, which have metrics.trackers and run.methods": "callbacks",
     }
 )
-"""Fields without effect on what is learned, with the note that the user gets."""
+"""Ignored fields, each with the reason."""
+AFFECT_RESULT = {
+    *("push_to_hub", "load_best_model_at_end", "metric_for_best_model", "overwrite_output_dir", "callbacks"),
+    *("shuffle_dataset", "data_seed", "train_sampling_strategy", "full_determinism", "fp16", "cast_lm_head_to_fp32"),
+    *("trust_remote_code", "vllm_server_base_url", "vllm_server_host"),
+    *(name for name in IGNORED if name.startswith("vllm_importance_sampling")),
+}
+"""Ignored fields that would change the model or the outputs. Their notes are printed, and the others only logged."""
 
 _PLAIN = "the learner reproduces only temperature, top_p, top_k and min_p"
 _OPTIMISER = 'name the optimiser as optimizer="module:Class", with optimizer_options'

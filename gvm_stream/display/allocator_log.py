@@ -17,6 +17,7 @@ log = logging.getLogger(__name__)
 class AllocatorLog:
     def __init__(self) -> None:
         self._rates = terminal.Rates()
+        self._lines = terminal.ProgressLines()
         self._told = {""}
 
     def show(self, status: Status) -> None:
@@ -24,7 +25,8 @@ class AllocatorLog:
         for note in {status.reward_note, allocation.advice(status.variance)} - self._told:
             self._told.add(note)
             log.info("%s", note)
-        log.info("%s", terminal.line(status, self._rates).strip())
+        if line := self._lines.next(status, self._rates):
+            log.info("%s", line.strip())
 
     def ended(self, folder: Path) -> None:
         from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here

@@ -74,6 +74,7 @@ class Progress:
         self._console = terminal.PlainConsole(soft_wrap=True, force_jupyter=False)
         self._live = None if plain or not self._console.is_terminal else Live(console=self._console, transient=True)
         self._shown_at = -PLAIN_INTERVAL_S
+        self._lines = terminal.ProgressLines()
         self._view = TopView(config.stream.address)
         self._told: set[str] = set()
         """The notes from the status that have been printed."""
@@ -144,7 +145,7 @@ class Progress:
         self._view.saw(status, now)
         if status.step >= CHECK_STEP:
             self._checkable.set()
-        notes = [*status.left_out, *[terminal.SELECTED_REWARD] * status.selects_prompts]
+        notes = [*status.left_out, *[terminal.SELECTED_REWARD] * bool(status.selects_prompts and status.last_step)]
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
         notes += filter(None, [status.reward_note, allocation.advice(status.variance)])
         if status.last_step and (tokens := status.last_step.lowered_tokens):
@@ -158,7 +159,8 @@ class Progress:
             self._live.update(picture(self._view, status, self._console.width, self._recent))
         elif now - self._shown_at >= PLAIN_INTERVAL_S:
             self._shown_at = now
-            self._console.print(terminal.line(status, self._view.rates))
+            if line := self._lines.next(status, self._view.rates):
+                self._console.print(line)
 
     def _note_outage(self, status: Status) -> None:
         wait = next((one.what for one in status.waits if one.who == "run" and one.what.startswith("the reward")), "")

@@ -201,6 +201,19 @@ def line(status: Status, rates: Rates, width: float = math.inf) -> str:
     return text
 
 
+class ProgressLines:
+    """Progress lines for a log, without those that repeat the previous one apart from the time."""
+
+    def __init__(self) -> None:
+        self._previous = ""
+
+    def next(self, status: Status, rates: Rates) -> str:
+        """Return the line, or an empty string for a repetition."""
+        text = line(status, rates)
+        previous, self._previous = self._previous, text.lstrip().removeprefix(duration(status.seconds))
+        return "" if previous == self._previous else text
+
+
 def _waiting(status: Status) -> str:
     """Return what the run waits for, which is shown in place of the rate while no token is generated."""
     return next((f"waits for {plain(wait.what)}" for wait in status.waits if wait.who == "run"), "")

@@ -7,7 +7,7 @@ import logging
 import shutil
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -32,7 +32,7 @@ from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
-from gvm_stream.errors import ConfigError, DataError, StreamError
+from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
@@ -136,8 +136,9 @@ def supervise(
     extra: ExtraOutput = NO_EXTRA,
     wording: Wording = COMMAND_LINE,
     origins: Origins | None = None,
+    notes: Sequence[str] = (),
 ) -> int:
-    """Do the work of `run`, after `check_run`."""
+    """Do the work of `run`, after `check_run`. The `notes` of a call are appended to its log."""
     changes, placements = start
     folder = resume or free_folder(Path(config.run.dir))
     existed = folder.exists()
@@ -147,6 +148,8 @@ def supervise(
     write_atomically(settings, written(config))
     if origins:
         Resolved(config, origins).record(folder)
+    if notes:
+        _append_notes(folder / "logs" / "train.log", notes)
     with (
         _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
@@ -191,6 +194,15 @@ def supervise(
             "sampled and trained on in their place"
         )
     return 0 if report["outcome"] == "finished" else 130
+
+
+def _append_notes(path: Path, notes: Sequence[str]) -> None:
+    try:
+        path.parent.mkdir(exist_ok=True)
+        with path.open("a", encoding="utf-8") as file:
+            file.writelines(f"{plain(note)}\n" for note in notes)
+    except OSError as error:
+        log.warning("%s cannot be written: %s", path, error.strerror)
 
 
 def _clear(folder: Path, *, whole: bool) -> None:

@@ -127,7 +127,7 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
     first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
     first |= {"run.recipe": "recommended", "sampling.max_tokens": 60, "learner.mini_batches": 2}
     inputs = InputFiles(tmp_path)
-    stored = values_of(new_config(first, inputs)) | {
+    stored = values_of(new_config(first, inputs, [])) | {
         "allocation.options": {"focus": 1.0, "choose_size": True},
         "learner.advantage": "allocated",
         "learner.advantage_options": {"failed": 0.0},
@@ -137,7 +137,7 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
     (tmp_path / SPOOL).parent.mkdir()
     (tmp_path / SPOOL).touch()
     match = Match(tmp_path, call_of(first, "", tmp_path), [*changes], [])
-    assert values_of(resumed_config(first | changes, match, inputs)) == stored | changes | following
+    assert values_of(resumed_config(first | changes, match, inputs, [])) == stored | changes | following
 
 
 def test_data_that_the_run_refuses_leave_no_folder(tmp_path):

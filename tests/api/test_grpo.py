@@ -217,7 +217,7 @@ def test_a_list_function_gets_whole_groups_beside_a_built_in_verifier(translated
 )
 def test_a_call_says_if_other_tokens_are_kept_than_in_transformers(translated, fields, said):
     config, _ = translated(beta=0.0, **fields)
-    assert (NOTES["sampler"] in differences(config, GrpoArguments(**fields))) == said
+    assert (NOTES["sampler"] in " ".join(differences(config, GrpoArguments(**fields)))) == said
 
 
 def test_the_run_of_an_earlier_release_goes_on_with_the_keys_that_it_began_with(tmp_path):

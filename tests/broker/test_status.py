@@ -129,6 +129,18 @@ def test_the_time_left_goes_by_the_pace_and_not_by_the_start() -> None:
     assert left(stage.broker.status(stage.now)) == f"about {8 * (second.seconds - first.seconds):.0f} s left"
 
 
+def test_the_time_left_leaves_out_the_start_up_after_a_resume() -> None:
+    stage, _, _ = ready(config(steps=10), p=4)
+    for step, seconds in ((1, 1.0006), (2, 10), (3, 3)):
+        if step == 2:
+            stage.restart()
+        assert left(stage.broker.status(stage.now)) == ""
+        stage.now += seconds
+        stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
+    _, second, third = stage.broker.dispatcher.state.record.steps
+    assert stage.broker.status(stage.now).pace_s == third.seconds - second.seconds
+
+
 @pytest.mark.parametrize(("advantage", "wrong"), [("grpo", False), ("raft", True)])
 def test_a_graded_reward_is_likely_wrong_only_if_training_goes_by_successes(advantage: str, wrong: bool) -> None:
     usual = config(policy="uniform", coefficient="raft" if wrong else "rloo")

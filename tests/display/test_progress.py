@@ -12,6 +12,7 @@ from rich.console import Console
 from gvm_stream.broker.history.record import Record
 from gvm_stream.data.store import LeftOut
 from gvm_stream.display import terminal
+from gvm_stream.display.allocator_log import AllocatorLog
 from gvm_stream.display.progress import MAX_ROWS, Progress, picture
 from gvm_stream.display.top_view import TopView
 from gvm_stream.wire.messages import Wait
@@ -37,6 +38,16 @@ def test_plain_progress_is_a_line_now_and_then(capsys: pytest.CaptureFixture[str
     assert first.startswith("run directory runs/a  policy neyman")
     assert line.split("  ")[-5:] == ["version 34", "8,704 rollouts", "reward 0.412", "lag 0.83", "held-out 0.465"]
     assert note == "producer-0 ended"
+
+
+def test_a_repeated_waiting_line_is_printed_once(capsys, caplog, monkeypatch) -> None:
+    monkeypatch.setattr("gvm_stream.display.progress.PLAIN_INTERVAL_S", 0)
+    caplog.set_level("INFO")
+    for display in (plain(), AllocatorLog()):
+        for seconds, what in ((0, "a learner"), (5, "a learner"), (70, "a learner"), (75, "weights"), (80, "weights")):
+            display.show(status(seconds=seconds, pace_s=1.0, waits=(Wait(who="run", what=what, seconds=seconds),)))
+    for text in (capsys.readouterr().out, caplog.text):
+        assert (text.count("waits for a learner"), text.count("waits for weights")) == (1, 1)
 
 
 MEASURED = msgspec.structs.replace(STATS, response_tokens=61.2, cut_share=0.125, unsolved_groups=9)

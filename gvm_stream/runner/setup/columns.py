@@ -28,6 +28,7 @@ from gvm_stream.runner.setup.code import are_tests
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.images import decide_images
 from gvm_stream.verify.reward_function import needs_gold
+from gvm_stream.wording import Detail
 
 ROWS = 1000
 """Size of the random sample of rows from which columns and verifier are chosen."""
@@ -213,8 +214,10 @@ def note_unused_columns(
     if categories and allocator_settings(config.allocation, max_tokens=None, steps=config.run.steps).learns:
         used |= {*categories}
         draft.notes.append(
-            f"Columns from which the allocator learns which prompts are hard: {listed(categories)}. "
-            "data.label_columns names others."
+            Detail(
+                f"Columns from which the allocator learns which prompts are hard: {listed(categories)}. "
+                "data.label_columns names others."
+            )
         )
     if unused := [column for column in _filled_columns(rows) if not _is_within(column, used)]:
         advice = "data.prompt_template can show those that do not give the answer away"

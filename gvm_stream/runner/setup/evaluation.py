@@ -11,6 +11,7 @@ from gvm_stream.config import Config, EvalSection
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.workload import Workload
+from gvm_stream.wording import Detail
 
 SHARE = 0.1
 SIZES = (32, 64, 128, 256, 512, 1024)
@@ -155,4 +156,5 @@ def _note(draft: Draft, plan: EvaluationPlan, *, counted: bool) -> None:
         )
     else:
         used = f"all held-out prompts ({plan.evaluated:,}); {error}"
-    draft.notes.append(f"{cost} They use {used}.")
+    note = f"{cost} They use {used}."
+    draft.notes.append(note if share > 0.5 or plan.evaluated < sum(plan.sets) else Detail(note))
