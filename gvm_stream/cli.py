@@ -61,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if sys.stdout:  # there is none if it was closed before the start
                 sys.stdout.flush()
     except BrokenPipeError:
-        if not _nobody_reads():
+        if not _stdout_is_closed():
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for what Python still writes at its end
         return 130
@@ -72,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
 
 
-def _nobody_reads() -> bool:
+def _stdout_is_closed() -> bool:
     """Return whether standard output is a pipe whose other end is closed."""
     poll = select.poll()
     poll.register(sys.stdout, 0)

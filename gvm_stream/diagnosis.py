@@ -1,4 +1,4 @@
-"""Says what is likely wrong with a run: its set-up, if a fault was there from the start, or else its training."""
+"""Diagnosis of a run: of its set-up, if a fault was there from the start, or else of its training."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ DIVERGED = (
 
 
 def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wrong") -> str:
-    """Return what is likely wrong, and which key to change, as a sentence without its full stop; an empty text if
+    """Return what is likely wrong, and which key to change, as a sentence without its full stop; an empty string if
     nothing is. `batches` are all of the run so far, and `overlong` is `verifier.overlong.mode`: where truncated
     responses are scored, and some are accepted, they are no fault."""
     last = batches[-SEVERAL:]

@@ -1,4 +1,4 @@
-"""What counts as a success and as signal, for verifiers, allocator, learner and diagnosis alike. It needs no numpy."""
+"""Definitions of success and signal, and limits on reward parts, for all processes. It needs no numpy."""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,5 @@
-"""What vLLM calls when it starts, wherever this package is installed. It must therefore import next to nothing."""
+"""Entry point that vLLM calls at its start, wherever this package is installed. It must therefore import next to
+nothing."""
 
 from __future__ import annotations
 

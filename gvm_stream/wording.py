@@ -1,4 +1,4 @@
-"""How a message names what a user has given, or should give: as options of a command, or as arguments in Python."""
+"""Wording of messages about a user's settings: as options of a command, or as arguments in Python."""
 
 from __future__ import annotations
 

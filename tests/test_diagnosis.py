@@ -48,7 +48,7 @@ def test_a_fault_of_several_batches_is_named_with_the_key_to_change(batches, wor
         [msgspec.structs.replace(WRONG, response_tokens=0.0)] * SEVERAL,  # a learner that does not measure it
     ],
 )
-def test_nothing_is_said_of_other_batches(batches):
+def test_nothing_is_reported_of_other_batches(batches):
     assert diagnosis(batches, 512) == ""
 
 

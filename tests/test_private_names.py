@@ -85,7 +85,7 @@ def test_a_private_name_is_found(line):
     assert len(unlisted({"file.py": line})) == 1
 
 
-def test_a_name_that_is_gone_is_said_with_the_release_of_its_package():
+def test_a_name_that_is_gone_is_reported_with_the_release_of_its_package():
     with pytest.raises(ImportError, match=r"^torch \d\S+ has no torch.utils._pytree.gone, which gvm-stream needs"):
         find("torch.utils._pytree:gone")
 

@@ -89,7 +89,7 @@ def allocate(
             excess = variance / low - target
             m = _grant(per_token, lambda i, m: -values[i] / m, np.nextafter(excess, -np.inf), low, high, one_more=True)
         case Price(price=price):
-            m = _worth_more(per_token, np.nextafter(price, 0), low, high)
+            m = _sizes_at_price(per_token, np.nextafter(price, 0), low, high)
     return Plan(m + offset, _price(per_token, m, low))
 
 
@@ -165,7 +165,7 @@ def _grant(
     cheap, dear = per.min() / (high + 1) ** 2, per.max()
     while (outer - inner).sum() > len(per):
         price = math.sqrt(cheap * dear)
-        m = _worth_more(per, price, low, high)
+        m = _sizes_at_price(per, price, low, high)
         if used(m) <= amount:
             inner, dear = m, price
         else:
@@ -180,7 +180,7 @@ def _grant(
     return np.asarray(inner + np.bincount(i[:granted], minlength=len(per)))
 
 
-def _worth_more(per: Floats, price: float, low: int, high: int) -> Ints:
+def _sizes_at_price(per: Floats, price: float, low: int, high: int) -> Ints:
     """Return m [B] after granting every rollout with per / (m (m + 1)) > price."""
     root = np.sqrt(per / price + 0.25) - 0.5
     m: Ints = np.clip(np.ceil(root) - 1, low, high).astype(np.int64)

@@ -37,10 +37,11 @@ class CommittedBatch(NamedTuple):
     never both. Both are 0 for a rollout without a verdict."""
 
     advantages: Floats
-    """For a trainer that takes advantages from outside. The mean over all rollouts of advantage x grad log pi is the
-    mean over prompts of the weighted gradient estimates, when the prompts have `budget.rollouts` on average."""
+    """Advantage of each rollout, for a trainer that takes them from outside. The mean over all rollouts of advantage x
+    grad log pi is the mean over prompts of the weighted gradient estimates, when the prompts have `budget.rollouts` on
+    average."""
     weights: Floats
-    """For a trainer that has its own baseline within each group: multiply the advantage of the rollout by this. Prompts
+    """Factor on each rollout's advantage, for a trainer that has its own baseline within each group. Prompts
     then count alike, however many rollouts they have."""
 
 

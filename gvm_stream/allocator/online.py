@@ -531,7 +531,7 @@ class OnlineAllocator:
             prompt: Id of the prompt.
 
         Returns:
-            The numbers of (successes, failures). They start anew when the prompt is retired or its acceptance rate
+            The numbers of (successes, failures). They start over when the prompt is retired or its acceptance rate
             changes at once.
 
         Raises:

@@ -86,8 +86,8 @@ class OpenGroup:
         self.assisted = False
         """True if its rollouts were given a part of the answer, so that they say nothing about the acceptance rate."""
         self.read = self.rounds = self.successes = self.failures = self.missing = 0
-        """With a stopping rule: how many entries and complete rounds have been read, and how many successes, failures
-        and missing verdicts were among them."""
+        """Counts for a stopping rule: entries and complete rounds read, and their successes, failures and missing
+        verdicts."""
         self.state = GroupState.PLANNED
         self.stragglers = 0
         """Number of rollouts that were still running when the group ended."""

@@ -15,7 +15,7 @@ from gvm_stream.allocator.types import Outcome, Scored, Unscorable
 NUMBERS = (float, int)
 """Types of numbers that the saved state can hold. It cannot hold a bool, or a scalar of numpy or torch."""
 TRUTH = (bool, type(None))
-JUDGED = (Scored, Unscorable)  # a tuple, because a union would be built anew for every outcome
+JUDGED = (Scored, Unscorable)  # a tuple, because a union would be built again for every outcome
 FLAGS: tuple[type, ...] = (bool,)
 OUTCOMES = get_args(Outcome)
 VERSIONS = (type(None), int, float)

@@ -176,11 +176,11 @@ class Prompts:
         # Once the window is full, new prompts replace the oldest prompts of the source that are not busy.
         free = iter(list(islice((position for position in self._window_order if not busy(position)), len(fresh))))
         return [
-            self._seat(prompt, next(free, None) if len(self._window_order) >= self._window else None)
+            self._insert_prompt(prompt, next(free, None) if len(self._window_order) >= self._window else None)
             for prompt in fresh
         ]
 
-    def _seat(self, prompt: PromptId, position: int | None) -> int:
+    def _insert_prompt(self, prompt: PromptId, position: int | None) -> int:
         """Put a prompt from the source into this position, or into a new one if it is None. Return the position."""
         if position is None:
             self.add([prompt])

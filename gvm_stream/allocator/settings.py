@@ -196,7 +196,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def capabilities(self) -> Capabilities:
-        """What the policy does, in the design that these settings choose."""
+        """Capabilities of the policy, in the design that these settings choose."""
         return self.capabilities_of(self.make_policy())
 
     def capabilities_of(self, policy: Policy) -> Capabilities:

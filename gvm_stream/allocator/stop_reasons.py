@@ -17,7 +17,7 @@ STOPS: dict[str, str] = {
     "empty_stage": "none planned after the pilot",
     "dropped": "dropped",
 }
-"""A few words for each value of `ClosedGroup.stop`."""
+"""Label of each value of `ClosedGroup.stop`."""
 
 
 def stop_reason(group: OpenGroup, exit: Exit, variance_ratio: float | None) -> str:

@@ -104,7 +104,7 @@ class Translated:
     trl: GrpoArguments | None = None
     """The fields of a call that has TRL's defaults."""
     earlier: dict[str, object] = field(default_factory=dict)
-    """`keys` as earlier releases have made them, with which their runs go on."""
+    """`keys` as earlier releases have made them, with which their runs continue."""
     of_trl: set[str] = field(default_factory=set)
     """The keys that arguments or defaults of TRL have set."""
 
@@ -135,7 +135,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
     complete = call.args is not None or (bool(of_trl.keys() - SHARED) and "run.recipe" not in method)
     fields = (fields_of(call.args, findings) if call.args is not None else {}) | of_trl
     grpo = GrpoTranslation(fields, method, findings, complete=complete)
-    found = _begun(call, grpo.arguments, findings)
+    found = _output_settings(call, grpo.arguments, findings)
     revision = own.get("model.revision") or (grpo.arguments.model_init_kwargs or {}).get("revision") or ""
     keys = _model_keys(call, found, str(revision), staging, findings, adapted="learner.lora_rank" in own)
     source = with_revision(str(keys["model.path"]), str(revision))
@@ -195,7 +195,7 @@ def _with_factory(
     return factory.adapted(found.keys) | ({"learner.max_skipped": NEVER} if patient else {})
 
 
-def _begun(call: Arguments, fields: GrpoArguments, findings: Findings) -> Translated:
+def _output_settings(call: Arguments, fields: GrpoArguments, findings: Findings) -> Translated:
     """Return what a call says about its folder and its output, without any keys."""
     found = Translated({}, call.output_dir or fields.output_dir, bool(call.resume))
     if isinstance(call.resume, str | PathLike) and call.resume != found.output_dir and _is_path(call.resume):

@@ -1,4 +1,4 @@
-"""Records the call that has made a run, and finds the run that a call with `resume=True` goes on with."""
+"""Records the call that has made a run, and finds the run that a call with `resume=True` continues with."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import msgspec
 import xxhash
 
 from gvm_stream.api.staging import STAGING
-from gvm_stream.broker.resuming import FIXED, SPOOL, changes, passed_over, read_config
+from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config, unfinished_notice
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.dotted_keys import values_of
@@ -36,7 +36,7 @@ SOURCE = re.compile(r"model\.path|data\.(train|heldout|\w+_sets\..+\.path)")
 WRITTEN = re.compile(rf"/{INPUTS}/(train|heldout|model)-[0-9a-f]{{16}}")
 """Rows or a model that `train` has written. They have their checksum in their name."""
 OF_FILE = "checksum "
-"""How a file or folder begins in a `CallRecord`."""
+"""Prefix of the value of a file or folder in a `CallRecord`."""
 OF_MODEL = (".safetensors", ".bin", ".json", ".jinja", ".model")
 BLOCK, BLOCKS = 1 << 16, 256
 """Size in bytes and number of the evenly spread blocks that are read of a model file. Training changes nearly all."""
@@ -44,7 +44,7 @@ CODE = "the code of the reward functions or tools or of the agent"
 
 
 class CallRecord(msgspec.Struct, frozen=True):
-    """What a call says, in a form that does not depend on where files are."""
+    """Arguments of a call, in a form that does not depend on where files are."""
 
     output_dir: str
     """Name of the folder that was asked for. The run may be in one with a number added."""
@@ -61,7 +61,7 @@ class Match(NamedTuple):
     before: CallRecord | None
     """The last call of the run; None if an earlier version or a command has made it."""
     changed: list[str]
-    """What the new call changes, apart from `INCIDENTAL` keys."""
+    """Keys that the new call changes, apart from `INCIDENTAL` ones."""
     foreign: list[str]
     """Descriptions of the changes with which the run cannot be resumed."""
 
@@ -124,11 +124,15 @@ def find_run(call: CallRecord, keys: Mapping[str, object], wanted: Path, checkpo
 
 
 def unfinished_run(call: CallRecord, keys: Mapping[str, object], wanted: Path) -> str:
-    """Return a notice about the newest unfinished run that `call` could resume, or an empty text."""
+    """Return a notice about the newest unfinished run that `call` could resume, or an empty string."""
     for folder in reversed(numbered_folders(wanted)):
         with suppress(GvmStreamError, OSError):  # it does not keep a new run from starting
             way = f"resume={str(folder / 'checkpoints')!r} in the same call (resume=True takes the newest run)"
-            if (notice := passed_over(folder, way)) and (run := _match(call, keys, folder, wanted)) and not run.foreign:
+            if (
+                (notice := unfinished_notice(folder, way))
+                and (run := _match(call, keys, folder, wanted))
+                and not run.foreign
+            ):
                 return notice
     return ""
 

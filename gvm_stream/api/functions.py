@@ -98,7 +98,8 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
         pickler.dump(dict(functions))
     except Exception as error:  # raised by whatever the functions refer to
         raise ConfigError(
-            f"reward {', '.join(functions)} cannot be sent to the verifier's processes{_culprit(pickler)}: {error}; "
+            f"reward {', '.join(functions)} cannot be sent to the verifier's processes"
+            f"{_bad_variable(pickler)}: {error}; "
             "make such objects in a function with @functools.cache, or in a module of their own"
         ) from error
     modules = _with_imported(pickler.modules, pickler.functions)
@@ -228,7 +229,7 @@ def referred_to(function: FunctionType) -> Iterator[tuple[str, object]]:
             yield name, cell.cell_contents
 
 
-def _culprit(pickler: _ScriptPickler) -> str:
+def _bad_variable(pickler: _ScriptPickler) -> str:
     """Return the words that name the variable which could not be saved."""
     for function in reversed(pickler.functions):
         for name, value in referred_to(function):

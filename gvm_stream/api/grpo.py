@@ -40,7 +40,7 @@ ON_ANYWAY = (
 """Ignored fields for which False asks for something that a run does not do. For the others it needs no note."""
 NO_CLIPPING = 1e30
 STD_EPSILON = 1e-4
-"""What TRL adds to the standard deviation of a group's rewards."""
+"""Epsilon that TRL adds to the standard deviation of a group's rewards."""
 PLAIN_ADAMW = ("adamw", "adamw_torch", "adamw_torch_fused", "adamw_hf", "adamw_apex_fused")
 ADAMW_8BIT = ("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit", "adamw_torch_8bit")
 
@@ -97,7 +97,7 @@ class GrpoTranslation:
         self._recipe = RECIPES[name].keys if isinstance(name, str) and name in RECIPES else {}
         self._keys: dict[str, object] = {}
         self.fields: dict[str, str] = {}
-        """For each key that follows from given fields, their names."""
+        """Names of the given fields from which each key follows."""
         self._mini_batches = 1
         """Number of optimiser steps in a batch, by which TRL's intervals are divided."""
         self._total: int | None = None

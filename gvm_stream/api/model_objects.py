@@ -190,7 +190,7 @@ def _other_rules(tokenizer: object, source: str) -> bool:
 
 
 def own_template(tokenizer: Any, source: str) -> str:  # noqa: ANN401
-    """Return the chat template of a tokenizer if the script has changed it, else an empty text."""
+    """Return the chat template of a tokenizer if the script has changed it, else an empty string."""
     template = getattr(tokenizer, "tokenizer", tokenizer).chat_template
     return template if isinstance(template, str) and template != load_tokenizer(source).chat_template else ""
 
@@ -234,7 +234,7 @@ def _stored_settings(model: PreTrainedModel, weights: dict[str, torch.Tensor], s
 
 
 def quantized_on_loading(model: PreTrainedModel, source: str) -> str:
-    """Return the quantization of a model whose files have whole weights, or else an empty text."""
+    """Return the quantization of a model whose files have whole weights, or else an empty string."""
     settings = model.config.to_dict().get("quantization_config")
     return quantization_name(settings, "model") if settings and not stored_quantization(source) else ""
 

@@ -22,7 +22,7 @@ def quantization_keys(config: Any, source: str, keys: Mapping[str, object], find
         findings.refuse(f"quantization_config = {shown(config)}: expected a BitsAndBytesConfig")
         return {}
     try:
-        name, reason = quantization_name(settings, "the model"), _obstacle(source, keys)
+        name, reason = quantization_name(settings, "the model"), _unsupported_reason(source, keys)
     except ConfigError:
         name, reason = "", "only load_in_4bit of bitsandbytes is supported, so the model is not quantised"
     if reason:
@@ -34,7 +34,7 @@ def quantization_keys(config: Any, source: str, keys: Mapping[str, object], find
     return {KEY: name}
 
 
-def _obstacle(source: str, keys: Mapping[str, object]) -> str:
+def _unsupported_reason(source: str, keys: Mapping[str, object]) -> str:
     if KEY in keys:
         return f"{KEY} is given as well"
     if text_settings(source).get("quantization_config"):

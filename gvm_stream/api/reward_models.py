@@ -83,7 +83,7 @@ def trl_format(rewards: Sequence[object], keys: Mapping[str, Any], findings: Fin
             return {}
     findings.notes.append(
         "Reward models give their first logit for TRL's text, to which no token such as BOS or [CLS] is added; "
-        f'{FORMAT} = "auto" uses them as their makers do. Control tokens that a response spells out stay text.'
+        f'{FORMAT} = "auto" uses them as their authors do. Control tokens that a response spells out stay text.'
     )
     return {FORMAT: "trl"}
 

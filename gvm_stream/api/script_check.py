@@ -42,7 +42,7 @@ TIMEOUT_S = 5.0
 
 @contextmanager
 def script_check(keys: Mapping[str, object]) -> Iterator[Callable[[Config], str] | None]:
-    """Give a function that returns a warning about the rewards of a run so far, or an empty text."""
+    """Give a function that returns a warning about the rewards of a run so far, or an empty string."""
     if sys.platform != "linux" or not (keys.get("verifier.function") or keys.get("verifier.functions")):
         yield None
         return

@@ -47,7 +47,7 @@ def new_config(keys: Mapping[str, object], inputs: InputFiles, notes: list[str])
 
 
 def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles, notes: list[str]) -> Config:
-    """Return the configuration with which a run goes on. What the last call gave and this one does not is gone."""
+    """Return the configuration with which a run continues. What the last call gave and this one does not is gone."""
     folder, before = match.folder, match.before.keys if match.before else {}
     stored = values_of(load_config(folder))
     if not (folder / SPOOL).exists():
@@ -95,7 +95,7 @@ def _keeping_method(
         return config
     try:
         before = _method(values_of(_draft(last, inputs).config()))
-    except GvmStreamError:  # the changes are needed to go on at all
+    except GvmStreamError:  # the changes are needed to continue at all
         return config
     given = {key: after[key] for key in _method(dotted(nested(keys)))}
     values = {key: value for key, value in values.items() if key not in after} | follow(old, before, after) | given

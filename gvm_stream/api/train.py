@@ -246,7 +246,7 @@ def train(
         with script_check(given.keys) as check, _fork_server(given.keys):
             interrupted = _run(given, call, match, inputs, replace(extra, check=check))
         if interrupted:
-            raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True goes on with it")
+            raise KeyboardInterrupt(f"the run in {folder} is stopped; the same call with resume=True continues it")
         result = _result(folder)
         if given.origin:
             from gvm_stream.api.model_objects import update
@@ -372,7 +372,7 @@ def _require_result(match: Match, done: str) -> None:
     """Raise ConfigError unless the result of a run that has nothing left to do is that of this call."""
     if match.changed:
         raise ConfigError(
-            f"{done}, but this call changes {' and '.join(match.changed)}; expected a larger budget to go on with "
+            f"{done}, but this call changes {' and '.join(match.changed)}; expected a larger budget to continue with "
             "that, or resume=False for a new run"
         )
     report = match.folder / "report.json"

@@ -86,7 +86,7 @@ class Broker:
         self.wanted: int | None = None
         """Batch that the learner waits for; None if it waits for none."""
         self.checkpoints: tuple[int, ...] = ()
-        """For each complete checkpoint of the learner, the number of batches trained on before it."""
+        """Number of batches trained on before each complete checkpoint of the learner."""
         self._reporting: dict[bytes, Peer] = {}
         """Producers whose reports have not been processed or not been answered yet, by identity."""
         self.refused = 0
@@ -104,13 +104,13 @@ class Broker:
         this allocator process was started."""
         self.stopping: m.Stop | None = None
         self._stopped_at = 0.0
-        self._farewell_s = 0.0
+        self._linger_s = 0.0
         """Shortest time between a stop and the end of the allocator."""
         self.unaccounted_tokens = 0
         self.waiting = WaitClock()
         self._await_owners(now)
         if self.dispatcher.state.ended:  # a peer that has not been told of the end says hello within this time
-            self._farewell_s = config.stream.silence_s
+            self._linger_s = config.stream.silence_s
             self._end(now)
 
     # --- messages, time and broken connections ---
@@ -160,7 +160,7 @@ class Broker:
                 log.warning("%s is taken for dead: %s", peer.label, why)
                 self.lost[peer.role] += 1
             if peer.role == "learner" and self.stopping and self.stopping.final:  # it may not have saved the best model
-                self._farewell_s = now - self._stopped_at + LEARNER_RESTART_S
+                self._linger_s = now - self._stopped_at + LEARNER_RESTART_S
             self._leave(peer, why, now)
         for peer in self.peers.of("producer"):
             stalled = self.dispatcher.stalled(peer, now)
@@ -169,9 +169,9 @@ class Broker:
             if stalled:
                 self.progress_at = now  # the next attempts get their time
                 self._send(peer.identity, m.Cancel(works=tuple(s.rollout_id for s in stalled), reason="no progress"))
-            astray = peer.astray(now, stream.silence_s)
-            self.dispatcher.expire(peer, astray, "the order was lost", self.seconds(now), interrupted=True)
-            peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in astray)
+            lost = peer.lost_leases(now, stream.silence_s)
+            self.dispatcher.expire(peer, lost, "the order was lost", self.seconds(now), interrupted=True)
+            peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in lost)
         if now - self._repeated_at > stream.silence_s:
             self._repeat(now)
         if not self.stopping and now - self.progress_at > stream.progress_s:
@@ -195,7 +195,7 @@ class Broker:
             if owed := sorted({rollout_id for rollout_id, _ in peer.owed} - peer.leases.keys()):
                 self._send(peer.identity, m.Cancel(works=tuple(owed), reason="it is no longer yours"))
         if self.stopping:
-            self._tell_all(self.stopping)
+            self._broadcast(self.stopping)
 
     def unreachable(self, identity: bytes, now: float) -> None:
         """Note that a message could not be sent because the peer's connection is gone. If the peer comes back, it has
@@ -249,7 +249,7 @@ class Broker:
                 self.dispatcher.lose(lost)
             if next_step < committed:
                 log.info(
-                    "learner %s goes on after batch %d and trains again up to %d", hello.name, next_step, committed
+                    "learner %s continues after batch %d and trains again up to %d", hello.name, next_step, committed
                 )
         if hello.role != "observer":
             self.lost[hello.role] += replaced is not None and replaced.identity != identity
@@ -282,7 +282,7 @@ class Broker:
         self._leave(peer, f"left: {goodbye.reason}", now)
         self.expected_producers -= peer.role == "producer" and not goodbye.failed
         if goodbye.failed:
-            reason = f"{peer.label} cannot go on: {goodbye.reason}"
+            reason = f"{peer.label} cannot continue: {goodbye.reason}"
             self.fail(reason, now)
             if peer.role == "learner":  # also in a run that is stopping, whose last checkpoint is missing then
                 self.failure = self.failure or reason
@@ -301,7 +301,7 @@ class Broker:
             self._watch_outage(peer, message.outage, now)
             if message.version is not None and message.slots is not None:
                 peer.slots, peer.version = max(0, message.slots), message.version
-        self.dispatcher.costs.hear(peer.key, message)
+        self.dispatcher.costs.observe_heartbeat(peer.key, message)
         found = message.comparing and not self.dispatcher.state.comparing and peer.role == "producer"
         if found and (problem := self.dispatcher.judge_groups(message.comparing)):
             self.fail(problem, now)
@@ -309,7 +309,7 @@ class Broker:
             self._cancel_abandoned()
         working = peer.role == "learner" and not message.waiting_for
         starting = peer.role != "observer" and message.busy
-        if peer.hear(message.running, now, set(message.advancing)) or working or starting or peer.outage:
+        if peer.renew_leases(message.running, now, set(message.advancing)) or working or starting or peer.outage:
             self.progress_at = now
 
     def _watch_outage(self, peer: Peer, outage: m.RewardOutage | None, now: float) -> None:
@@ -443,7 +443,7 @@ class Broker:
             self.dispatcher.end()
             self._end(now)
             return
-        self._cancel_what_is_over()
+        self._cancel_closed_groups()
         dispatcher.estimate_length(self.seconds(now))
         for peer, order in dispatcher.dispatch(self._ready_producers(), now):
             self._send(peer.identity, order)
@@ -481,7 +481,7 @@ class Broker:
             if abandoned:
                 self._send(peer.identity, m.Cancel(works=tuple(abandoned), reason="its evaluation begins again"))
 
-    def _cancel_what_is_over(self) -> None:
+    def _cancel_closed_groups(self) -> None:
         """Tell producers to cancel the rollouts whose group has closed."""
         over, self.dispatcher.cancel = self.dispatcher.cancel, set()
         if not over:
@@ -519,9 +519,9 @@ class Broker:
         stop = m.Stop(reason=reason, final=final, evaluated=state.record.best() if settled else None)
         self.stopping, self._stopped_at = stop, now
         self._repeated_at = now
-        self._tell_all(stop)
+        self._broadcast(stop)
 
-    def _tell_all(self, stop: m.Stop) -> None:
+    def _broadcast(self, stop: m.Stop) -> None:
         for role in ("producer", "learner"):
             for peer in self.peers.of(role):
                 self._send(peer.identity, stop)
@@ -531,7 +531,7 @@ class Broker:
         if not self.stopping:
             return False
         waited, here = now - self._stopped_at, {peer.role for peer in self.peers.all()}
-        if waited < self._farewell_s:
+        if waited < self._linger_s:
             return False
         producers = "producer" in here and waited <= STOP_GRACE_S
         learner = "learner" in here and waited <= self.config.stream.progress_s

@@ -1,4 +1,4 @@
-"""Says whether a run has used up a budget, or reached its target, before `run.steps`."""
+"""Early stopping: whether a run has used up a budget, or reached its target, before `run.steps`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ALL_DONE = "all batches are done"
 
 
 class Spent(NamedTuple):
-    """How far a run has come, in the order of `BUDGETS`."""
+    """Amount used of each budget, in the order of `BUDGETS`."""
 
     tokens: int
     seconds: float
@@ -33,7 +33,7 @@ class Spent(NamedTuple):
         return cls(generated, report["seconds"], report.get("epochs", 0.0), accuracy, *judge)
 
     def reached(self, run: RunSection) -> str:
-        """Return which budget or target is reached, or an empty text."""
+        """Return which budget or target is reached, or an empty string."""
         limits = ((key, getattr(run, key), spent) for key, spent in zip(BUDGETS, self, strict=True))
         return next((f"run.{key} = {limit:.12g} is reached" for key, limit, spent in limits if 0 < limit <= spent), "")
 

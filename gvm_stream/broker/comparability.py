@@ -1,4 +1,4 @@
-"""What held-out scores depend on, apart from the weights and the keys that a run cannot change (`resuming.FIXED`)."""
+"""Settings that held-out scores depend on, apart from the keys that a run cannot change (`resuming.FIXED`)."""
 
 from __future__ import annotations
 

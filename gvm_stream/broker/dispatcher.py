@@ -146,7 +146,7 @@ class Dispatcher:
 
     def judge_groups(self, comparing: tuple[str, ...]) -> str:
         """Hand out whole groups from now on, if these parts of the reward need them. Return why the configuration rules
-        that out, or an empty text."""
+        that out, or an empty string."""
         problem = group_problem(self._config, self.state.comparing or comparing)
         if comparing and not (problem or self.state.comparing):
             log.info("%s, so each group is judged as a whole", in_words(comparing))
@@ -266,7 +266,7 @@ class Dispatcher:
 
     def stuck(self) -> str:
         """Return why the run has failed if the last batches have hardly any verdicts, or if `learner.max_skipped` in a
-        row had no gradient, unless that is because the model has learned what it can; else an empty text."""
+        row had no gradient, unless that is because the model has learned what it can; else an empty string."""
         record, step = self.state.record, self.state.allocator.committed_steps
         if self._skipped < self._config.learner.max_skipped or self.state.last:
             return self._missing.problem(step)
@@ -319,7 +319,7 @@ class Dispatcher:
             self._changes.oldest_checkpoint_step = oldest
 
     def end(self) -> None:
-        """Note that nothing is left to do. An allocator that is killed during the goodbyes and started again then does
+        """Note that nothing is left to do. An allocator that is killed during the goodbyes and restarted then does
         not wait for processes that have already ended."""
         self._apply(RunEnded())
 

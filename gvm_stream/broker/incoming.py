@@ -49,7 +49,7 @@ class IncomingRollouts:
         """Return a result for each rollout, and what is wrong with those that cannot be used. These count as failed,
         and so does the rest of their group if it is judged as a whole."""
         problems: list[str] = []
-        results, spoiled = [], set()
+        results, invalid = [], set()
         newest, last_attempt = self._state.newest_version, self._config.allocation.max_attempts - 1
         for rollout, (payload, problem) in zip(rollouts, open_rollouts(rollouts), strict=True):
             rollout_id, digest = rollout.rollout_id, 0
@@ -63,7 +63,7 @@ class IncomingRollouts:
                 problem = problem or f"policy version {outcome.oldest_version}, expected {item.min_version} to {newest}"
             if problem:
                 problems.append(f"rollout {rollout_id} of {peer.label}: {problem}")
-                spoiled.add(self._state.group_of(rollout_id))
+                invalid.add(self._state.group_of(rollout_id))
                 outcome = Failed(reason=problem, tokens=max(0, min(outcome.tokens, max_tokens)))
             elif payload is not None and item and item.group == GREEDY and not rollout.greedy:
                 outcome = Cancelled(reason="its producer is of a release that has sampled it", tokens=outcome.tokens)
@@ -83,8 +83,8 @@ class IncomingRollouts:
             results.append(
                 AttemptResult(rollout_id, rollout.attempt, outcome, digest, rejected, rollout.parts, rollout.guessed)
             )
-        for position, result in enumerate(results if any(spoiled) else ()):
-            if self._state.group_of(result.rollout_id) in spoiled:
+        for position, result in enumerate(results if any(invalid) else ()):
+            if self._state.group_of(result.rollout_id) in invalid:
                 failed = Failed(reason="a rollout of its group cannot be used", tokens=result.outcome.tokens)
                 results[position] = AttemptResult(result.rollout_id, result.attempt, failed)
         return results, problems

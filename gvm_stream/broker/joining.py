@@ -21,7 +21,7 @@ def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) ->
     """
     if hello.protocol != PROTOCOL:
         raise StreamError(
-            f"it speaks protocol {hello.protocol}, the allocator {PROTOCOL}: use the same gvm-stream everywhere"
+            f"it uses protocol {hello.protocol}, the allocator {PROTOCOL}: use the same gvm-stream everywhere"
         )
     if identity != identity_of(hello.role, hello.name, hello.epoch):
         raise StreamError("its hello is not of the process that its socket belongs to")
@@ -82,5 +82,5 @@ def first_batch(hello: Hello, state: RunState) -> int:
     raise StreamError(
         f"the learner has checkpoints after batches {sorted(hello.checkpoints)}, the allocator stands after "
         f"{committed} "
-        f"and can give batches from {oldest_checkpoint_step} on again: none of the checkpoints goes with that"
+        f"and can give batches from {oldest_checkpoint_step} on again: none of the checkpoints matches that"
     )

@@ -29,7 +29,7 @@ class Asked(_Entry, tag="ask", frozen=True, array_like=True, gc=False):
     """Number of work items that it got. If a replay gives another number, the journal does not fit the
     configuration."""
     choices: tuple[tuple[int, int, int], ...] = ()
-    """For the groups that began with these items: (batch, group, the number from `PromptMethod.choose`)."""
+    """(batch, group, result of `PromptMethod.choose`) of the groups that began with these items."""
 
 
 class AttemptResult(_Entry, frozen=True, array_like=True, gc=False):
@@ -145,7 +145,7 @@ class Upgraded(_Entry, tag="upgrade", frozen=True, array_like=True, gc=False):
 
 
 class Restarted(_Entry, tag="restart", frozen=True, array_like=True, gc=False):
-    """The allocator was started again at this point."""
+    """The allocator was restarted at this point."""
 
 
 Entry = (

@@ -179,7 +179,7 @@ async def track_batches(broker: Broker, metrics: Metrics, track: Log, tables: Co
 
 async def keep_samples(broker: Broker, folder: Path) -> None:
     """Once per heartbeat, and at the end, write the new samples of rollouts to the run directory. If that fails, the
-    run goes on without them."""
+    run continues without them."""
     if not broker.config.run.rollouts_mib:
         return
     try:

@@ -30,9 +30,9 @@ class Lease(msgspec.Struct):
     tokens: int
     """Number of tokens in the producer's last report."""
     progress_at: float
-    """When the producer last reported a new token, or was given the work."""
+    """Time at which the producer last reported a new token, or was given the work."""
     listed_at: float
-    """When the producer last reported that it has the work, or was given it."""
+    """Time at which the producer last reported that it has the work, or was given it."""
 
 
 @dataclass
@@ -45,8 +45,7 @@ class Peer:
     epoch: int
     last_seen_at: float
     joined_at: float | None = None
-    """When it last said hello; None if it has not done so since the allocator was started again or the connection was
-    lost."""
+    """Time of its last handshake; None if there was none since the allocator's restart or a lost connection."""
     slots: int = 0
     """Greatest number of work items that it takes at once."""
     version: int = -1
@@ -86,7 +85,7 @@ class Peer:
         del self.leases[lease.rollout_id]
         self.owed.add((lease.rollout_id, lease.attempt))
 
-    def hear(self, running: dict[int, int], now: float, advancing: Set[int] = frozenset()) -> bool:
+    def renew_leases(self, running: dict[int, int], now: float, advancing: Set[int] = frozenset()) -> bool:
         """Renew the leases of rollouts that have new tokens or are `advancing`, and return whether there are any.
         `running` maps the id of all work in flight to its number of tokens."""
         self.owed = {(rollout_id, attempt) for rollout_id, attempt in self.owed if rollout_id in running}
@@ -105,7 +104,7 @@ class Peer:
         """Return the leases of rollouts without a new token for `progress_s`."""
         return [lease for lease in self.leases.values() if now - lease.progress_at > progress_s]
 
-    def astray(self, now: float, silence_s: float) -> list[Lease]:
+    def lost_leases(self, now: float, silence_s: float) -> list[Lease]:
         """Return the leases of work that it does not have, because the order was lost with a connection."""
         return [lease for lease in self.leases.values() if now - lease.listed_at > silence_s]
 
@@ -143,7 +142,7 @@ class Peer:
 
 
 def absent_producer(key: str, rollout_ids: dict[int, int], now: float) -> Peer:
-    """Return a producer that had `rollout_ids` (rollout id -> attempt) before the allocator was started again. It must
+    """Return a producer that had `rollout_ids` (rollout id -> attempt) before the allocator was restarted. It must
     say hello within `stream.silence_s`."""
     _, _, rest = key.partition("/")
     name, _, epoch = rest.rpartition("/")
@@ -152,7 +151,7 @@ def absent_producer(key: str, rollout_ids: dict[int, int], now: float) -> Peer:
 
 
 class PeerTable:
-    """All peers by identity. A process that is started again under the same role and name replaces the earlier one."""
+    """All peers by identity. A process that is restarted under the same role and name replaces the earlier one."""
 
     def __init__(self) -> None:
         self._peers: dict[bytes, Peer] = {}
@@ -162,7 +161,7 @@ class PeerTable:
         that one was started later."""
         other = next((p for p in self._peers.values() if (p.role, p.name) == (peer.role, peer.name)), None)
         if other is not None and other.epoch > peer.epoch:
-            raise StreamError(f"{peer.label} has been started again since")
+            raise StreamError(f"{peer.label} has been restarted since")
         if other is not None:
             del self._peers[other.identity]
         self._peers[peer.identity] = peer

@@ -79,12 +79,13 @@ def changes(before: Config, now: Config) -> dict[str, str]:
 
 
 def fixed_changes(before: Config, now: Config) -> dict[str, str]:
-    """Return those of the `changes` that a run cannot go on with."""
+    """Return those of the `changes` that a run cannot continue with."""
     return {key: text for key, text in changes(before, now).items() if key.startswith(FIXED)}
 
 
 def nothing_left(config: Config, folder: Path) -> str:
-    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty text."""
+    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty
+    string."""
     committed, steps = (batches_in(folder / SPOOL) or (0, 0))[0], config.run.steps
     before, report = read_config(folder / "config.json"), _finished(folder, committed)
     budgeted = any(getattr(config.run, key) for key in BUDGETS)
@@ -107,8 +108,8 @@ def nothing_left(config: Config, folder: Path) -> str:
     return f"already done: the run in {folder} has trained on {committed} batches, and run.steps = {steps}"
 
 
-def passed_over(folder: Path, way: str) -> str:
-    """Return a notice for a new run if the run in `folder` has trained and not finished, or else an empty text."""
+def unfinished_notice(folder: Path, way: str) -> str:
+    """Return a notice for a new run if the run in `folder` has trained and not finished, or else an empty string."""
     committed = (batches_in(folder / SPOOL) or (0, 0))[0]
     if not committed or _finished(folder, committed):
         return ""
@@ -127,11 +128,11 @@ def require_same_run(config: Config, folder: Path) -> None:
 
 
 def check_resume(config: Config, folder: Path) -> list[str]:
-    """Return what changes when the run in `folder` goes on with `config`, as a text for each key and for the learning
+    """Return what changes when the run in `folder` continues with `config`, as a text for each key and for the learning
     rate's schedule. A run that has not begun may begin.
 
-    Raise ConfigError if the run cannot go on with this configuration, StreamError if its state is lost, and DataError
-    if one of its images is.
+    Raise ConfigError if the run cannot continue with this configuration, StreamError if its state is lost, and
+    DataError if one of its images is.
     """
     spool, checkpoints = folder / SPOOL, checkpoint_folders(folder / "checkpoints")
     again = _new_run(config, folder, checkpoints)
@@ -196,8 +197,8 @@ def _require_images(prepared: Path) -> None:
         )
 
 
-def way_on(config: Config, folder: Path, wording: Wording = COMMAND_LINE) -> str:
-    """Return how to go on after a run has failed: by resuming it, or with a new run if its state is damaged."""
+def recovery_advice(config: Config, folder: Path, wording: Wording = COMMAND_LINE) -> str:
+    """Return how to continue after a run has failed: by resuming it, or with a new run if its state is damaged."""
     try:
         if (folder / SPOOL).exists():
             with closing(SqliteSpool(folder / SPOOL)) as spool:

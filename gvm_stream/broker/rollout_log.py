@@ -1,7 +1,7 @@
 """Keeps a few rollouts of every batch and every evaluation in the run directory, for people to read.
 
 The allocator chooses them at random as they arrive, and `RolloutLog` writes them in a thread. Nothing in a run depends
-on them. If the allocator is killed, it chooses anew among the later rollouts of unfinished batches.
+on them. If the allocator is killed, it chooses again among the later rollouts of unfinished batches.
 """
 
 from __future__ import annotations

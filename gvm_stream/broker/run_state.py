@@ -75,7 +75,7 @@ STATE_FORMAT = 1
 
 
 class Effects:
-    """What the caller must do because of reported outcomes, beyond the change of the state."""
+    """Actions that the caller must take for reported outcomes, beyond the change of the state."""
 
     def __init__(self) -> None:
         self.kept: list[tuple[int, int]] = []
@@ -90,7 +90,7 @@ class Effects:
         self.evaluated: list[EvalRow] = []
         """Results of finished evaluations."""
         self.problem = ""
-        """What is likely wrong, as the first evaluation shows it."""
+        """Likely problem that the first evaluation shows."""
 
 
 class RunState:
@@ -303,7 +303,7 @@ class RunState:
 
     @property
     def pinned_version(self) -> int | None:
-        """Version of the running evaluation if its weights stay available while training goes on."""
+        """Version of the running evaluation if its weights stay available while training continues."""
         current = self.evaluation.current
         return current.version if current and self._is_pinned(self._published) else None
 
@@ -371,7 +371,8 @@ class RunState:
         return item.step if is_evaluation(item.rollout_id) else self.allocator.steps_of(item)[0]
 
     def group_of(self, rollout_id: int) -> str:
-        """Return a name for the group of a rollout in flight if groups are judged as a whole, or else an empty text."""
+        """Return a name for the group of a rollout in flight if groups are judged as a whole, or else an empty
+        string."""
         return f"{item.group} {item.prompt}" if self.comparing and (item := self.item(rollout_id)) else ""
 
     def attempt_of(self, rollout_id: int) -> int:

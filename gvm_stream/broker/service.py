@@ -47,7 +47,7 @@ async def serve(broker: Broker, socket: ZmqSocket, spool: Spool, stop: trio.Even
 async def receive_messages(
     broker: Broker, socket: ZmqSocket, writer: Writer, images: ImageServer | None = None
 ) -> None:
-    """Read messages and hand them to the broker, for ever."""
+    """Read messages and hand them to the broker, forever."""
     while True:
         requests = await socket.recv_requests(BATCH)
         now = trio.current_time()

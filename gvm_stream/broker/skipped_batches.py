@@ -1,4 +1,4 @@
-"""Tells a run that has failed from one with nothing left to learn, after many batches without a gradient."""
+"""Distinguishes a failed run from one with nothing left to learn, after many batches without a gradient."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ LEARNED = "nothing is left to learn: no group of the last {} batches gave a grad
 
 
 def skipped_problem(record: Record, skipped: int, missing: str) -> str:
-    """Return why the last `skipped` batches had no gradient, or an empty text if the model has learned what it can.
+    """Return why the last `skipped` batches had no gradient, or an empty string if the model has learned what it can.
     `missing` says why most of their rollouts have no verdict, if that is so."""
     if missing:
         return f"{skipped} batches in a row gave no usable gradient; {missing}"

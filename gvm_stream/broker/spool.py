@@ -20,7 +20,7 @@ from gvm_stream.broker.payload_files import Extent, PayloadBytes
 
 
 class Changes(msgspec.Struct, kw_only=True):
-    """What one turn of the allocator changes. The changes are applied in the order of these fields."""
+    """State changes of one turn of the allocator. The changes are applied in the order of these fields."""
 
     journal: list[bytes] = []
     """Entries to append to the journal."""
@@ -53,7 +53,7 @@ class SpoolWrite(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Saved(msgspec.Struct, frozen=True, kw_only=True):
-    """What an allocator continues from after a restart."""
+    """Saved state from which an allocator resumes."""
 
     snapshot: bytes | None
     journal: list[bytes]

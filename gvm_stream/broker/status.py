@@ -63,7 +63,7 @@ def waits(broker: Broker) -> list[Waiting]:
         run("disk", f"the disk: {broker.spool_waiting} turns of the allocator are not written")
     if broker.stopping:
         for peer in (*producers, *learners):
-            run("goodbye", f"{peer.label} to say goodbye", peer.label)
+            run("goodbye", f"{peer.label} to disconnect", peer.label)
         return found
     if outage := outage_of(broker):
         run("reward", f"the reward to work again: {outage.reason}")
@@ -76,12 +76,12 @@ def waits(broker: Broker) -> list[Waiting]:
         run("producer", "a producer to join")
     for peer in broker.peers.all():
         if peer.joined_at is None and peer.role != "observer":
-            run("return", f"{peer.label} to say hello again, or its work goes to others", peer.label)
+            run("return", f"{peer.label} to reconnect, or its work is reassigned", peer.label)
     for peer in producers:
         if 0 <= peer.version < broker.version:
             run("loading", f"{peer.label} to load policy version {broker.version}", peer.label)
         if peer.owed:
-            run("owed", f"{peer.label} to return {len(peer.owed)} rollouts that are not its own any more", peer.label)
+            run("owed", f"{peer.label} to return {len(peer.owed)} rollouts whose leases have ended", peer.label)
     current = state.evaluation.current
     if current is not None and published:
         planned = current.planned + (current.greedy.planned if current.greedy else 0)

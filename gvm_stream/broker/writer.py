@@ -43,7 +43,7 @@ Arguments = TypeVarTuple("Arguments")
 
 @dataclass(frozen=True)
 class WriteTurn:
-    """What the broker has done between two calls of `Writer.put`."""
+    """Output of the broker between two calls of `Writer.put`."""
 
     changes: Changes | None
     nbytes: int
@@ -103,7 +103,7 @@ class Writer:
             await self._room.wait()
 
     async def run(self) -> None:
-        """Write and send, for ever."""
+        """Write and send, forever."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_all)
             nursery.start_soon(self._send_all)

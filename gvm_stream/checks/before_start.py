@@ -1,4 +1,4 @@
-"""What does not go together in a run: settings with each other, and settings with the files of their models.
+"""Conflicts between settings, and between settings and the files of their models.
 
 `config`, `doctor` and `run` apply these rules before a process starts (`runner/preflight.py`). Each raises an error
 with one sentence. None of them imports torch or reads weights.
@@ -65,7 +65,7 @@ def check_settings(config: Config) -> None:
 
 
 def check_models(config: Config) -> None:
-    """Apply the rules about the files of the models. Files that are not to be had break no rule."""
+    """Apply the rules about the files of the models. Unavailable files break no rule."""
     check_quantization(config, models_of(config))
     for key, source in models_of(config).items():
         _check_files(key, source)
@@ -152,7 +152,7 @@ def _check_files(key: str, source: str) -> None:
     name, revision = split_revision(source)
     if revision and not small_files(source).is_dir() and small_files(name).is_dir():
         pin = "model.revision" if key == "model.path" else f"{key}_revision"
-        raise ConfigError(f'{pin} = "{revision}" is not to be had; expected a commit, tag or branch of {name}')
+        raise ConfigError(f'{pin} = "{revision}" was not found; expected a commit, tag or branch of {name}')
     adapter = read_settings(source, ADAPTER)
     if odd := next(filter(adapter.get, ("alora_invocation_tokens", "num_virtual_tokens", "layer_replication")), ""):
         raise ConfigError(f"{key} = {source!r} is an adapter with {odd}; expected one that can be merged into weights")
@@ -252,8 +252,8 @@ def needs_bfloat16_on_vllm(source: str) -> bool:
 def _check_vllm(config: Config) -> None:
     if config.producer.uses_vllm and config.model.dtype == "float32" and needs_bfloat16_on_vllm(config.model.source):
         raise ConfigError(
-            f'model.dtype = "float32" does not go with producer.engine = "{config.producer.engine}" for model.path = '
-            f'{config.model.path!r}: vLLM computes its linear attention in "bfloat16" only'
+            f'model.dtype = "float32" is incompatible with producer.engine = "{config.producer.engine}" for '
+            f'model.path = {config.model.path!r}: vLLM computes its linear attention in "bfloat16" only'
         )
 
 

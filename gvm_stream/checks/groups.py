@@ -1,4 +1,4 @@
-"""The settings that do not go with rewards which compare the responses of a group."""
+"""The settings that are incompatible with rewards which compare the responses of a group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What does not go together with `data.images`, and what needs it."""
+"""Settings that conflict with `data.images` or require it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def check_images(config: Config) -> None:
         ("data.format", data.format == "raw", 'since the chat template places the images; expected "chat"'),
     ):
         if refused:
-            raise ConfigError(f"data.images = true does not go with {setting(key)}, {reason}")
+            raise ConfigError(f"data.images = true is incompatible with {setting(key)}, {reason}")
     if (kind := model_type(config.model.source)) and kind not in MODEL_TYPES:
         raise ConfigError(
             f"data.images = true, and {setting('model.path')} is of the type {kind}; expected one of "

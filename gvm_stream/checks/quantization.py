@@ -1,4 +1,4 @@
-"""What a run on 4-bit weights needs."""
+"""Requirements of a run on 4-bit weights."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the commands share: the arguments that name a configuration file, a run or an example."""
+"""Shared command-line arguments, which name a configuration file, a run or an example."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from gvm_stream.errors import ConfigError
 
 EXAMPLES = Path(__file__).with_name("examples")
-"""In a checkout, a link to its folder of that name; an installed package has copies."""
+"""Folder of the examples: a link in a checkout, and a copy in an installed package."""
 
 
 def add_config_argument(parser: argparse.ArgumentParser) -> None:

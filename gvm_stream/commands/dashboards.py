@@ -10,7 +10,7 @@ from gvm_stream.errors import ConfigError, plain
 from gvm_stream.files import write_atomically
 
 HERE = Path(__file__).parent
-"""In a checkout, its folders grafana and prometheus are links to those of ops/."""
+"""Parent of the folders grafana and prometheus, which in a checkout are links to those of ops/."""
 SETTINGS = "prometheus/prometheus.yml"
 """Users edit this file, so it is never replaced."""
 

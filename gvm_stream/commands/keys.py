@@ -42,7 +42,7 @@ def _create(options: argparse.Namespace, overrides: list[str]) -> int:
     folder: Path = options.folder
     create_keys(folder)
     hosts = "".join(f"  {place}:\n    scp -p {folder}/{{{PUBLIC},{role}.secret}} HOST:KEYS/\n" for role, place in WHERE)
-    _say(
+    _print(
         f"{folder} is ready. It stays on the allocator's host, whose configuration says\n"
         f'  stream.keys = "{folder}"\n'
         "Copy to the other hosts, into the folder that is their stream.keys (ssh HOST mkdir -pm 700 KEYS):\n"
@@ -57,11 +57,11 @@ def _add(options: argparse.Namespace, overrides: list[str]) -> int:
 
     folder: Path = options.folder
     add_key(folder, options.role, options.name)
-    _say(
+    _print(
         f"{options.role} {options.name} may join. Copy to its host:\n"
         f"  scp -p {folder}/{PUBLIC} HOST:KEYS/\n"
         f"  scp -p {secret_path(folder, options.name)} HOST:KEYS/{options.role}.secret\n"
-        f"{_again(folder)}"
+        f"{_copy_advice(folder)}"
     )
     return 0
 
@@ -70,7 +70,10 @@ def _revoke(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.wire.keys import revoke_key
 
     gone = revoke_key(options.folder, options.name)
-    _say(f"{gone.role} {gone.name} may not join any more, and is not heard if it has joined.\n{_again(options.folder)}")
+    _print(
+        f"{gone.role} {gone.name} may not join any more, and is ignored if it has joined.\n"
+        f"{_copy_advice(options.folder)}"
+    )
     return 0
 
 
@@ -88,15 +91,15 @@ def _list(options: argparse.Namespace, overrides: list[str]) -> int:
         for entry in load_entries(options.folder)
     ]
     if options.json:
-        _say(json.dumps({"members": members}))
+        _print(json.dumps({"members": members}))
         return 0
     for member in members:
         here = "secret here" if member["secret_here"] else ""
-        _say(f"{member['role']:<10} {member['name']:<20} {member['fingerprint']}  {here}".rstrip())
+        _print(f"{member['role']:<10} {member['name']:<20} {member['fingerprint']}  {here}".rstrip())
     return 0
 
 
-def _again(folder: Path) -> str:
+def _copy_advice(folder: Path) -> str:
     from gvm_stream.wire.keys import PUBLIC
 
     return (
@@ -105,5 +108,5 @@ def _again(folder: Path) -> str:
     )
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(text + "\n")

@@ -1,4 +1,4 @@
-"""What a run knows of each of its training prompts, read from its directory."""
+"""Statistics of each training prompt, read from a run directory."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_prompt_rows(run: Path) -> list[PromptRow]:
-    """Return a row for each training prompt of a run, which may still go on. Raise DataError if the directory has no
-    state of a run, and StreamError if that is damaged."""
+    """Return a row for each training prompt of a run, which may still be running. Raise DataError if the directory has
+    no state of a run, and StreamError if that is damaged."""
     config = read_config(run / "config.json")
     if config is None:
         raise DataError(f"{run} is not the directory of a run: it has no config.json that can be read")

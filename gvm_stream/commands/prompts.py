@@ -37,7 +37,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
         "Prompts that were never accepted come first, by how often one and the same answer was rejected: their gold "
         "answer may be wrong. The next run can start from the output of --json, as data.estimates."
     )
-    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still go on")
+    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still be running")
     parser.add_argument("--state", choices=STATES, help="only the prompts in this state")
     parser.add_argument("--number", type=int, metavar="N", help=f"how many (default: {SHOWN}; all with --json)")
     parser.add_argument("--json", action="store_true", help="print one JSON object a line")

@@ -17,7 +17,7 @@ SHOWN = 10
 
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream rollouts`."""
-    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still go on")
+    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still be running")
     parser.add_argument("--worst", action="store_true", help="those with the lowest reward first, not the newest")
     parser.add_argument("--cut", action="store_true", help="only those that were truncated at max_tokens")
     parser.add_argument("--prompt", metavar="ID", help="only those of one prompt, such as train-17")

@@ -1,1 +1,2 @@
-"""What keeps the programs and stored runs of released versions working. The package itself uses only `replay.py`."""
+"""Backward compatibility with the programs and stored runs of released versions. The package itself uses only
+`replay.py`."""

@@ -23,14 +23,14 @@ from gvm_stream.methods import Methods
 
 
 class JournalRules(NamedTuple):
-    """What differs between the revisions of the journal. The defaults are the present rules."""
+    """Replay rules that differ between the revisions of the journal. The defaults are the present rules."""
 
     counts_judge_cost: bool = True
     """The highest cost of a rollout includes that of its judge."""
     temporary_quarantine: bool = True
     flaky_reserves_places: bool = True
     groups_change_measure: bool = True
-    """Held-out scores start anew if a reward turns out to compare responses after some were judged alone."""
+    """Held-out scores start over if a reward turns out to compare responses after some were judged alone."""
     prior_from_part: bool = False
     """The first evaluation gives the prior even if it is incomplete."""
     reward_scale: bool = True
@@ -66,7 +66,7 @@ def rules_of(revision: int) -> JournalRules:
 
 
 def end_permanent_quarantine(allocator: OnlineAllocator) -> None:
-    """Schedule the readmission of the prompts that revision 0 has quarantined for ever."""
+    """Schedule the readmission of the prompts that revision 0 has quarantined forever."""
     allocator.prompts.readmission.left = dict.fromkeys(sorted(allocator.prompts.quarantined), 1)
 
 

@@ -125,12 +125,12 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
         alone = a.coefficient == "reinforce" and single
         if (advantage == "raft") != (a.coefficient in ("raft", "reinforce")) and advantage != "allocated" and not alone:
             raise ValueError(
-                f'learner.advantage = "{advantage}" does not go with allocation.coefficient = "{a.coefficient}": the '
-                "numbers of rollouts are planned for the estimator in use"
+                f'learner.advantage = "{advantage}" is incompatible with allocation.coefficient = "{a.coefficient}": '
+                "the numbers of rollouts are planned for the estimator in use"
             )
 
     def check_policy(self, max_cost: int | None) -> None:
-        """Raise ValueError if the allocation policy does not go with the other keys."""
+        """Raise ValueError if the allocation policy is incompatible with the other keys."""
         from gvm_stream.config.allocator_settings import allocator_settings  # imports numpy
 
         a, advantage = self.allocation, self.learner.advantage

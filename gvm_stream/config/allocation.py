@@ -207,7 +207,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
 
     @property
     def usual_group(self) -> float:
-        """Mean group size to reckon with before a run: under a variance target, that of equal groups which meet it."""
+        """Mean group size to assume before a run: under a variance target, that of equal groups which meet it."""
         from gvm_stream.allocator.budget import uniform_size  # imports numpy
 
         rollouts, target = self.rollouts_per_prompt, self.variance_target

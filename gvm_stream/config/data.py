@@ -342,10 +342,10 @@ def _source(data: DataSection, split: Split, name: str, own: HeldoutSet) -> Prom
 
 
 def data_problem(data: DataSection) -> str:
-    """Return a sentence about keys that do not go together, or an empty string."""
+    """Return a sentence about keys that conflict, or an empty string."""
     if data.source == "reasoning_gym":
         if data.train_sets or data.heldout_sets:
-            return 'data.train_sets and data.heldout_sets do not go with data.source = "reasoning_gym"'
+            return 'data.train_sets and data.heldout_sets are incompatible with data.source = "reasoning_gym"'
         return (
             _layout_problem(data)
             if data.reasoning_gym.task

@@ -124,7 +124,7 @@ class EnvironmentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 
 
 def tools_problem(environment: EnvironmentSection, data: DataSection) -> str:
-    """Return what does not go with `environment.tools` or `environment.agent`, or an empty string."""
+    """Return the conflict with `environment.tools` or `environment.agent`, or an empty string."""
     for key, value, expected in (
         ("environment.id", environment.id, "one of them, since an environment brings its own tools"),
         ("environment.agent", environment.tools and basename(environment.agent), "the tools in the agent's requests"),
@@ -137,5 +137,5 @@ def tools_problem(environment: EnvironmentSection, data: DataSection) -> str:
     ):
         if (environment.tools or environment.agent) and value:
             given = json.dumps(value, default=str)
-            return f"{key} = {given} does not go with {environment.setting}; expected {expected}"
+            return f"{key} = {given} is incompatible with {environment.setting}; expected {expected}"
     return ""

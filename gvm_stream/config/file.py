@@ -67,7 +67,7 @@ def load_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -> C
         The frozen configuration. Keys that are not given have the value of the recipe, or else their default.
 
     Raises:
-        ConfigError: The file cannot be read, a key is unknown, or values are wrong or do not go together.
+        ConfigError: The file cannot be read, a key is unknown, or values are wrong or conflict.
     """
     return resolve_config(path, overrides).config
 
@@ -133,7 +133,7 @@ def parse_config(raw: dict[str, Any], source: str, overrides: AnyOverrides = (),
         The frozen configuration. Its paths are as given.
 
     Raises:
-        ConfigError: A key is unknown, or values are wrong or do not go together.
+        ConfigError: A key is unknown, or values are wrong or conflict.
     """
     given = Overrides.of(overrides)
     place = partial(given.place, file=source)

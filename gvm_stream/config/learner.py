@@ -236,7 +236,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Literal["constant", "linear", "cosine"],
         Meta(
             description="Learning rate after the warm-up: constant, or a line or half a cosine that reaches "
-            "min_lr_ratio at the end of the run. Under a budget, that end is estimated anew for every batch."
+            "min_lr_ratio at the end of the run. Under a budget, that end is estimated again for every batch."
         ),
     ] = "constant"
     min_lr_ratio: Annotated[

@@ -82,7 +82,7 @@ def _check_teacher(config: Config, loss: Loss) -> None:
         raise ValueError(f'learner.loss = "{learner.loss}" needs learner.teacher, a model that scores the responses')
     if type(loss) is not Loss and not (loss.needs_lesson or loss.taught):
         raise ValueError(
-            f'learner.teacher = "{learner.teacher}" is of no use to learner.loss = "{learner.loss}"; the losses '
+            f'learner.teacher = "{learner.teacher}" has no effect with learner.loss = "{learner.loss}"; the losses '
             "distill, distill_top_k and pg_top_k use it"
         )
     if isinstance(loss, PolicyGradientTopK) and config.sampling.truncates:

@@ -1,4 +1,4 @@
-"""Where the keys of a run come from, and the file beside its config.json that records it."""
+"""Origin of each key of a run, and the file beside its config.json that records it."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ class Overrides:
     values: Mapping[str, object]
     """Values of JSON types by dotted key. They are applied in their order."""
     wording: Wording
-    """How messages name them."""
+    """Wording of messages about the overrides."""
 
     @classmethod
     def of(cls, given: AnyOverrides) -> Overrides:

@@ -1,7 +1,7 @@
 """Decides the value of every key, for a new run and for a stored one, and says where each comes from.
 
 A key has its default, unless it is implied by the recipe or another key, unless it is given. A stored run keeps its
-values, whatever a later release would decide, except those that follow from what is given anew.
+values, whatever a later release would decide, except those that follow from what is given again.
 
 Keys are dotted here, and each option of a policy, an advantage or a loss is a key of its own.
 """
@@ -49,7 +49,7 @@ def origins_of(given: Keys, origin: KeyOrigin) -> Origins:
 
 
 def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[str, Any], Origins]:
-    """Return the tables with which a stored run goes on under `overrides`, and where their keys come from."""
+    """Return the tables with which a stored run continues under `overrides`, and where their keys come from."""
     origins = stored_origins(stored, recorded)
     last = {key: value for key, value in stored.items() if origins[key].is_given}
     typed = with_options(dotted(overrides.apply({})))

@@ -54,13 +54,13 @@ class SamplingSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def effective(self) -> Sampling:
-        """How training rollouts are sampled. If any tokens are left out, `top_k` is above 0."""
+        """Sampling parameters of training rollouts. If any tokens are left out, `top_k` is above 0."""
         top_k = (self.top_k or DEFAULT_TOP_K) if self.truncates else 0
         return Sampling(self.temperature, self.max_tokens, self.top_p, top_k, self.min_p)
 
 
 class Sampling(NamedTuple):
-    """How a rollout is sampled."""
+    """Sampling parameters of a rollout."""
 
     temperature: float
     max_tokens: int

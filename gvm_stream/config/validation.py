@@ -1,4 +1,4 @@
-"""The keys that do not go together, checked whenever a `Config` is made. No model and no code of the user is read."""
+"""The keys that conflict, checked whenever a `Config` is made. No model and no code of the user is read."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def check_config(config: Config) -> None:
-    """Raise ValueError for the first keys that do not go together."""
+    """Raise ValueError for the first keys that conflict."""
     _check_learner(config)
     check_target(config)
     from gvm_stream.config.method_rules import built_in_estimators, check_methods  # imports numpy

@@ -16,7 +16,7 @@ TARGET = "allocation.variance_target"
 UNBIASED = ("seq_sum", "seq_const")
 """The aggregates in which neither the size of a group nor the length of a response changes its weight."""
 ADAPTING_RECIPES = ("recommended", "single", "rloo")
-"""The recipes that give way to a target. The others would no longer be the methods that they are named for."""
+"""The recipes that a target overrides. The others would no longer be the methods that they are named for."""
 
 
 def under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -83,5 +83,5 @@ def budget_warnings(config: Config) -> Iterator[str]:
     if allocation.budget == "variance" and allocation.coefficient == "rloo" and aggregate not in UNBIASED:
         yield (
             f'allocation.budget = "variance" plans the variance of "seq_sum", but learner.aggregate = "{aggregate}" '
-            f"weights rollouts otherwise; {TARGET} sets all keys that go together"
+            f"weights rollouts otherwise; {TARGET} sets all related keys"
         )

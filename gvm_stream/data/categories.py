@@ -59,7 +59,7 @@ class Categories:
             if column and len(found) < MAX_CATEGORIES:
                 codes = np.pad(column.codes, (0, rows - len(column.codes))).astype(np.int64)
                 distinct = np.count_nonzero(np.bincount(codes))
-                if 1 < distinct <= rows / ROWS_PER_VALUE and not _gives_away(codes, np.array(self._answers)):
+                if 1 < distinct <= rows / ROWS_PER_VALUE and not _leaks_answers(codes, np.array(self._answers)):
                     found[name] = self.values(name)
         return found
 
@@ -81,7 +81,7 @@ class Categories:
         return len(column.values) <= MAX_VALUES + 1
 
 
-def _gives_away(codes: np.typing.NDArray[np.int64], golds: np.typing.NDArray[np.int64]) -> bool:
+def _leaks_answers(codes: np.typing.NDArray[np.int64], golds: np.typing.NDArray[np.int64]) -> bool:
     """Return whether the values predict the gold answers, by Goodman and Kruskal's lambda (JASA 49, 1954)."""
     distinct, golds = np.unique(golds, return_inverse=True)
     pairs, counts = np.unique(codes * len(distinct) + golds, return_counts=True)

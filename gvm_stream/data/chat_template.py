@@ -173,7 +173,9 @@ class PromptEncoder:
                 detail = "the chat template was applied without add_generation_prompt=True, so no answer can begin"
                 return Problem("incomplete_chat", detail)
             if self._holds_control(answer):
-                return Problem("answer_in_prompt", f"the conversation goes on with an answer: {answer.strip()[:40]!r}")
+                return Problem(
+                    "answer_in_prompt", f"the conversation continues with an answer: {answer.strip()[:40]!r}"
+                )
             return self._ids(text if text != plain else self._template_bos + text)
         if plain != text:
             return self._ids(self._bos) + self._ids(plain, plain=True)

@@ -108,13 +108,13 @@ class _JsonArray:
             yield number, _object(self._member(place), place)
         self._position += 1
         if self._next_mark():
-            raise DataError(f"{where} goes on after the end of its array; {EXPECTED}")
+            raise DataError(f"{where} continues after the end of its array; {EXPECTED}")
 
     def _next_mark(self) -> str:
         """Move on to the next character that is not blank and return it; at the end, return an empty string."""
         while not (found := _NOT_BLANK.search(self._text, self._position)):
             self._position = len(self._text)
-            if not self._read_on():
+            if not self._read_more():
                 return ""
         self._position = found.start()
         return found[0]
@@ -129,14 +129,14 @@ class _JsonArray:
                     raise DataError(f"{place} {TOO_LONG}") from None
                 if cut_off and has_too_many_values(self._text[self._position :]):
                     raise DataError(f"{place} {TOO_MANY}") from None
-                if not (cut_off and self._read_on()):
+                if not (cut_off and self._read_more()):
                     raise DataError(f"{place}: not a JSON object ({error.msg}); {EXPECTED}") from None
             except (ValueError, RecursionError) as error:
                 raise _not_json(error, place) from error
             else:
                 return value
 
-    def _read_on(self) -> bool:
+    def _read_more(self) -> bool:
         """Double the text that is not yet decoded, up to the size of a row. Return whether the file had more."""
         held = [self._text[self._position :]]
         wanted = max(PIECE_CHARACTERS, min(len(held[0]), MAX_ROW_CHARACTERS - len(held[0]) + 1))

@@ -33,7 +33,7 @@ LINES_TO_FIND_SEPARATOR = 20
 
 
 class Header(NamedTuple):
-    """What is known about the columns of a table before it is read."""
+    """Column metadata of a table, known before its rows are read."""
 
     names: Sequence[str] = ()
     """Column names, if the table has no header."""
@@ -81,7 +81,7 @@ def _evenness(lines: Sequence[str], separator: str, columns: int) -> tuple[int, 
 def _cells(lines: Iterable[str], separator: str, where: str) -> Iterator[list[str]]:
     number, size = 1, 0
 
-    def within_limits() -> Iterator[str]:  # a row goes on over several lines if a cell is in quotation marks
+    def within_limits() -> Iterator[str]:  # a row continues over several lines if a cell is in quotation marks
         nonlocal size
         for line in lines:
             begins, size = not size, size + len(line)

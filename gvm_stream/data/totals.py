@@ -32,7 +32,7 @@ STATISTICS = (
 LABEL = re.compile(rf"[\s*=_-]*(?:(?P<total>{TOTALS})|(?P<other>{STATISTICS}))(?: ?\(\d+ ?\w*\)|: ?\d+)?[\s*=_.:-]*")
 """A whole cell in lower case, such as `total:`, `**sum**` or `total (40 rows)`."""
 FIGURE = re.compile(r"\W*|n/a|#[\w/]+[!?]?|=\w+\(.*\)|[-+($€£¥ ]*\d[\d.,' ]*(?:e[-+]?\d+)?[%$€£¥)]?(?: [^\W\d]+)?")
-"""What stands beside a label: nothing, a dash, a spreadsheet's error or formula, or a number with its unit."""
+"""Pattern of a cell beside a label: nothing, a dash, a spreadsheet's error or formula, or a number with its unit."""
 MAX_CELL_CHARACTERS = 40
 MAX_FOOTER_ROWS = 10
 

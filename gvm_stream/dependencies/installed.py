@@ -1,4 +1,4 @@
-"""Which packages are installed, in which releases, and how to get the others."""
+"""Installed packages, their versions, and installation advice for missing ones."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ def find(path: str) -> Any:  # noqa: ANN401
 
 def require_overridden(*subclasses: type) -> None:
     """Raise ImportError unless the base classes still have the private methods that these subclasses replace. They
-    would never be called, and the trainer would go on without the allocator."""
+    would never be called, and the trainer would continue without the allocator."""
     for path, names in (owner for owners in IN_PLACE.values() for owner in owners.items()):
         for subclass in subclasses:
             for base in (base for base in subclass.__bases__ if base.__name__ == path.partition(":")[2]):

@@ -1,1 +1,1 @@
-"""What people see of a run: progress and live views in the terminal, and the HTML report."""
+"""Progress and live views in the terminal, and the HTML report."""

@@ -1,4 +1,4 @@
-"""What the allocator did, in words: group sizes, reasons for stopping, and the variance against its target."""
+"""Allocation statistics as text: group sizes, stop reasons, and the variance against its target."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ CHECK_STEP = 4
 
 @dataclass(frozen=True)
 class ExtraOutput:
-    """What is printed besides the progress."""
+    """Output besides the progress."""
 
     prints: bool = False
     """Whether to show what reward functions print."""
@@ -149,7 +149,7 @@ class Progress:
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
         notes += filter(None, [status.reward_note, allocation.advice(status.variance)])
         if status.last_step and (tokens := status.last_step.lowered_tokens):
-            notes.append(f"the learner has run out of memory, and goes on with passes of at most {tokens} tokens")
+            notes.append(f"the learner has run out of memory, and continues with passes of at most {tokens} tokens")
         for note in notes + [f"likely wrong: {status.diagnosis}"] * bool(status.diagnosis):
             if note not in self._told:
                 self._told.add(note)

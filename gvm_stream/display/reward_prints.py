@@ -34,12 +34,12 @@ class FollowedFile:
 
 
 class RewardPrints:
-    """What the reward functions of a run print from now on."""
+    """Follows the output of a run's reward functions from now on."""
 
     def __init__(self, run: Path) -> None:
         self._folder = run / "logs"
         self._logs: dict[tuple[int, int], FollowedFile] = {}
-        """By device and inode, which no other file gets while this one is open."""
+        """Open logs by device and inode, which no other file gets while this one is open."""
         self._open_new()
         for log in self._logs.values():
             log.file.seek(0, os.SEEK_END)

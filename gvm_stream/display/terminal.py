@@ -1,5 +1,5 @@
-"""What `status`, `top` and the progress display of `run` share: the console that they print to, and text and table
-functions. The functions take a `Status` or plain values and do no input or output."""
+"""Console and formatting functions for `status`, `top` and the progress display of `run`. The functions take a `Status`
+or plain values and do no input or output."""
 
 from __future__ import annotations
 

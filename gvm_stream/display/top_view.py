@@ -28,7 +28,7 @@ TREND = 8
 
 HELP = """\
 q            quit (so does Ctrl-C)
-p or space   hold the picture; again: go on
+p or space   pause or resume the view
 s            order of the processes: trouble first, name, most running
 ? or h       this page; any key leaves it
 
@@ -93,7 +93,7 @@ class TopView:
         elif key == "s":
             self.order = (self.order + 1) % len(terminal.SORTS)
 
-    def complaint(self, now: float) -> str:
+    def connection_error(self, now: float) -> str:
         """Return a sentence that says since when there has been no answer, or an empty string while answers come."""
         if now - self.answered_at < LATE_S:
             return ""
@@ -107,7 +107,7 @@ class TopView:
 def picture(view: TopView, now: float, width: int, height: int) -> RenderableType:
     """Return the whole screen, in `width` columns and `height` rows. Processes and waits get the rows that the other
     parts leave."""
-    problem = view.complaint(now) or (view.status.diagnosis if view.status else "")
+    problem = view.connection_error(now) or (view.status.diagnosis if view.status else "")
     complaint = terminal.one_line(problem, "bold red")
     if view.help:
         return Group(Text("gvm-stream top", "bold"), "", Text(HELP))
@@ -119,7 +119,7 @@ def picture(view: TopView, now: float, width: int, height: int) -> RenderableTyp
     taken = sum(max(cell_len(str(cell)) for cell in column.cells) + 2 for column in table.columns) - 2
     dispositions = terminal.fates(status, bar=min(20, width - taken - BESIDE_BARS) if wide else 20)
     rows = max(table.row_count, dispositions.row_count) if wide else table.row_count + dispositions.row_count
-    lines = [*_allocation(status), _gain(status), *_census(view, status), _books(status)]
+    lines = [*_allocation(status), _gain(status), *_census(view, status), _accounting(status)]
     rows += len(lines)
     left = height - rows - 6  # title, bar, complaint, header of the processes, blank line, keys
     tokens: list[RenderableType] = [table, dispositions]
@@ -174,7 +174,7 @@ def title(status: Status, width: int) -> tuple[RenderableType, RenderableType]:
 
 
 def figures(view: TopView, status: Status) -> RenderableType:
-    return Group(_learning(view, status), *_allocation(status), _gain(status), _books(status))
+    return Group(_learning(view, status), *_allocation(status), _gain(status), _accounting(status))
 
 
 def _learning(view: TopView, status: Status) -> Table:
@@ -246,7 +246,7 @@ def _gain(status: Status) -> Text:
     return Text.assemble((f"{'gain':10}", "dim"), terminal.gain(status), no_wrap=True, overflow="ellipsis")
 
 
-def _books(status: Status) -> Text:
+def _accounting(status: Status) -> Text:
     account = terminal.account(status), "" if status.conserved else "bold red"
     parts = (f"{'account':10}", "dim"), account, ("  spool  ", "dim"), spool(status)
     price = ("  price  ", "dim"), f"{terminal.number(status.price)} per token"

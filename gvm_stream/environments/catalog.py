@@ -1,4 +1,4 @@
-"""Lets all processes mean the same task, although each loads the environment anew and may draw other tasks.
+"""Lets all processes mean the same task, although each loads the environment again and may draw other tasks.
 
 One process lists the tasks of a run. A rollout then names its task by content, and brings the content along.
 """

@@ -74,7 +74,7 @@ class ListTasks(EnvironmentMessage, tag="list", frozen=True, kw_only=True):
 
 
 class Begin(EnvironmentMessage, tag="begin", frozen=True, kw_only=True):
-    """Begins a rollout of a task. The answers are a `Turn` whenever the model is to speak, and `EpisodeEnded`."""
+    """Begins a rollout of a task. The answers are a `Turn` whenever the model is to generate, and `EpisodeEnded`."""
 
     rollout: int
     split: Split = "train"
@@ -158,7 +158,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     messages: list[dict[str, str]]
     """The chat with which the task begins."""
     answer: str
-    """What a person would call the right answer; empty if the task has none."""
+    """Reference answer; empty if the task has none."""
     key: str = ""
     """Hash of the task's content."""
     data: str = ""
@@ -200,7 +200,7 @@ class ChatRequest(EnvironmentMessage, tag="chat", frozen=True, kw_only=True):
 
 
 class AgentResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What an agent has returned."""
+    """Return value of an agent."""
 
     verdict: VerdictScored | None = None
     response: str | None = None

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 FILE_VARIABLE = "GVM_STREAM_NOTICES"
 MAX_NOTICES = 50
 VALUES = re.compile(r"\d+|(?<!\w)['\"].*", re.DOTALL)
-"""What differs between repetitions of a problem: numbers, and everything from the first quoted text on."""
+"""Parts that vary between repetitions of a problem: numbers, and everything from the first quoted text on."""
 
 
 def kind_of(problem: str) -> str:

@@ -1,4 +1,4 @@
-"""How a process with the environment of a configuration is started."""
+"""Start-up of an environment's worker process."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A renderer for models that the library `renderers` does not know: it goes by their chat template.
 
-The library's own fallback renders the whole conversation anew for every turn, which may change tokens that the model
+The library's own fallback renders the whole conversation again for every turn, which may change tokens that the model
 has sampled, and it knows no tools. This one keeps the tokens and adds the new messages only, and it understands calls
 that are written as <tool_call>{"name": ..., "arguments": {...}}</tool_call>.
 """

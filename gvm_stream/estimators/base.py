@@ -103,10 +103,10 @@ class Measured:
     learner."""
 
     log_ratios: Sequence[Floats]
-    """For each rollout [T_j]: log-probs of the learner minus those at sampling, in nats."""
+    """Log-probs of the learner minus those at sampling, [T_j] for each rollout, in nats."""
     energies: Sequence[Floats]
-    """For each rollout [1], the squared norm of the gradient of the response's log-prob in the lm_head; or [T_j], those
-    of the tokens' log-probs in the logits. `Advantage.measured` says which."""
+    """Squared gradient norms of each rollout: [1], of the response's log-prob in the lm_head; or [T_j], of the tokens'
+    log-probs in the logits. `Advantage.measured` says which."""
 
     @property
     def grad_sq_norms(self) -> Sequence[Floats]:
@@ -131,7 +131,7 @@ class Advantage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     def extra_answers(self, max_tokens: int) -> ExtraAnswers:
         """Return which further answers are needed, for responses of at most `max_tokens` tokens. Raise ValueError if a
-        hyper-parameter does not go with this number."""
+        hyper-parameter is incompatible with this number."""
         return ExtraAnswers()
 
     def of_group(self, group: Group) -> Floats:

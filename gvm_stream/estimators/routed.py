@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 @dataclass(frozen=True, eq=False, kw_only=True)
 class RoutedResponses(Responses):
     router_shift: Tensor
-    """How far the routers have moved since the first pass over the batch, before its first gradient: the mean of |log r
-    - log r_old| over all routers and the experts that they chose then, where r is the probability of an expert. Float
-    [B, T], 0 in the padding, in nats, without gradient."""
+    """Router shift since the first pass over the batch, before its first gradient: the mean of |log r - log r_old| over
+    all routers and the experts that they chose then, where r is the probability of an expert. Float [B, T], 0 in the
+    padding, in nats, without gradient."""
 
     @classmethod
     def moved(cls, responses: Responses, router_shift: Tensor) -> RoutedResponses:

@@ -30,7 +30,7 @@ from gvm_stream.forks.request import (
     VARIABLE,
     CannotFork,
     ForkRequest,
-    circumstances,
+    process_attributes,
     why_off,
 )
 from gvm_stream.processes.logs import NOT_FORKED
@@ -118,7 +118,7 @@ def fork_module(
     environment: Mapping[str, str],
     folder: str | None = None,
 ) -> ForkedProcess | None:
-    """Do as `start_module`, but if there is no fork to be had now, log why and return None."""
+    """Do as `start_module`, but if a fork is not possible, log why and return None."""
     try:
         return _fork(module, arguments, streams, environment, folder)
     except CannotFork as reason:
@@ -140,7 +140,7 @@ def _fork(
             [*arguments],
             {**environment},
             os.path.abspath(folder or ""),
-            circumstances(),
+            process_attributes(),
             getrlimit(RLIMIT_NOFILE),
         )
         with ExitStack() as stack:

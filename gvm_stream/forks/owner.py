@@ -22,10 +22,10 @@ MODULES = (
     *("gvm_stream.producers.self_test", "gvm_stream.producers.engines.transformers.engine"),
     "transformers.models.auto.tokenization_auto",
 )
-"""What the processes of a run import. Code of the user is never among it, so every process reads that anew."""
+"""Modules that the processes of a run import. Code of the user is never among it, so every process reads that again."""
 WITH_PROCESSORS = MODULES + ("transformers.tokenization_mistral_common",) * bool(find_spec("mistral_common"))
-"""With what a processor of images imports where vLLM is installed. That includes OpenCV, which changes variables; a
-server without it would not fit a caller that has loaded a processor meanwhile."""
+"""`MODULES` and the imports of an image processor where vLLM is installed. That includes OpenCV, which changes
+variables; a server without it would not fit a caller that has loaded a processor meanwhile."""
 COMMAND_BYTES = 2048
 """Length of a fork's command line that `ps` can show."""
 

@@ -15,7 +15,7 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.forks.request import CannotFork
 
 ASK_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"
-"""With this variable, torch answers whether there is a GPU without initialising CUDA."""
+"""Variable that makes torch detect GPUs without initialising CUDA."""
 CUDA_ERROR_NOT_INITIALIZED = 3
 
 

@@ -1,4 +1,4 @@
-"""What the fork server is asked for, and when a fork can stand for a newly started Python.
+"""The fork server's protocol, and the conditions under which a fork can replace a new interpreter.
 
 A client connects, sends its three standard streams and a `ForkRequest`, and closes its direction. The server answers
 with the process id, and later with the exit status. If it refuses, it answers with 0 and the reason.
@@ -52,12 +52,12 @@ class ForkRequest(NamedTuple):
     arguments: list[str]
     environment: dict[str, str]
     folder: str
-    circumstances: str
+    process_attributes: str
     open_files: tuple[int, int]
     """Limits of open files, which a producer raises for its verifiers."""
 
 
-def circumstances() -> str:
+def process_attributes() -> str:
     """Describe what a child inherits from this process and a fork would not: program, rights, limits and cores."""
     own = Path("/proc/self")
     status = re.findall(r"(?m)^(?:Umask|Uid|Gid|CapEff|Seccomp|Cpus_allowed):.*", (own / "status").read_text())

@@ -22,7 +22,7 @@ from pathlib import Path
 from gvm_stream.forks.become import become, show_command
 from gvm_stream.forks.import_path import import_path
 from gvm_stream.forks.preload import preload, require_forkable
-from gvm_stream.forks.request import FAILED, NUMBER, READY, CannotFork, ForkRequest, circumstances, differing
+from gvm_stream.forks.request import FAILED, NUMBER, READY, CannotFork, ForkRequest, differing, process_attributes
 from gvm_stream.processes.program import run_program
 from gvm_stream.processes.system import end_with_parent
 
@@ -34,10 +34,10 @@ REQUEST_S = 10.0
 
 class ForkLoop:
     def __init__(self, listener: socket.socket, environment: Mapping[str, str], inherited: str) -> None:
-        """The last two are the variables and the `circumstances` with which the server was started."""
-        self._listener, self._environment, self._circumstances = listener, environment, inherited
+        """The last two are the variables and the `process_attributes` with which the server was started."""
+        self._listener, self._environment, self._process_attributes = listener, environment, inherited
         self._clients: dict[int, socket.socket] = {}
-        """By the process id of their fork."""
+        """Client connections by the process id of their fork."""
         self._ended, self._wake = socket.socketpair()
         self._wake.setblocking(False)
         signal.set_wakeup_fd(self._wake.fileno())
@@ -95,7 +95,7 @@ class ForkLoop:
     def _accepted(self, request: ForkRequest) -> ForkRequest:
         """Add the variables that the imports have set. Raise CannotFork if only a new Python will do."""
         wanted, before = request.environment, self._environment
-        if request.circumstances != self._circumstances:
+        if request.process_attributes != self._process_attributes:
             raise CannotFork("its program, rights, limits or cores differ from the fork server's")
         if names := differing(wanted, before, os.environ):
             raise CannotFork(f"environment variables have changed since the fork server began: {', '.join(names)}")
@@ -113,7 +113,7 @@ class ForkLoop:
 
 def main(environment: Mapping[str, str]) -> int:
     folder, descriptor, _, *modules = sys.argv[1:]
-    mask, inherited = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS), circumstances()
+    mask, inherited = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS), process_attributes()
     with socket.socket(fileno=int(descriptor)) as listener:
         listener.set_inheritable(False)
         show_command(sys.orig_argv[:3])

@@ -28,7 +28,7 @@ def load_state(folder: str | Path | None) -> dict[str, Any] | None:
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=dict[str, Any])
     except FileNotFoundError:
-        warnings.warn(f"{folder} has no {STATE}, so the allocator begins anew", stacklevel=2)
+        warnings.warn(f"{folder} has no {STATE}, so the allocator starts over", stacklevel=2)
         return None
     except msgspec.DecodeError as error:
-        raise ValueError(f"{path} is damaged ({error}): delete it to let the allocator begin anew") from error
+        raise ValueError(f"{path} is damaged ({error}): delete it to let the allocator start over") from error

@@ -1,4 +1,4 @@
-"""Which rollouts of another trainer count as successes."""
+"""Success criterion for the rollouts of another trainer."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats, Ints
 
 EPSILON = 1e-4
-"""What TRL adds to a standard deviation before it divides by it."""
+"""Epsilon that TRL adds to a standard deviation before it divides by it."""
 
 
 def summed(parts: Floats, weights: Floats) -> Floats:

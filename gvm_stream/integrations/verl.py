@@ -146,7 +146,7 @@ def weighted(compute: Callable[..., KVBatchMeta], estimator: str, batch: KVBatch
 
 
 class Manager(AgentLoopManagerTQ):
-    """Says how many rollouts each prompt of a training batch gets. verl creates it, beside a `Sampler`.
+    """Sets the number of rollouts of each prompt of a training batch. verl creates it, beside a `Sampler`.
 
     Example:
 
@@ -163,7 +163,7 @@ class Manager(AgentLoopManagerTQ):
         **options: Further keyword arguments of verl's manager.
 
     Raises:
-        ValueError: For an option of verl that cannot go with the allocator.
+        ValueError: For an option of verl that is incompatible with the allocator.
     """
 
     def __init__(self, config: Any, *args: Any, **options: Any) -> None:

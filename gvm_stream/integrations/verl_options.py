@@ -1,4 +1,4 @@
-"""Reads verl's configuration: the settings of the allocator, and the options that cannot go with it."""
+"""Reads verl's configuration: the settings of the allocator, and the options that conflict with it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def read_options(config: Any) -> tuple[Settings, Success]:
         raise ValueError(f"{KWARGS}, with a budget of actor_rollout_ref.rollout.n = {mean}: {error}") from None
     for key, (refused, expected) in _rules(config, settings).items():
         if refused:
-            raise ValueError(f"{key} = {OmegaConf.select(config, key)} cannot go with the allocator: {expected}")
+            raise ValueError(f"{key} = {OmegaConf.select(config, key)} is incompatible with the allocator: {expected}")
     return settings, Success(settings, part, f"{KWARGS}.success", f"{KWARGS}.success_threshold")
 
 

@@ -1,4 +1,4 @@
-"""Which releases of a trainer an integration was tested with."""
+"""Trainer versions with which the integrations were tested."""
 
 from __future__ import annotations
 

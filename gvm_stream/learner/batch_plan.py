@@ -34,7 +34,7 @@ class BatchPlan:
     compared: tuple[tuple[Group, tuple[Sample, ...]], ...]
     """The groups with a signal, as passed to the advantage estimator, each with its samples."""
     untrained: tuple[float, int] = (0.0, 0)
-    """For usable rollouts outside `rows`: the sum of -log-prob at sampling, in nats, and the number of tokens."""
+    """Sum of -log-prob at sampling, in nats, and number of tokens, of the usable rollouts outside `rows`."""
 
 
 def plan_batch(

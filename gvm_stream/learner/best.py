@@ -1,7 +1,7 @@
 """The model of the best held-out evaluation, in `checkpoints/best`.
 
 The allocator has published weights evaluated, and says with a later batch which were the best. Until then their file
-is held under a second name, which outlasts restarts. A hard link takes no room while the published file is there.
+is held under a second name, which survives restarts. A hard link takes no room while the published file is there.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class BestModel:
                 log.warning("the weights after %d batches cannot be kept for the best model: %s", step, error)
 
     def announcement(self, step: int, weights: WeightsInfo) -> Published:
-        """Do as `published`, pin the weights if training goes on during their evaluation, and return their message."""
+        """Do as `published`, pin the weights if training continues during their evaluation, and return their
+        message."""
         self.published(step, Path(weights.path))
         return self._pinned.announcement(weights, step, pin=self.is_evaluated(step) and step < self.steps)
 

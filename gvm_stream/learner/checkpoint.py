@@ -117,7 +117,7 @@ class Saver:
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._writing: Future[None] | None = None
 
-    def rehearse(self, trainer_state: dict[str, Any], saves: int, other_bytes: int = 0) -> None:
+    def check_saving(self, trainer_state: dict[str, Any], saves: int, other_bytes: int = 0) -> None:
         """Raise `ModelError` now if something would stop the `saves` checkpoints that are to come. All files but the
         large ones are written once; for those there must be room, in a folder that all ranks see. The rest of the
         run directory is to grow by `other_bytes`."""
@@ -298,7 +298,7 @@ def set_aside(checkpoints: Iterable[Checkpoint]) -> None:
         folder = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
         shutil.rmtree(folder, ignore_errors=True)
         checkpoint.path.rename(folder)
-        log.warning("the run goes on from before checkpoint %s: it is now %s", checkpoint.path, folder.name)
+        log.warning("the run continues from before checkpoint %s: it is now %s", checkpoint.path, folder.name)
 
 
 def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) -> None:

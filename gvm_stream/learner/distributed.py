@@ -1,4 +1,4 @@
-"""How model and batches are divided among the ranks. Every rank runs the same loop, but only rank 0 talks to the
+"""Sharding of model and batches among the ranks. Every rank runs the same loop, but only rank 0 talks to the
 allocator."""
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def gather_weights(
     weights: dict[str, Tensor], ranks: Ranks, into: dict[str, Tensor] | None = None, *, copy: bool = True
 ) -> dict[str, Tensor]:
     """Return whole copies of the weights from `weights_of` in main memory. On ranks other than 0 the result is empty,
-    and they can go on as soon as their parts are sent. `into` are tensors to overwrite instead of creating new ones.
+    and they can continue as soon as their parts are sent. `into` are tensors to overwrite instead of creating new ones.
     Without `copy`, those that are whole and in main memory are returned themselves."""
     copies: dict[str, Tensor] = {}
     for name, tensor in weights.items():

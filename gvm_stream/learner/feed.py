@@ -1,8 +1,8 @@
 """The learner's connection to the allocator, for code that blocks.
 
 The connection is a `Link` in the event loop of a second thread, so that heartbeats and messages go out while the
-learner computes. The allocator may be killed and started again at any time: the feed then repeats what has not been
-acknowledged, and the learner goes on training on what it has.
+learner computes. The allocator may be killed and restarted at any time: the feed then repeats what has not been
+acknowledged, and the learner continues training on what it has.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from gvm_stream.wire.messages import (
     Welcome,
 )
 
-FAREWELL_S = 1.0
+LINGER_S = 1.0
 """Seconds that the last messages have to be sent when the feed is closed."""
 
 
@@ -119,14 +119,14 @@ class Feed:
         return self._health.busy()
 
     def send(self, message: ToAllocator) -> None:
-        """Send a message. What the allocator must not miss is repeated when it has been started again."""
+        """Send a message. What the allocator must not miss is repeated when it has been restarted."""
         self._token.run_sync_soon(self._put, message)
 
     post = send
     """Send a message like `send`, from any thread."""
 
     def close(self) -> None:
-        """Send what is left, for at most `FAREWELL_S`, and end the connection."""
+        """Send what is left, for at most `LINGER_S`, and end the connection."""
         self._open.close()
 
     # --- in the event loop ---
@@ -153,7 +153,7 @@ class Feed:
                 nursery.start_soon(self._send_all, link, all_sent)
                 yield link.welcome
                 self._outbox.close()
-                with trio.move_on_after(FAREWELL_S):
+                with trio.move_on_after(LINGER_S):
                     await all_sent.wait()
                 nursery.cancel_scope.cancel()
         if not self._joined:
@@ -176,7 +176,7 @@ class Feed:
                     self._unacked.pop(step, None)
                 case Stop() as stop:
                     self.stop = stop
-                case Welcome() if not self._left:  # the allocator has been started again
+                case Welcome() if not self._left:  # the allocator has been restarted
                     self._repeat()
                 case _:
                     continue

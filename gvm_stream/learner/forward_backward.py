@@ -135,7 +135,7 @@ class ForwardBackward:
         return packed
 
     def within_limit(self, step: PackedStep) -> PackedStep:
-        """Return a step that is about to run, packed anew if the limit was lowered since."""
+        """Return a step that is about to run, packed again if the limit was lowered since."""
         step = step if step.lowered_tokens == self.lowered_tokens else self._pack(step.parts)
         self._note_size([step])
         return step

@@ -59,7 +59,7 @@ from gvm_stream.wire.shared_config import shared_config_of
 log = logging.getLogger(__name__)
 
 KEPT_BYTES = 2000 << 20
-"""Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations anew."""
+"""Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations again."""
 
 
 def main(config: Config, *, resume: bool) -> None:
@@ -160,14 +160,14 @@ def _checkpoints(root: Path, *, resume: bool) -> list[Checkpoint]:
 
 
 def history(checkpoints: Sequence[Checkpoint], start: int, committed: int) -> list[Checkpoint]:
-    """Return the checkpoints, newest first, of the run that goes on from batch `start`.
+    """Return the checkpoints, newest first, of the run that continues from batch `start`.
 
     Raise ModelError if there is none of that batch, or if an allocator that has lost its state would begin the run
     again. The learner is at most one batch ahead of the `committed` ones.
     """
     behind = [c for c in checkpoints if c.step <= start]
     if start and (not behind or behind[0].step != start):
-        raise ModelError(f"the allocator goes on from batch {start}, for which there is no checkpoint")
+        raise ModelError(f"the allocator continues from batch {start}, for which there is no checkpoint")
     if checkpoints and not behind and checkpoints[-1].step > committed + 1:
         raise ModelError(
             f"the allocator knows of {committed} batches, and the oldest checkpoint was saved after "
@@ -232,7 +232,7 @@ class Learner:
         counts = sum(n for n, _ in sizes), sum(n for n, trained in sizes if trained)
         self._copy_bytes = copy_bytes(config, *counts)
         self._copies = True
-        """True if weights and checkpoints are written from copies in main memory, while training goes on."""
+        """True if weights and checkpoints are written from copies in main memory, while training continues."""
         self._saver = Saver(
             root / "checkpoints",
             model,
@@ -270,7 +270,7 @@ class Learner:
             log.info("continuing from %s", checkpoint.path)
         every = config.learner.checkpoint_every
         saves = math.ceil(self._steps / every) - self._step // every if self._step < self._steps else 0
-        self._saver.rehearse(self._trainer.state_dict(), saves, bytes_to_come(config, *counts, self._steps))
+        self._saver.check_saving(self._trainer.state_dict(), saves, bytes_to_come(config, *counts, self._steps))
         if self._step < committed:
             log.info("batches %d to %d are trained on again", self._step, committed - 1)
 

@@ -1,4 +1,4 @@
-"""Tells the log-probs of a broken engine from those of an older policy."""
+"""Distinguishes the log-probs of a broken engine from those of an older policy."""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ def checkpoint_layers(model: PreTrainedModel, *, offload: bool = False, compiled
     layers = decoder_layers(model)
     if not layers:
         raise ModelError(
-            f"learner.gradient_checkpointing is of no use to {type(model).__name__}: it has no such layers"
+            f"learner.gradient_checkpointing has no effect with {type(model).__name__}: it has no such layers"
         )
     for layer in layers:
         forward = torch.compile(type(layer).forward, dynamic=True) if compiled else type(layer).forward

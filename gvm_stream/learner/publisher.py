@@ -172,7 +172,7 @@ def _forward(model: PreTrainedModel, weights: dict[str, Tensor] | None, merged: 
     """Compute as an engine does. A sharded model takes its own weights in the type of its mixed precision, which gives
     the same result."""
     inputs |= layout_argument(model, inputs["input_ids"])
-    with torch.compiler.set_stance("force_eager"):  # other weights would be compiled anew
+    with torch.compiler.set_stance("force_eager"):  # other weights would be compiled again
         if weights is not None and not isinstance(model, FSDPModule):
             return functional_call(model, in_place_of(model, weights) if has_adapter(model) else weights, (), inputs)
         with as_merged(model) if merged else nullcontext():

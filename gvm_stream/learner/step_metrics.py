@@ -1,4 +1,4 @@
-"""What an optimiser step records for every rollout, and the check whether the step may be used."""
+"""Per-rollout metrics of an optimiser step, and the check whether the step may be used."""
 
 from __future__ import annotations
 

@@ -10,9 +10,9 @@ contribute to the expected inner product of different parts. Therefore
 
 Both estimates are unbiased, whatever the sizes of the parts. For K equal parts the variance is K/(K-1) sum_k
 ||g_k - g/K||^2. It includes the noise from the choice of prompts. As an estimate for the given prompts, with only the
-rollouts drawn anew, it is too high by the spread of the prompts' own gradients: for B groups of equal weight by B/(B-1)
-times the sum of the squared distances of their expected gradients from the mean of these gradients. Quantities that
-advantages or coefficients take from the whole batch (whitening, the number of tokens) are treated as constants.
+rollouts drawn again, it is too high by the spread of the prompts' own gradients: for B groups of equal weight by
+B/(B-1) times the sum of the squared distances of their expected gradients from the mean of these gradients. Quantities
+that advantages or coefficients take from the whole batch (whitening, the number of tokens) are treated as constants.
 
 Norms are computed from a sketch: the gradient is cut into runs of BUCKETS coordinates, which are added up with random
 signs that are the same for every part (CountSketch, Charikar, Chen and Farach-Colton 2002). The sketch is linear, so

@@ -42,7 +42,7 @@ class Method:
         return True
 
     def validate(self) -> None:
-        """Raise ValueError, with one sentence, for settings that do not go with the method."""
+        """Raise ValueError, with one sentence, for settings that are incompatible with the method."""
 
     def shared_config(self) -> dict[str, str]:
         """Return the keys, with their values as text, that must be the same in all processes."""
@@ -102,7 +102,7 @@ class RequestMethod(Method):
         raise NotImplementedError
 
     def setup_producer(self) -> None:
-        """Load what the hooks need. Raise ConfigError if the run cannot go on."""
+        """Load what the hooks need. Raise ConfigError if the run cannot continue."""
 
     def prompt_requests(self) -> Sequence[ExtraRequest]:
         """Return the requests that all rollouts of a prompt share until the weights change."""

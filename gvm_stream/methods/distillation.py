@@ -236,7 +236,7 @@ class ServerTeacher:
             answer = client.request(method, f"{self._url}/{route}", json=body)
         except httpx2.HTTPError as error:
             reason = str(error) or type(error).__name__
-            raise ModelError(f"the teacher {self._url} is not to be reached: {reason}") from error
+            raise ModelError(f"the teacher {self._url} cannot be reached: {reason}") from error
         if answer.status_code != httpx2.codes.OK:
             raise ModelError(
                 f"the teacher {self._url} answers {route} with status {answer.status_code}: "

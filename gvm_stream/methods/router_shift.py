@@ -1,4 +1,4 @@
-"""Tells a `RoutedLoss` how far the routers of a mixture of experts have moved since the beginning of the batch."""
+"""Router shift of a mixture of experts since the beginning of the batch, for a `RoutedLoss`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class RouterShiftMethod(LearnerMethod):
                 run(batch)
 
     def before_step(self, step: OptimizerStep) -> Mapping[SampleKey, Floats]:
-        """Give the routes to the new micro-batches, if the step was packed anew for lack of memory."""
+        """Give the routes to the new micro-batches, if the step was packed again for lack of memory."""
         import torch
 
         if not self.routes or step.micro_batches[0] in self.routes:

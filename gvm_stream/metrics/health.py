@@ -24,7 +24,7 @@ class Health:
         self._turned_at = clock()
         self._busy_since: list[float] = []
         self.waiting_for = "its own start"
-        """What the process waits for before it can take part in the run. Empty if it takes part."""
+        """Reason why the process is not ready yet. Empty if it takes part."""
 
     def turn(self) -> None:
         self._turned_at = self._clock()
@@ -49,11 +49,11 @@ class Health:
     async def turning(self) -> AsyncIterator[None]:
         """Record a turn every second while the block runs, unless something blocks the event loop."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_turning)
+            nursery.start_soon(self._record_turns)
             yield
             nursery.cancel_scope.cancel()
 
-    async def _keep_turning(self) -> None:
+    async def _record_turns(self) -> None:
         while True:
             self.turn()
             await trio.sleep(TURN_INTERVAL_S)

@@ -33,7 +33,7 @@ class _Handler(WSGIRequestHandler):
 @contextmanager
 def http_endpoints(host: str, port: int, registry: CollectorRegistry, health: Health) -> Iterator[int]:
     """Serve the endpoints while the block runs and yield the port. With `port` 0, a free port is chosen. Raise OSError
-    if the server cannot listen on `host` and `port`. A block that ends well is followed by a last scrape."""
+    if the server cannot listen on `host` and `port`. A successful block is followed by a last scrape."""
     family, _, _, _, (address, *_) = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
 
     scrapers = Scrapers()

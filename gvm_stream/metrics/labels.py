@@ -17,7 +17,7 @@ Reason = Literal[
     "goodbye",
     "disk",
 ]
-"""What a run can wait for."""
+"""Reasons for which a run can wait."""
 
 SkipCause = Literal["no_signal", "not_finite", "mismatch", "zero_gradient"]
 """Why the learner skips a batch."""

@@ -54,7 +54,7 @@ class Metrics(Collector):
         self._named: dict[str, tuple[str, ...]] = {}
         self._readers: list[Callable[[], None]] = [self._read_process, self._count_time]
         self._timed: dict[str, float] = {}
-        """For each counter in `timing`, the time up to which it has counted."""
+        """Time up to which each counter in `timing` has counted."""
         self._timed_lock = Lock()
         for spec in self._specs:
             if spec.kind == "histogram":

@@ -36,7 +36,7 @@ does not wait for a disk or a network."""
 
 PROJECT = "gvm-stream"
 WANDB_PATIENCE_S = {"init_timeout": 10.0, "finish_timeout": 20.0}
-"""How long a process waits for the server of W&B, unless the user's own settings say how long."""
+"""Timeouts for the server of W&B, unless the user has set them."""
 
 
 class Tracked(NamedTuple):

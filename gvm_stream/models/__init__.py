@@ -1,1 +1,1 @@
-"""What all processes need to know about a model: its files, its tokens, its weights, its adapter and its logits."""
+"""Model code that all processes share: files, tokens, weights, adapters and logits."""

@@ -1,5 +1,5 @@
-"""What the files of a model say about its tokenizer and its architecture. Processes compare it to find out whether they
-have the same model, whatever their folders are called.
+"""Description of a model's tokenizer and architecture, read from its files. Processes compare it to find out whether
+they have the same model, whatever their folders are called.
 
 The weights are not compared. Before its first rollout, every producer replaces its own by those that the learner has
 published; they must fit in name and shape, and a canary shows whether the engine computes the same with them.

@@ -21,7 +21,7 @@ from gvm_stream.models.vision.layout import as_nodes, as_rows
 
 
 class Scores(NamedTuple):
-    """What the lm_head gives at the trained tokens: float32 [B, T], in nats, 0 in the padding."""
+    """Outputs of the lm_head at the trained tokens: float32 [B, T], in nats, 0 in the padding."""
 
     logprobs: Tensor
     """Log-probs of the trained tokens, normalised over the tokens that the sampler kept."""

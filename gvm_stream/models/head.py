@@ -1,4 +1,4 @@
-"""How a model makes logits of its last hidden states. The learner does this itself, a few tokens at a time."""
+"""Computation of logits from a model's last hidden states. The learner does this itself, a few tokens at a time."""
 
 from __future__ import annotations
 

@@ -39,6 +39,6 @@ def compile_layers(model: PreTrainedModel) -> None:
     ConfigError if the model has no such layers."""
     layers = decoder_layers(model)
     if not layers:
-        raise ConfigError(f"learner.compile = true is of no use to {type(model).__name__}: it has no decoder layers")
+        raise ConfigError(f"learner.compile = true has no effect with {type(model).__name__}: it has no decoder layers")
     for layer in layers:
         layer.compile(dynamic=True)

@@ -1,4 +1,4 @@
-"""Which tensors of a model get a LoRA adapter, by the names in `learner.lora_targets`."""
+"""Tensors that get a LoRA adapter, by the names in `learner.lora_targets`."""
 
 from __future__ import annotations
 
@@ -59,11 +59,11 @@ def lora_targets(model: PreTrainedModel, names: Sequence[str], *, vision: bool =
         linear = {module for module in encoder_modules(model).modules() if isinstance(module, nn.Linear)}
         chosen += [_Target(name, name, "linear") for name, module in model.named_modules() if module in linear]
     endings = tuple(f".{target.name}" for target in chosen)
-    namesakes = {name for name, _ in model.named_modules() if name.endswith(endings)} - {t.full_name for t in chosen}
+    same_suffix = {name for name, _ in model.named_modules() if name.endswith(endings)} - {t.full_name for t in chosen}
     return {
         "target_modules": [target.name for target in chosen if target.kind in ("linear", "embedding")],
         "target_parameters": [target.name for target in chosen if target.kind in ("experts", "router")] or None,
-        "exclude_modules": outside_text(model) if namesakes else None,
+        "exclude_modules": outside_text(model) if same_suffix else None,
     }
 
 

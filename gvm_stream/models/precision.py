@@ -1,4 +1,4 @@
-"""How much bfloat16 rounds, and the fastest way in which a CPU multiplies matrices of either type."""
+"""Rounding error of bfloat16, and the fastest matrix multiplication on a CPU for either type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which 4-bit format a model's frozen weights have (QLoRA, arXiv 2305.14314), without torch or transformers.
+"""The 4-bit format of a model's frozen weights (QLoRA, arXiv 2305.14314), without torch or transformers.
 
 A *quantization* is a value of `model.quantization`. The layers themselves are in `quantized_layers`.
 """

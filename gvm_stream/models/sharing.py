@@ -1,4 +1,4 @@
-"""Which models can compute a shared prefix once, and the hook in transformers' attention interface by which they do."""
+"""Prefix sharing: the models that support it, and its hook in transformers' attention interface."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tells a process that cannot work from one that was unlucky, so that only the second is started again.
+"""Distinguishes permanent start-up failures from transient ones, so that only the latter lead to a restart.
 
 The parent names a file in an environment variable. The child removes it once it has done its job for the first time.
 Until then, an error that ends the child is written into it. Nothing here needs room on a disk to succeed.
@@ -23,7 +23,7 @@ from gvm_stream.dependencies.installed import versions
 from gvm_stream.errors import GvmStreamError, StreamError
 
 VARIABLE = "GVM_STREAM_ATTEMPT"
-HOPELESS = "has failed twice in the same way before it ever worked"
+HOPELESS = "has failed twice at start-up with the same error"
 EVENT_LOOPS = ("anyio", "outcome", "trio")
 """Modules through which most errors come, and which count only if they raise one."""
 ALWAYS_INVOLVED = ("gvm_stream", "torch", "transformers")
@@ -63,13 +63,13 @@ class Attempts:
         """Whether the process has never worked, and has ended twice in the same way, apart from numbers."""
         return not self.worked and len(set(self._causes)) < len(self._causes)
 
-    def failed(self, status: int, last_words: str = "") -> Failure:
+    def failed(self, status: int, last_error: str = "") -> Failure:
         """Note that a start has ended with an exit status, negative for a signal, and return why."""
         try:
             failure = msgspec.json.decode(self._file.read_bytes(), type=Failure)
             os.truncate(self._file, 0)
         except (OSError, msgspec.DecodeError):
-            failure = Failure(_signalled(-status) if status < 0 else last_words or f"exit status {status}")
+            failure = Failure(_signalled(-status) if status < 0 else last_error or f"exit status {status}")
         self._causes.append(f"{status} " + re.sub(r"\w*\d\w*|/\S+", "", failure.origin or failure.cause))
         return failure
 
@@ -98,7 +98,7 @@ def report_working() -> None:
 
 
 def report_failure(error: BaseException) -> None:
-    """Tell the parent, if it asks, which error ends this process. A rank that only follows another is not heard."""
+    """Tell the parent, if it asks, which error ends this process. A rank that only follows another is ignored."""
     with suppress(KeyError, OSError), open(os.environ[VARIABLE], "r+b", buffering=0) as file:
         failure = failure_of(error)
         if not (failure.of_peer and os.fstat(file.fileno()).st_size):
@@ -114,7 +114,7 @@ def note_releases(error: Exception) -> None:
 def failure_of(error: BaseException) -> Failure:
     """Return the innermost error of exception groups in one line, with the modules of all errors behind it."""
     modules: set[str] = set()
-    for one in _behind(error):
+    for one in _chained_errors(error):
         names = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(one.__traceback__)]
         names = [name for name in names[:-1] if str(name).partition(".")[0] not in EVENT_LOOPS] + names[-1:]
         if isinstance(one, AttributeError):  # our own line may be the only one in its traceback
@@ -143,7 +143,7 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def _behind(error: BaseException) -> Iterator[BaseException]:
+def _chained_errors(error: BaseException) -> Iterator[BaseException]:
     waiting, seen = [error], set()
     while waiting:
         if id(one := waiting.pop()) not in seen:

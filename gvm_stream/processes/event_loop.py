@@ -1,4 +1,4 @@
-"""What the main function of every process of a run needs: one error instead of an exception group, and signals."""
+"""The trio event loop of a process: unwrapping of exception groups, background threads, and signals."""
 
 from __future__ import annotations
 

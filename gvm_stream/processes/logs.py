@@ -133,7 +133,7 @@ class _FileLog(ProcessLog):
 
 
 class Throttle:
-    """Says when the next line about progress is due."""
+    """Rate limit for progress lines."""
 
     def __init__(self) -> None:
         self._next = -math.inf

@@ -1,4 +1,4 @@
-"""How a program begins and ends. With torch imported, Python itself needs seconds for both."""
+"""Fast start and exit of a program. With torch imported, Python itself needs seconds for both."""
 
 from __future__ import annotations
 

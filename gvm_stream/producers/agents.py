@@ -83,7 +83,9 @@ class AgentEpisodes(Episodes):
         self._name_unused(episode, others)
         turns = []
         for _ in range(body.n):
-            turn = await self._speak(episode, episode.speaker_of(prompt), prompt, self._syntax.stop_tokens, body)
+            turn = await self._generate_turn(
+                episode, episode.speaker_of(prompt), prompt, self._syntax.stop_tokens, body
+            )
             if turn.problem:
                 return m.ChatResponse(turn=asked.turn, problem=turn.problem, code=m.NO_ROOM)
             turns.append((history.add(body, prompt, list(turn.tokens)), turn))

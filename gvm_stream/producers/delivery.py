@@ -30,7 +30,7 @@ class Delivery:
         """Messages that the allocator has not confirmed, oldest first."""
         self._seq = 0
         self._sent_at = -math.inf
-        """When the oldest message in `_sent` was sent or became the oldest."""
+        """Time at which the oldest message in `_sent` was sent or became the oldest."""
         self._empty = trio.Event()
 
     def take(self, orders: Sequence[m.WorkOrder]) -> None:

@@ -82,7 +82,7 @@ class EngineThread:
 
     def __init__(self, events: Callable[[Event], None], test: Test | None) -> None:
         self._commands: queue.SimpleQueue[Callable[[Engine], None] | None] = queue.SimpleQueue()
-        """What to do with the engine between two steps. None ends the thread."""
+        """Commands to run on the engine between two steps. None ends the thread."""
         self._emit, self._test = events, test
         self._asked = False
         """True from `WeightsWanted` until weights are loaded."""
@@ -104,7 +104,7 @@ class EngineThread:
         self._open: set[int] = set()
         """Ids of the requests that are submitted and have not ended."""
         self._advanced: set[int] = set()
-        """Those that the engine has named as advancing."""
+        """Requests that the engine has reported as advancing."""
         self._lock = threading.Lock()
         """Guards both sets."""
         self._counted = self._seen_activity = 0

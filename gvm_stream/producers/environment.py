@@ -58,14 +58,14 @@ class EnvironmentProcess:
         self.ready = trio.Event()
         """Set while the process takes work."""
         self.loaded = m.Ready()
-        """What the process has said at its first start."""
+        """The `Ready` message of the first start."""
 
     @property
     def rollouts(self) -> int:
         return len(self._inboxes)
 
     def is_free_for(self, rollout: int) -> bool:
-        """Return whether a rollout could go on now: the process neither starts nor runs the code of another."""
+        """Return whether a rollout could continue now: the process neither starts nor runs the code of another."""
         return self.ready.is_set() and self._loop.rollout in (NOBODY, rollout)
 
     @contextlib.contextmanager
@@ -97,7 +97,7 @@ class EnvironmentProcess:
         while True:
             await self._run_once(task_status)
             task_status = trio.TASK_STATUS_IGNORED
-            log.warning("the process of %s has ended; it is started again", self._setting)
+            log.warning("the process of %s has ended; it is restarted", self._setting)
             for rollout, inbox in self._inboxes.items():
                 inbox.send_nowait(ProcessEnded(by_another=self._loop.rollout not in (NOBODY, rollout)))
 

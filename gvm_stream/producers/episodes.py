@@ -45,11 +45,11 @@ NO_REWARD = VerdictScored(0.0, rule="ended without a reward")
 CONTROL_TRIES = 4
 """Number of times that a control is played if it fails in a way that the model may have caused."""
 MAX_REFUSALS = 32
-"""Number of requests without room after which an episode is ended, since it may retry for ever."""
+"""Number of requests without room after which an episode is ended, since it may retry forever."""
 Inbox = trio.MemoryReceiveChannel[EnvironmentEvent]
 
 
-class _PlayAgain(Exception):
+class _RetryEpisode(Exception):
     """Another rollout has ended the process of an episode."""
 
 
@@ -167,7 +167,7 @@ class Episodes(Relay):
                         return await self._play(episode)
                     except EpisodeOver as over:
                         return episode.completion(*over.args)
-                    except _PlayAgain:
+                    except _RetryEpisode:
                         episode.restart()
         return episode.completion("abort")
 
@@ -191,7 +191,7 @@ class Episodes(Relay):
         if turn.speaker not in episode.transcripts and len(turn.prompt) > self._max_prompt_tokens:
             answer = self._no_room(episode)
         else:
-            answer = await self._speak(episode, turn.speaker, turn.prompt, turn.stop_token_ids, limits)
+            answer = await self._generate_turn(episode, turn.speaker, turn.prompt, turn.stop_token_ids, limits)
         if not turn.max_tokens:  # a turn that ends at the limit of its own request is as it was asked for
             episode.truncated = episode.exhausted
         return msgspec.structs.replace(answer, turn=turn.turn)
@@ -207,7 +207,7 @@ class Episodes(Relay):
         process = self._least_busy()
         with process.rollout(begin) as inbox:
             while True:
-                event = await self._hear(episode, process, inbox, begin.rollout, episode.aborted)
+                event = await self._receive(episode, process, inbox, begin.rollout, episode.aborted)
                 if not isinstance(event, m.Turn | m.ChatRequest):
                     break
                 if episode.refusals >= MAX_REFUSALS:
@@ -218,7 +218,7 @@ class Episodes(Relay):
                 raise EpisodeOver("abort")
             ended = event or await self._end(process, inbox, begin.rollout, f"no reply within {self._timeout_s:g} s")
         if isinstance(ended, ProcessEnded):
-            raise _PlayAgain if ended.by_another else self._crash(f"the {self.NAME}'s process has ended")
+            raise _RetryEpisode if ended.by_another else self._crash(f"the {self.NAME}'s process has ended")
         assert isinstance(ended, m.EpisodeEnded)
         episode.exhausted |= ended.blame == "limit" and bool(episode.transcripts)
         if ended.problem and not (episode.exhausted or (ended.blame and episode.transcripts)):
@@ -226,7 +226,7 @@ class Episodes(Relay):
         if not episode.transcripts:
             too_long = f"its first prompt is longer than data.max_prompt_tokens = {self._max_prompt_tokens}"
             why = too_long if episode.exhausted else "expected a request through the client of its rollout"
-            raise self._failure(f"{self.NAME}: it ended before the model could speak; {why}")
+            raise self._failure(f"{self.NAME}: it returned without calling the model; {why}")
         if ended.problem:
             kind = "truncated" if episode.exhausted else "a failure of the model"
             self._notices.tell(f"{kind} {ended.origin}", f"a rollout counts as {kind}, after {ended.problem}")
@@ -235,7 +235,7 @@ class Episodes(Relay):
     def _least_busy(self) -> EnvironmentProcess:
         return min(self._processes, key=lambda process: process.rollouts)
 
-    async def _hear(
+    async def _receive(
         self, episode: Episode, process: EnvironmentProcess, inbox: Inbox, rollout: int, unless: AbortSignal
     ) -> EnvironmentEvent | None:
         """Return the next event, or None after the time-out or if `unless` is set. Time in which other rollouts hold
@@ -267,7 +267,7 @@ class Episodes(Relay):
         return EpisodeOver(verdict=VerdictUnscorable(reason, cause, ended.fault if ended else ""))
 
     def _crash(self, reason: str) -> EpisodeOver:
-        self._notices.tell(reason, f"{reason}, and is started again; its output is in the producer's log")
+        self._notices.tell(reason, f"{reason}, and is restarted; its output is in the producer's log")
         return EpisodeOver("error", reason)
 
     # --- a turn ---
@@ -283,7 +283,7 @@ class Episodes(Relay):
         budget = f"a rollout has {episode.request.max_tokens} tokens (sampling.max_tokens)"
         return m.TurnCompletion(truncated=True, problem=f"the context length is used up: {budget}")
 
-    async def _speak(
+    async def _generate_turn(
         self, episode: Episode, speaker: str, prompt: Sequence[int], end_tokens: tuple[int, ...], limits: TurnLimits
     ) -> m.TurnCompletion:
         """Have the engine generate a turn. Raise EpisodeOver if it is aborted or fails."""

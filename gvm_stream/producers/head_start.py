@@ -1,4 +1,4 @@
-"""What a producer does while the prompts are prepared and the learner loads its model."""
+"""A producer's start-up work while the prompts are prepared and the learner loads its model."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ from gvm_stream.wire.shared_config import shared_config_of
 log = logging.getLogger(__name__)
 
 KEPT_BYTES = 256 << 20
-"""Amount of freed memory that an engine on a CPU keeps, since every step allocates logits and activations anew."""
+"""Amount of freed memory that an engine on a CPU keeps, since every step allocates logits and activations again."""
 
 
 def main(config: Config, name: str = "") -> None:
@@ -165,7 +165,7 @@ def _prepare(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[
     torch.set_num_threads(config.producer.threads)
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     end_tokens = end_token_ids(tokenizer, config.model.source)
-    return _maker(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
+    return _engine_factory(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
 
 
 def _count_fetched(metrics: Metrics, form: str, size: int) -> None:
@@ -179,7 +179,7 @@ def _prepare_early(
     return head_start.take(config, make), decode
 
 
-def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
+def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
     from gvm_stream.producers.self_test import min_length
 
     path, producer, images = config.model.source, config.producer, run_images(config)

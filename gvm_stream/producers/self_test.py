@@ -104,7 +104,7 @@ def min_length(images: PromptImages | None) -> int:
 
 
 def suspect_of(producer: ProducerSection) -> str:
-    """Return a sentence about a setting with which the engine is known to sample wrongly, or an empty text."""
+    """Return a sentence about a setting with which the engine is known to sample wrongly, or an empty string."""
     known = "vLLM's speculative decoding samples wrongly on a CPU (vllm-project/vllm#55005)"
     for key, value in producer.engine_options.items() if producer.engine == "vllm" else ():
         if value and key.startswith(("speculative_", "spec_")):
@@ -115,8 +115,9 @@ def suspect_of(producer: ProducerSection) -> str:
 def sample(
     engine: Engine, vocabulary: int, max_length: int, image: Sequence[int] = ()
 ) -> list[tuple[Request, Completion]]:
-    """Return the requests of the test with their ends. Each prompt repeats itself, so that a model tends to go on with
-    tokens that a penalty would hit. The tokens of an `image` follow the first token, which all prompts then share."""
+    """Return the requests of the test with their ends. Each prompt repeats itself, so that a model tends to continue
+    with tokens that a penalty would hit. The tokens of an `image` follow the first token, which all prompts then
+    share."""
     tokens, length = canary_tokens(vocabulary).numpy().astype(np.int32), min(PROMPT, max_length - 1)
     before = np.array([tokens[0], *image] if image else [], np.int32)
     requests = [

@@ -116,10 +116,10 @@ class Session:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._read_engine, nursery)
             nursery.start_soon(self._updates.run)
-            nursery.start_soon(self._look_at_the_engine)
+            nursery.start_soon(self._adjust_credits)
             nursery.start_soon(self._delivery.run)
             nursery.start_soon(self._read_allocator, nursery)
-            nursery.start_soon(self._leave_when_told, leave, nursery)
+            nursery.start_soon(self._leave_on_request, leave, nursery)
         return self._leaving
 
     # --- loops ---
@@ -144,7 +144,7 @@ class Session:
                 case m.NewWeights():
                     self._updates.want(message.weights)
                 case m.Stop():
-                    self._hand_back(message.reason, Cancelled, nursery)
+                    self._release_all(message.reason, Cancelled, nursery)
                 case _:
                     log.warning("the allocator sent %s, which is not for a producer", type(message).__name__)
 
@@ -185,7 +185,7 @@ class Session:
         else:
             await self._verdicts.together(group, self._comparing)
 
-    async def _look_at_the_engine(self) -> None:
+    async def _adjust_credits(self) -> None:
         """Ask for as much work as the engine can keep running, and adjust this number at every heartbeat."""
         credits, looks = self._credits, EPISODE_LOOKS if isinstance(self._engine, Episodes) else 1
         for look in count(1):
@@ -197,11 +197,11 @@ class Session:
             if credits.follow(outside, judged) if look % looks else credits.look(self._engine.load, outside, judged):
                 await self._ask()
 
-    async def _leave_when_told(self, leave: trio.Event, nursery: trio.Nursery) -> None:
+    async def _leave_on_request(self, leave: trio.Event, nursery: trio.Nursery) -> None:
         await leave.wait()
         if not self._leaving:  # ask for nothing first, or returned work comes back at once and uses up its attempts
             await self._tell(m.Ask(slots=0, version=self._updates.version))
-        self._hand_back("producer leaves", Failed, nursery)
+        self._release_all("producer leaves", Failed, nursery)
 
     # --- steps of the loops ---
 
@@ -280,13 +280,13 @@ class Session:
         await self._tell(m.Ask(slots=0, version=version))
 
     async def _rejoin(self, welcome: m.Welcome) -> None:
-        """Send again what the allocator may not have, after it was started again or had taken this producer for
+        """Send again what the allocator may not have, after it was restarted or had taken this producer for
         dead."""
         await self._delivery.resend()
         self._updates.want(welcome.weights)
         await self._ask()
 
-    def _hand_back(self, reason: str, end: type[Cancelled] | type[Failed], nursery: trio.Nursery) -> None:
+    def _release_all(self, reason: str, end: type[Cancelled] | type[Failed], nursery: trio.Nursery) -> None:
         """End everything in flight as `end`, and then the session. Only the first call has an effect."""
         if not self._leaving:
             self._leaving, self._end = reason, end

@@ -70,7 +70,7 @@ class ToolEpisodes(Episodes):
                 if not (continued := self._syntax.next_prompt(text(), list(turn.tokens), results)):
                     return None
                 prompt.extend(continued[len(text()) :])
-            turn = await self._speak(episode, SPEAKER, prompt, self._syntax.stop_tokens, TurnLimits())
+            turn = await self._generate_turn(episode, SPEAKER, prompt, self._syntax.stop_tokens, TurnLimits())
             return None if turn.problem else (self._syntax.parse(text(), list(turn.tokens)), turn.truncated)
 
         messages = await tool_loop(generate, partial(self._result, episode), self._names, self._max_iterations)
@@ -130,7 +130,7 @@ class ToolEpisodes(Episodes):
             cancelled, episode.waited = episode.aborted if concurrent else AbortSignal(), 0.0
             problem = f"tool {call.name}: no result within environment.timeout_s = {self._timeout_s:g}"
             with process.rollout(call) as inbox:
-                if event := await self._hear(episode, process, inbox, call.rollout, cancelled):
+                if event := await self._receive(episode, process, inbox, call.rollout, cancelled):
                     reply.send_nowait(event)
                 elif not concurrent:
                     reply.send_nowait(m.EpisodeEnded(rollout=call.rollout, problem=problem))

@@ -68,7 +68,7 @@ class WeightUpdates:
         self.version = -1
         """Policy version that the engine has loaded and whose canary was right; -1 if there is none."""
         self.loading_since = -math.inf
-        """When the running update began; -inf if there is none."""
+        """Start time of the running update; -inf if there is none."""
         self._taking_work = self._again = False
 
     def want(self, weights: m.WeightsInfo | None) -> None:
@@ -90,14 +90,14 @@ class WeightUpdates:
         while True:
             wanted = self.wanted
             if wanted is None or (wanted.version == self.version and not self._again):
-                await self._wait_for_news()
+                await self._wait_for_change()
                 continue
             self._again, self.loading_since = False, trio.current_time()
             problem = await self._load(wanted)
             self.loading_since = -math.inf
             if not problem:
                 failures = 0
-                await self._take_up(wanted.version)
+                await self._adopt_version(wanted.version)
                 continue
             if first and problem.startswith(NO_VERSION):
                 # The learner may have deleted them while the engine started. Newer ones are then in unread messages.
@@ -112,13 +112,13 @@ class WeightUpdates:
             if failures >= LOAD_ATTEMPTS:
                 raise ModelError(f"weights could not be updated {failures} times in a row: {problem}")
             with trio.move_on_after(self._config.stream.heartbeat_s):  # newer weights end the wait before a retry
-                await self._wait_for_news()
+                await self._wait_for_change()
 
-    async def _wait_for_news(self) -> None:
+    async def _wait_for_change(self) -> None:
         await self._news.wait()
         self._news = trio.Event()
 
-    async def _take_up(self, version: int) -> None:
+    async def _adopt_version(self, version: int) -> None:
         self.version = version
         self._metrics.set("gvm_engine_version", version)
         set_version(version)

@@ -29,7 +29,7 @@ class Child:
         self.process: Started | None = None
         self._attempts: Attempts | None = None
         self._failure: Failure | None = None
-        """Why the last start has ended, if it has not ended well."""
+        """Why the last start has ended, if it has failed."""
         self._logged = 0
         """Size of the log at the last start."""
         self._open = ExitStack()
@@ -57,7 +57,7 @@ class Child:
         unlimited = trio.CapacityLimiter(math.inf)
         status = await trio.to_thread.run_sync(self.process.wait, abandon_on_cancel=True, limiter=unlimited)
         if status and not self._failure and not self._attempts.worked:
-            self._failure = self._attempts.failed(status, self.last_words())
+            self._failure = self._attempts.failed(status, self.last_error())
         return status
 
     def terminate(self) -> None:
@@ -72,7 +72,7 @@ class Child:
         self.kill()
         self._open.close()
 
-    def last_words(self) -> str:
+    def last_error(self) -> str:
         """Return the error message with which the process ended, or else the last line of its log, without the frames
         of nested tracebacks."""
         written = self.log_path.read_bytes()[self._logged :] if self.log_path.exists() else b""
@@ -83,7 +83,7 @@ class Child:
             return errors[-1].removeprefix("error: ")
         if shutil.disk_usage(self.log_path.parent).free < MIN_ROOM:  # the last lines may be missing in the log
             return f"No space left on device: {self.log_path.parent} is full"
-        return lines[-1] if lines else "it said nothing"
+        return lines[-1] if lines else "its log is empty"
 
     def cannot_start(self) -> str:
         """Return cause, releases and log if the process has never worked and will not, else an empty string. That is so
@@ -93,5 +93,5 @@ class Child:
         failure, status = self._failure, self.process.returncode or 0
         if not self.hopeless and (status <= 0 or status == ConfigError.exit_status or failure.of_peer):
             return ""
-        what = HOPELESS if self.hopeless else "has failed before it ever worked"
+        what = HOPELESS if self.hopeless else "has failed at start-up"
         return f"{self.name} {what}: {failure.cause}; installed are {failure.releases}; its log is {self.log_path}"

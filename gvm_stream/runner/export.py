@@ -172,7 +172,7 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
 
 
 def _lost_update(kept: KeptUpdate, dtype: str, computed_in: str) -> str:
-    """Return what an export loses of the update and what to do about it, or an empty text if that is little."""
+    """Return what an export loses of the update and what to do about it, or an empty string if that is little."""
     if kept.share < MIN_KEPT and computed_in == "bfloat16":
         return (
             f"the export has the weights that were evaluated, but the run's bfloat16 has rounded {1 - kept.share:.0%} "
@@ -200,7 +200,7 @@ def _original(config: Config) -> str:
 
 def _files(config: Config, run: Path, source: Path) -> Files:
     """Return all files but the weights for the export of a checkpoint. Earlier releases saved them through transformers
-    and without a model card, so theirs are made anew, from the original if it is still there."""
+    and without a model card, so theirs are made again, from the original if it is still there."""
     from gvm_stream.learner.checkpoint import damage_of
     from gvm_stream.learner.model_card import RECORD, trained_files
     from gvm_stream.models.description import files_in

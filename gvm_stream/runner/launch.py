@@ -57,7 +57,7 @@ def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Atte
     killed = 0
     for restart in range(config.run.restarts + 1):
         if restart:
-            log.warning("a rank was killed by signal %d; all are started again from the last checkpoint", killed)
+            log.warning("a rank was killed by signal %d; all are restarted from the last checkpoint", killed)
         here = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
         settings = LaunchConfig(1, 1, ranks, run_id=uuid.uuid4().hex, max_restarts=0, **here)  # type: ignore[arg-type]
         try:
@@ -85,9 +85,9 @@ def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Atte
 
 
 def keep_running(arguments: Sequence[str], restarts: int) -> int:
-    """Run `gvm-stream ARGUMENTS` until it ends well, with a wrong configuration or after a signal, and at most
+    """Run `gvm-stream ARGUMENTS` until it exits with 0, with a wrong configuration or after a signal, and at most
     `restarts` times again. Return its last exit status. Raise StreamError if it fails twice in the same way before it
-    has ever worked, unless it has only waited in vain for others."""
+    has ever worked, unless it has only timed out waiting for others."""
     child: subprocess.Popen[bytes] | None = None
 
     def stop(number: int, frame: object) -> None:
@@ -110,7 +110,7 @@ def keep_running(arguments: Sequence[str], restarts: int) -> int:
                 raise _hopeless("the process", failure)
             restarts -= 1
             how = f"status {status}" if status > 0 else f"killed by signal {-status}"
-            log.warning("the process ended (%s) and is started again; restarts left: %d", how, restarts)
+            log.warning("the process ended (%s) and is restarted; restarts left: %d", how, restarts)
 
 
 def _hopeless(name: str, failure: Failure) -> StreamError:

@@ -1,4 +1,4 @@
-"""The one check by which `config`, `doctor` and `run` refuse a run that could not live, before a process starts."""
+"""The one check by which `config`, `doctor` and `run` refuse an invalid run, before a process starts."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TESTED = {
 
 
 def preflight(config: Config, *, learner_only: bool = False) -> None:
-    """Raise ConfigError if settings and models do not go together, and warn of keys without effect. A learner's
+    """Raise ConfigError if settings and models conflict, and warn of keys without effect. A learner's
     machine need not have the user's policy, verifier and engine."""
     if config.learner.device != "cpu" or (config.producer.may_use_gpu and not learner_only):
         check_driver()
@@ -60,8 +60,8 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
         methods = load_methods(config, "all")
         if config.learner.split_groups and methods.first_pass:
             raise ConfigError(
-                f'learner.split_groups = true does not go with learner.advantage = "{config.learner.advantage}" and '
-                f'learner.loss = "{config.learner.loss}", which compare a whole group in each step; expected false'
+                f'learner.split_groups = true is incompatible with learner.advantage = "{config.learner.advantage}" '
+                f'and learner.loss = "{config.learner.loss}", which compare a whole group in each step; expected false'
             )
         for method in methods.learner:
             method.validate_models(partial(_skeleton, config.model.source))

@@ -21,10 +21,10 @@ from gvm_stream.broker.resuming import (
     check_resume,
     fixed_changes,
     nothing_left,
-    passed_over,
     read_config,
+    recovery_advice,
     require_same_run,
-    way_on,
+    unfinished_notice,
 )
 from gvm_stream.checks.before_start import runs_programs
 from gvm_stream.config import Config, StreamSection
@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 
 class Start(NamedTuple):
-    """What the checks before a run have found."""
+    """Results of the checks before a run."""
 
     changes: list[str]
     """The keys that change on a resume."""
@@ -70,7 +70,7 @@ def run(
     origins: Origins | None = None,
 ) -> int:
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
-    130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot go on as `config` says; nothing has
+    130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot continue as `config` says; nothing has
     changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
     if resume and (done := already_done(config, resume)):
         sys.stdout.write(f"{done}\n")
@@ -82,12 +82,12 @@ def run(
 
 
 def _unfinished_run(config: Config) -> str:
-    """Return a notice about the newest unfinished run that could go on with `config`, or an empty text."""
+    """Return a notice about the newest unfinished run that could continue with `config`, or an empty string."""
     for folder in reversed(numbered_folders(Path(config.run.dir))):
         before = read_config(folder / "config.json")
         same = before and before.run.recipe == config.run.recipe and not fixed_changes(before, config)
         with suppress(StreamError, OSError):
-            if same and (notice := passed_over(folder, f"`{COMMAND_LINE.resume(folder)}`")):
+            if same and (notice := unfinished_notice(folder, f"`{COMMAND_LINE.resume(folder)}`")):
                 return notice
     return ""
 
@@ -97,7 +97,7 @@ def _fork_server(config: Config) -> AbstractContextManager[str]:
 
 
 def already_done(config: Config, folder: Path) -> str:
-    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty text.
+    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty string.
     Raise ConfigError if `config` is that of another run."""
     require_access(folder, write=True)
     require_same_run(config, folder)
@@ -173,13 +173,13 @@ def supervise(
     if supervisor.cannot_start:
         raise StreamError(supervisor.cannot_start)
     if supervisor.exit_status or supervisor.problem:
-        problem = supervisor.problem or supervisor.allocator.last_words()
+        problem = supervisor.problem or supervisor.allocator.last_error()
         error = DataError if supervisor.exit_status == DataError.exit_status else StreamError
         refused = error is DataError  # the same configuration would be refused again
         if refused and not resume and not (folder / SPOOL).exists():
             _clear(folder, whole=not existed)
         begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
-        raise error(f"{problem}; {way_on(config, folder, wording)}" if begun else problem)
+        raise error(f"{problem}; {recovery_advice(config, folder, wording)}" if begun else problem)
     report = json.loads(report_path.read_text())
     from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
 

@@ -93,7 +93,7 @@ class Supervisor:
                 if threading.current_thread() is threading.main_thread():  # first, so that no process is left behind
                     await nursery.start(set_on_signal, interrupted, nursery.cancel_scope if embedded else None)
                 self.allocator.start()  # it needs no torch, so it does not wait for the fork server
-                nursery.start_soon(self._stop_when_told, interrupted)
+                nursery.start_soon(self._stop_on_interrupt, interrupted)
                 nursery.start_soon(self._watch_learner)
                 for child in self._producers:
                     nursery.start_soon(self._watch_producer, child)
@@ -110,8 +110,10 @@ class Supervisor:
                     for child in (self._learner, *self._producers):
                         await child.wait()
                     failed = await self._learner.wait() > 0 and not (self.exit_status or self.problem)
-                    if failed and not (words := self._learner.last_words()).startswith("interrupted"):
-                        self.problem = f"the learner cannot go on: {words}"  # its goodbye was lost with its connection
+                    if failed and not (words := self._learner.last_error()).startswith("interrupted"):
+                        self.problem = (
+                            f"the learner cannot continue: {words}"  # its goodbye was lost with its connection
+                        )
                 if not (self._failed or self.interrupted):
                     self.cannot_start = self.allocator.cannot_start() or self._learner.cannot_start()
                 nursery.cancel_scope.cancel()
@@ -148,7 +150,7 @@ class Supervisor:
                 with trio.move_on_after(self._config.stream.silence_s):
                     await self.allocator.wait()
             if status > 0 or not self._may_restart(self._learner, status):
-                self._fail(f"the learner ended ({_status(status)}): {self._learner.last_words()}", self._learner)
+                self._fail(f"the learner ended ({_status(status)}): {self._learner.last_error()}", self._learner)
                 return
             self._restart(self._learner, resume=True)
 
@@ -157,7 +159,7 @@ class Supervisor:
         while status := await child.wait():
             if status == ConfigError.exit_status or not self._may_restart(child, status):
                 left = f"{self._restarts_left} restarts left"
-                self._fail(f"{child.name} ended ({_status(status)}), {left}: {child.last_words()}", child)
+                self._fail(f"{child.name} ended ({_status(status)}), {left}: {child.last_error()}", child)
                 return
             self._restart(child)
 
@@ -165,7 +167,7 @@ class Supervisor:
         if self._stopping or not self._restarts_left or child.hopeless:
             return False
         self._restarts_left -= 1
-        self._progress.note(f"{child.name} ended ({_status(status)}) and is started again: {child.last_words()}")
+        self._progress.note(f"{child.name} ended ({_status(status)}) and is restarted: {child.last_error()}")
         return True
 
     def _restart(self, child: Child, *, resume: bool = False) -> None:
@@ -184,10 +186,10 @@ class Supervisor:
         self._stopping = True
         self.allocator.terminate()
 
-    async def _stop_when_told(self, interrupted: trio.Event) -> None:
+    async def _stop_on_interrupt(self, interrupted: trio.Event) -> None:
         await interrupted.wait()
         self.interrupted = True
-        self._progress.note("stopping: the learner saves a checkpoint, everybody says goodbye (again to end at once)")
+        self._progress.note("stopping: the learner saves a checkpoint (press Ctrl-C again to stop at once)")
         self._stop()
 
     def _advise(self, measured: Mapping[str, float] | None = None) -> None:

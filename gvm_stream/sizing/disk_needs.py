@@ -1,4 +1,4 @@
-"""How much room a run takes in `run.dir`, calculated from the configuration and the size of the model."""
+"""Disk space of a run in `run.dir`, calculated from the configuration and the size of the model."""
 
 from __future__ import annotations
 

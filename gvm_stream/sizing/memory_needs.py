@@ -1,4 +1,4 @@
-"""How much memory the learner and an engine take, calculated from the configuration and the shape of the model."""
+"""Memory of the learner and of an engine, calculated from the configuration and the shape of the model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a failed request says about its server."""
+"""Classification of failed requests by the state of their server."""
 
 from __future__ import annotations
 

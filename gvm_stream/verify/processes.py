@@ -126,7 +126,7 @@ class Template:
 
     async def prepare(self, kinds: Set[str]) -> bool:
         """Prepare later workers for these kinds of verifiers. Return True if earlier workers lack one of them."""
-        if "code" in kinds - self._kinds:  # here a weaker sandbox is heard of; the workers' output is discarded
+        if "code" in kinds - self._kinds:  # a weaker sandbox is reported here; the workers' output is discarded
             self._isolate = await anyio.to_thread.run_sync(require_sandbox)
         new = kinds - self._kinds
         self._kinds |= new

@@ -119,7 +119,7 @@ class Workers:
                 keep = await self._judge(turn)
             finally:
                 self.stats.running -= len(turn.indices)
-                await self._give_back(worker, keep=keep)
+                await self._release_worker(worker, keep=keep)
         if call.queue:
             call.tasks.start_soon(self._take_turn, call)
 
@@ -208,7 +208,7 @@ class Workers:
             await worker.kill()
         return await self._template.fork()
 
-    async def _give_back(self, worker: WorkerProcess, *, keep: bool) -> None:
+    async def _release_worker(self, worker: WorkerProcess, *, keep: bool) -> None:
         room = self._settings.workers * (2 if self._keeps_slow else 1)
         if keep and worker.judged < self._settings.recycle_after and len(self._idle) < room:
             self._idle.append(worker)

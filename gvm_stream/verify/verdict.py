@@ -89,10 +89,10 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
     """The verdict if the verifier failed or could not read the gold answer. It says nothing about the response."""
 
     reason: str
-    """What went wrong, in words."""
+    """Error message."""
     cause: Cause = "other"
     fault: Fault = ""
-    """What the failure says about a server behind the reward."""
+    """Kind of server fault behind the failure, if any."""
 
 
 Verdict = VerdictScored | VerdictUnscorable

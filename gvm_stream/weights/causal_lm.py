@@ -31,7 +31,9 @@ def load_whole(path: str, dtype: torch.dtype, quantization: str, device: str) ->
         reason = " ".join(str(problem).split())
         raise ModelError(f"model.path = {path!r} cannot be loaded as a causal language model: {reason}") from problem
     if missing:  # transformers would use random numbers for them
-        raise ModelError(f"the checkpoint {path!r} lacks {_some(missing)}; all weights of the model were expected")
+        raise ModelError(
+            f"the checkpoint {path!r} lacks {_first_names(missing)}; all weights of the model were expected"
+        )
     return model
 
 
@@ -132,10 +134,10 @@ def check_tensors(expected: Shapes, found: Mapping[str, tuple[str, tuple[int, ..
     dtype, as safetensors names it, and their shape; `where` says in the error message where they were found."""
     missing = [min(same) for same in expected.tied if not same & found.keys()]
     if missing:
-        raise WeightsError(f"{where} lacks {_some(missing)}; all weights of the model were expected")
+        raise WeightsError(f"{where} lacks {_first_names(missing)}; all weights of the model were expected")
     unknown = found.keys() - expected.shapes.keys()
     if unknown:
-        raise WeightsError(f"{where} holds {_some(unknown)}, which the model does not have")
+        raise WeightsError(f"{where} holds {_first_names(unknown)}, which the model does not have")
     for name, (kind, shape) in found.items():
         if shape != expected.shapes[name] or kind not in FLOATING:
             raise WeightsError(
@@ -144,6 +146,6 @@ def check_tensors(expected: Shapes, found: Mapping[str, tuple[str, tuple[int, ..
             )
 
 
-def _some(names: set[str] | list[str]) -> str:
+def _first_names(names: set[str] | list[str]) -> str:
     first = sorted(names)[:3]
     return ", ".join(first) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

@@ -65,10 +65,10 @@ class Fetch:
         if isinstance(problem, WeightsError):
             raise problem
         if problem:
-            raise WeightsError(f"{self._what} cannot be fetched to {self.target}: {problem}") from problem
+            raise WeightsError(f"{self._label} cannot be fetched to {self.target}: {problem}") from problem
 
     @property
-    def _what(self) -> str:
+    def _label(self) -> str:
         return f"weights of version {self.info.version}"
 
     async def _chunks(self, offsets: range, descriptor: int) -> None:
@@ -91,11 +91,11 @@ class Fetch:
             while True:
                 answer = decode_from_weight_server(await socket.recv())
                 if isinstance(answer, ChunkRefused):
-                    raise WeightsError(f"{self._what} cannot be fetched: {answer.reason}")
+                    raise WeightsError(f"{self._label} cannot be fetched: {answer.reason}")
                 if (answer.version, answer.offset) == (version, offset):
                     return answer
         raise WeightsError(
-            f"{self._what} cannot be fetched: {self.info.address} has been silent for {self.stream.silence_s:g} s at "
+            f"{self._label} cannot be fetched: {self.info.address} has been silent for {self.stream.silence_s:g} s at "
             f"byte {offset} of {self._size}"
         )
 
@@ -107,7 +107,7 @@ class Fetch:
                 data = buffer[: old.readinto(buffer)]
             patch(data, chunk.data)
         if (end := chunk.offset + len(data)) < min(chunk.offset + CHUNK_BYTES, self._size):
-            raise WeightsError(f"{self._what} end after {end} bytes at {self.info.address}, expected {self._size}")
+            raise WeightsError(f"{self._label} end after {end} bytes at {self.info.address}, expected {self._size}")
         left = data
         while left:  # a full disk takes a part, and refuses the rest
             left = left[os.pwrite(descriptor, left, end - len(left)) :]

@@ -55,18 +55,18 @@ class NcclWeights:
     def _pull(self, sender: Conversation, version: int) -> None:
         self._begun = False
         try:
-            sender.say(Pull(version=version, workers=self._workers))
-            while not isinstance(message := sender.hear(), Pulled):
+            sender.send(Pull(version=version, workers=self._workers))
+            while not isinstance(message := sender.receive(), Pulled):
                 if isinstance(message, PullRefused):
                     raise WeightsError(message.reason)
-                sender.say(WorkerAnswer(number=message.number, problem=self._obey(message)))
+                sender.send(WorkerAnswer(number=message.number, problem=self._call_workers(message)))
         except (WeightsError, StreamError, WireError) as error:
             what = f"weights of version {version} do not come from {self._stream.nccl_address}: {error}"
             raise (ModelError if self._begun else WeightsError)(what) from error
 
-    def _obey(self, call: WorkerCall) -> str:
-        """Make a call to vLLM's workers. Return what went wrong, or an empty text. The sender returns this text as the
-        reason of its refusal."""
+    def _call_workers(self, call: WorkerCall) -> str:
+        """Make a call to vLLM's workers. Return what went wrong, or an empty string. The sender returns this text as
+        the reason of its refusal."""
         try:
             if call.name == "start_weight_update":
                 kinds, shapes = call.info["kinds"], call.info["shapes"]
@@ -87,10 +87,10 @@ class Conversation:
     def __init__(self, socket: zmq.Socket[bytes], watch: HandshakeWatch, stream: StreamSection) -> None:
         self._socket, self._watch, self._stream = socket, watch, stream
 
-    def say(self, message: ToNcclSender) -> None:
+    def send(self, message: ToNcclSender) -> None:
         self._socket.send(encode(message))
 
-    def hear(self) -> FromNcclSender:
+    def receive(self) -> FromNcclSender:
         """Return the next message. Raise `StreamError` after a refusal or a silence of `stream.progress_s`."""
         deadline = time.monotonic() + self._stream.progress_s
         while time.monotonic() < deadline:

@@ -1,6 +1,6 @@
-"""Published weights that stay available until their evaluation has ended, so that training can go on meanwhile.
+"""Published weights that stay available until their evaluation has ended, so that training can continue meanwhile.
 
-A file beside the weights has their announcement. It protects them from deletion, and outlasts a restart.
+A file beside the weights has their announcement. It protects them from deletion, and survives a restart.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def publish(
 ) -> WeightsInfo:
     """Write `root/vVERSION.safetensors` (Hugging Face names, tied tensors once) and return its announcement.
 
-    The file appears complete or not at all. It is not synced to the disk, because a learner that is started again after
+    The file appears complete or not at all. It is not synced to the disk, because a learner that is restarted after
     a power cut publishes a new version. Of the older versions, the newest `keep` - 1 are kept and the others are
     deleted. `adapter` is the content of the file that `weights.merger` makes the weights of, if there is one. Raise
     `WeightsError` if a file cannot be written.

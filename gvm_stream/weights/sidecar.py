@@ -37,10 +37,10 @@ def sidecar(module: str, *arguments: str) -> Iterator[None]:
     """Run `python -m MODULE ARGUMENTS` for as long as the `with` block runs, and start it again if it ends. Raise
     `StreamError` with the error message of the process if it cannot start the first time."""
     command, closed = [*module_command(module), *arguments], threading.Event()
-    lifeline, held = os.pipe()
+    read_end, held = os.pipe()
 
     def start() -> subprocess.Popen[str]:
-        process = subprocess.Popen(command, stdin=lifeline, stdout=subprocess.PIPE, text=True)
+        process = subprocess.Popen(command, stdin=read_end, stdout=subprocess.PIPE, text=True)
         assert process.stdout is not None
         if (first := process.stdout.readline().strip()) != READY:
             process.communicate()
@@ -50,13 +50,13 @@ def sidecar(module: str, *arguments: str) -> Iterator[None]:
     def keep(process: subprocess.Popen[str]) -> None:
         process.communicate()
         while not closed.wait(RESTART_S):
-            log.warning("%s has ended and is started again", module)
+            log.warning("%s has ended and is restarted", module)
             try:
                 start().communicate()
             except (StreamError, OSError) as error:
                 log.error("%s", error)
 
-    with open(lifeline, "rb"), ThreadPoolExecutor(1, "sidecar") as thread, open(held, "wb"):
+    with open(read_end, "rb"), ThreadPoolExecutor(1, "sidecar") as thread, open(held, "wb"):
         try:
             thread.submit(keep, start())
             yield

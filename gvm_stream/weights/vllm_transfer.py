@@ -150,7 +150,7 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
         problem = ""
         try:
             if self._in_force:
-                raise WeightsError("an earlier run has replaced the server's base model, so it must be started again")
+                raise WeightsError("an earlier run has replaced the server's base model, so it must be restarted")
             _read(update, partial(self._adapter.write, folder=Path(update.adapter_folder)))
         except WeightsError as error:
             problem = str(error)
@@ -160,7 +160,7 @@ class GvmTransfer(WeightTransferEngine[NoInit, Update]):
         self.model.lora_manager.remove_all_adapters()  # type: ignore[union-attr,operator]
 
     def _first_of_all_workers(self, problem: str) -> str:
-        """Return the first problem that one of the workers has, or an empty text. All workers must call this."""
+        """Return the first problem that one of the workers has, or an empty string. All workers must call this."""
         for group in (get_tp_group(), get_pp_group()) if self._workers > 1 else ():
             problems = [problem] * group.world_size
             torch.distributed.all_gather_object(problems, problem, group=group.cpu_group)

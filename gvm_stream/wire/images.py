@@ -104,7 +104,7 @@ class ImageFetcher:
         return whole
 
     def _ask(self, socket: zmq.Socket[bytes], watch: HandshakeWatch, request: ImageRequest) -> ImageChunk:
-        """Repeat a request until it is answered, since the allocator may have been started again."""
+        """Repeat a request until it is answered, since the allocator may have been restarted."""
         stream, since, name = self._stream, time.monotonic(), f"image {-request.image:08x}"
         while True:
             with suppress(zmq.Again):  # the key has been refused, as `watch` will say

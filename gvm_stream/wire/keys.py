@@ -141,7 +141,9 @@ def revoke_key(folder: Path, name: str) -> Entry:
         names = ", ".join(entry.name for entry in entries)
         raise ConfigError(f"{folder / PUBLIC} has nobody named {name}; there are {names}")
     if gone.role == "allocator":
-        raise ConfigError(f"{name} is the allocator, whom everybody joins; create new keys in another folder instead")
+        raise ConfigError(
+            f"{name} is the allocator, to which all processes connect; create new keys in another folder instead"
+        )
     try:
         _write_entries(folder, [entry for entry in entries if entry is not gone])
         secret_path(folder, name).unlink(missing_ok=True)

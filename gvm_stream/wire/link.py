@@ -51,7 +51,7 @@ def identity_of(role: Role, name: str, epoch: int) -> bytes:
 
 
 class Link:
-    """A connection to the allocator after a successful handshake. It stays usable when the allocator is started again,
+    """A connection to the allocator after a successful handshake. It stays usable when the allocator is restarted,
     and belongs to one trio task tree."""
 
     def __init__(
@@ -60,7 +60,7 @@ class Link:
         self._socket, self._watch, self._hello, self.welcome, self._stream = socket, watch, hello, welcome, stream
         self._received: deque[Frames] = deque()
         self._greeted_at = -math.inf
-        """When the last unanswered hello was sent; -inf if there is none."""
+        """Time of the last unanswered hello; -inf if there is none."""
         self.in_flight: Callable[[], dict[int, int]] = dict
         """Returns the work in flight (rollout id -> attempt) for the next hello. A producer replaces this function."""
         self.step: Callable[[], int | None] = lambda: None
@@ -98,7 +98,7 @@ class Link:
                     return message
 
     async def status(self) -> Status:
-        """Return the state of the run, for observers. If the allocator is started again meanwhile, ask it again."""
+        """Return the state of the run, for observers. If the allocator is restarted meanwhile, ask it again."""
         await self.send(StatusRequest())
         while not isinstance(message := await self.receive(), Status):
             if isinstance(message, Welcome):
@@ -106,7 +106,7 @@ class Link:
         return message
 
     async def beat(self) -> None:
-        """Send a heartbeat every `stream.heartbeat_s`, for ever. Start this at once: an engine may take minutes to
+        """Send a heartbeat every `stream.heartbeat_s`, forever. Start this at once: an engine may take minutes to
         start, and the allocator takes a silent peer for dead."""
         while True:
             self._watch.check()
@@ -126,8 +126,8 @@ class Link:
             await self.send(structs.replace(self._hello, in_hand=self.in_flight(), step=self.step()))
 
     async def _take_batch(self) -> None:
-        """Wait for messages. If the allocator is silent, log a warning and go on waiting, as it may be starting again.
-        Raise StreamError after `stream.progress_s`."""
+        """Wait for messages. If the allocator is silent, log a warning and continue waiting, as it may be starting
+        again. Raise StreamError after `stream.progress_s`."""
         stream, since = self._stream, trio.current_time()
         while True:
             with trio.move_on_after(min(stream.silence_s, stream.progress_s)):

@@ -87,7 +87,7 @@ def only_sampled_rose(changes: Mapping[str, HeldoutChange], measure: Measure) ->
 
 
 def sharpening(changes: Mapping[str, HeldoutChange], measure: Measure) -> str:
-    """Return a note if greedy decoding shows none or less than half of the sampled rise, or else an empty text."""
+    """Return a note if greedy decoding shows none or less than half of the sampled rise, or else an empty string."""
     sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
     if only_sampled_rose(changes, measure):
         return (

@@ -103,7 +103,7 @@ class RewardOutage(Message, frozen=True, kw_only=True):
 
 class Heartbeat(Message, tag="heartbeat", frozen=True, kw_only=True):
     waiting_for: str = ""
-    """What the process is waiting for; empty if it is working."""
+    """Reason why the process waits; empty if it is working."""
     busy: bool = False
     """True while the process loads a model or writes files, which is progress however long it takes."""
     running: dict[int, int] = {}
@@ -169,7 +169,7 @@ class Rollout(Message, HasRolloutId, tag="rollout", frozen=True, kw_only=True):
     extra_tokens: int = 0
     """Number of tokens of extra answers that were generated for this rollout, beside those of its outcome."""
     rejected: str = ""
-    """If the response was rejected, the beginning of what the verifier took for its answer."""
+    """Beginning of the extracted answer, if the response was rejected."""
     parts: dict[str, float] = {}
     guessed: bool = False
     """Whether the success was guessed; as in `VerdictScored`, like `parts`."""
@@ -211,7 +211,7 @@ class Canary(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class WeightsInfo(Message, frozen=True, kw_only=True):
-    """Where the published weights of one policy version are, and how to check them."""
+    """Location and checksums of the published weights of one policy version."""
 
     version: int
     path: str
@@ -288,7 +288,7 @@ class MeasuredVariance(Message, frozen=True, kw_only=True):
     sampling: float
     """The part from sampling rollouts for the given prompts."""
     uniform: float
-    """What that would be with equal groups of `allocation.rollouts_per_prompt`."""
+    """The same variance with equal groups of `allocation.rollouts_per_prompt`."""
     between_prompts: float
     """The part from drawing the prompts."""
 
@@ -355,7 +355,7 @@ class StepStats(Message, frozen=True, kw_only=True):
     gpu_memory: int = 0
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: str = ""
-    """Which fast paths the learner has turned off or could not check, and why."""
+    """Fast paths that the learner has turned off or could not check, with the reasons."""
     variance: MeasuredVariance | None = None
     """None without a variance target, and for batches on which it is not measured."""
 
@@ -381,7 +381,7 @@ class Checkpointed(Message, tag="checkpointed", frozen=True, kw_only=True):
     """A checkpoint is complete. The allocator may delete the batches that no checkpoint needs."""
 
     steps: tuple[int, ...]
-    """For each complete checkpoint, this one included, the number of batches trained on before it."""
+    """Number of batches trained on before each complete checkpoint, this one included."""
 
 
 # --- allocator -> peers ------------------------------------------------------------------------------------------
@@ -408,7 +408,7 @@ class Welcome(Message, tag="welcome", frozen=True, kw_only=True):
 
 
 class Unknown(Message, tag="unknown", frozen=True, kw_only=True):
-    """The allocator does not know the sender, because it was started again or because it took the sender for dead. The
+    """The allocator does not know the sender, because it was restarted or because it took the sender for dead. The
     sender must say hello again and then repeat every message that has not been acknowledged."""
 
 
@@ -542,7 +542,7 @@ class TrainGroup(Message, frozen=True, kw_only=True):
 
 
 class Evaluated(Message, frozen=True, kw_only=True):
-    """What the held-out evaluations say of the weights, each given by the number of batches they were trained on."""
+    """Held-out results of weights, each identified by the number of batches they were trained on."""
 
     newest: int
     """The last weights that were evaluated."""
@@ -580,11 +580,11 @@ class Wait(Message, frozen=True, kw_only=True):
     """Something that the run, or a process of it, waits for."""
 
     who: str
-    """Who waits: "run", or a process such as "producer p0"."""
+    """Name of the waiter: "run", or a process such as "producer p0"."""
     what: str
     """Description of what it waits for."""
     seconds: float
-    """How long it has been waiting."""
+    """Duration of the wait so far."""
 
 
 class PeerStatus(Message, frozen=True, kw_only=True):
@@ -660,7 +660,7 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """True if the allocation policy gives a biased estimate of the gradient, as it was published. Its noise then cannot
     be compared with that of uniform sampling, so `gain` is None."""
     diagnosis: str = ""
-    """What is likely wrong with the last batches, and which key to change; empty if nothing is."""
+    """Likely problem of the last batches, and the key to change; empty if there is none."""
     census: Census | None = None
     """The allocator's estimates after the newest committed batch."""
     left_out: tuple[str, ...] = ()
@@ -680,7 +680,7 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     reward_note: str = ""
     """A sentence about how the rewards are read, which names no fault; empty if there is nothing to say."""
     variance: RelativeVariance | None = None
-    """That of the recent batches; None without a variance target."""
+    """Relative variance of the recent batches; None without a variance target."""
 
 
 ToAllocator = (

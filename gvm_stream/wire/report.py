@@ -166,7 +166,7 @@ class LearnerReport(TypedDict):
     gpu_memory: NotRequired[int]
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: NotRequired[str]
-    """Which fast paths the learner has turned off or could not check, and why."""
+    """Fast paths that the learner has turned off or could not check, with the reasons."""
     variance: NotRequired[dict[str, float] | None]
     """One measurement under a variance target, in squared gradient: `sampling`, `uniform` and `between_prompts`."""
 
@@ -183,7 +183,7 @@ class CensusReport(TypedDict):
     variance: float | None
     """Variance of the batch's gradient, estimated from the gradient norms of its rollouts."""
     variance_target: float | None
-    """What that should be, under a variance target or by the plan of prompt selection."""
+    """Target of that variance, as configured or as planned by prompt selection."""
     sampling: NotRequired[SamplingReport]
     """Sizes of the batch's groups, and why they stopped."""
 
@@ -265,8 +265,8 @@ class AllocationReport(TypedDict):
     time_gain_over_uniform: NotRequired[GainReport]
     """Gain per second, by the measured `costs`."""
     gain_measure: NotRequired[Literal["signal", "variance"] | None]
-    """What the gain holds equal: the reward variance to learn from (`signal`) or the variance of the gradient. Null if
-    the control groups are like all others."""
+    """Quantity that the gain holds equal: the reward variance to learn from (`signal`) or the variance of the gradient.
+    Null if the control groups are like all others."""
     selects_prompts: NotRequired[bool]
     """Whether the policy draws prompts by their sampling probabilities, as `elimination` does."""
     calibration: NotRequired[list[dict[str, float]]]
@@ -373,7 +373,7 @@ class RunReport(TypedDict):
     allocation: AllocationReport
     """Allocation policy and its measured effect."""
     costs: NotRequired[CostsReport | None]
-    """What the work costs in seconds; null if the run was too short to tell."""
+    """Measured costs in seconds; null if the run was too short to tell."""
     producer_shares: dict[str, float | None]
     """`verifier`: share of the producers' time in which they only waited for verdicts."""
     quarantined_prompts: list[str]
@@ -385,7 +385,7 @@ class RunReport(TypedDict):
     judge: NotRequired[dict[str, int]]
     """Numbers of `calls` to `verifier.judge` and of its `tokens`."""
     diagnosis: NotRequired[str]
-    """What is likely wrong with the last batches; empty if nothing is."""
+    """Likely problem of the last batches; empty if there is none."""
     seconds: float
     """Duration of the run, over all resumptions."""
     tokens_per_second: float | None

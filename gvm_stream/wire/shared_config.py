@@ -47,7 +47,8 @@ OPTIONAL_KEYS = (
 )
 """Shared keys that a process names only if it uses them, since those of earlier releases do not know them."""
 OF_TARGET = ("allocation.variance_target", "allocation.rollouts_per_prompt")
-"""With a target, these set the learner's estimator and the unit of its measurements. Producers need not have them."""
+"""Keys that set the learner's estimator and the unit of its measurements under a variance target. Producers need not
+have them."""
 OPEN_DTYPE = "model.dtype as given"
 """Name under which a process says that its `model.dtype` is only what `auto` stands for on its host."""
 MODEL = "model: "

@@ -117,7 +117,7 @@ def test_the_state_goes_into_the_checkpoint_of_the_loop_and_back() -> None:
     assert (other.sizes(list(RATE)) == allocator.sizes(list(RATE))).all()
 
 
-def test_a_run_goes_on_with_more_or_fewer_prompts() -> None:
+def test_a_run_continues_with_more_or_fewer_prompts() -> None:
     allocator = learned()
     other = BatchAllocator(EIGHT, seed=0)
     other.sizes(["new", "prompt-3"])
@@ -164,7 +164,7 @@ def test_bad_results_are_refused_and_change_nothing(
     assert pickle.dumps(allocator.state_dict()) == before
 
 
-def test_what_it_cannot_do_is_said_at_once() -> None:
+def test_what_it_cannot_do_is_reported_at_once() -> None:
     with pytest.raises(ValueError, match="'vade' decides more than the sizes of groups: use OnlineAllocator"):
         BatchAllocator(Settings(policy="vade"), seed=0)
     with pytest.raises(ValueError, match=r"retire_alpha = 0.1"):

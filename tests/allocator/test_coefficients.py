@@ -35,7 +35,7 @@ def test_raft_is_the_mean_over_successes() -> None:
 
 
 @given(verdicts)
-def test_of_a_planned_visit_class_conditional_and_rloo_coefficients_are_the_same(rewards: Floats) -> None:
+def test_of_a_planned_group_class_conditional_and_rloo_coefficients_are_the_same(rewards: Floats) -> None:
     rule = Rule(len(rewards))
     assert coefficients.class_conditional(rewards, rule) == pytest.approx(coefficients.rloo(rewards), abs=1e-15)
 

@@ -90,7 +90,7 @@ def test_costs_that_only_measure_change_no_plan():
     assert (measuring.time_gain.gain is None, plain.time_gain.gain is None) == (False, True)
 
 
-def test_a_restored_allocator_has_the_costs_and_goes_on_exactly():
+def test_a_restored_allocator_has_the_costs_and_continues_exactly():
     first = allocator_with(PREFILL, np.where(LONG, 400, 10), options={"choose_size": True})
     first.set_costs(Costs(generated_token=np.float32(0.01), prompt_token=np.int64(1)))
     train(first, 5)

@@ -68,7 +68,7 @@ def test_an_outcome_that_is_none_changes_nothing(bad: Outcome, sentence: str) ->
 
 
 @pytest.mark.parametrize("energy", [NAN, INF, -INF, -1.0])
-def test_a_late_energy_that_is_none_changes_nothing(energy: float) -> None:
+def test_a_late_grad_sq_norm_that_is_none_changes_nothing(energy: float) -> None:
     a = in_the_middle()
     before = state(a)
     with pytest.raises(

@@ -225,7 +225,7 @@ def test_settings_that_make_no_equal_groups_are_refused(n: int, settings: Settin
         FixedGroups(settings, n, [f"prompt-{i}" for i in range(12)], seed=0)
 
 
-def test_too_few_prompts_to_visit_are_reported() -> None:
+def test_too_few_prompts_to_sample_are_reported() -> None:
     groups = fixed(prompts=6)
     groups.allocator.quarantine("prompt-3")
     with pytest.raises(ValueError, match="only 5 of 6 prompts can be sampled"):

@@ -136,7 +136,7 @@ def test_what_would_have_no_effect_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [(Settings(), LEARNED), (LEARNED, Settings())])
-def test_either_kind_of_estimates_goes_on_from_the_counts_of_the_other(before: Settings, after: Settings) -> None:
+def test_either_kind_of_estimates_continues_from_the_counts_of_the_other(before: Settings, after: Settings) -> None:
     old, new = BatchAllocator(before, seed=0), BatchAllocator(after, seed=0)
     old.commit(["solved"] * 16 + ["open"] * 16, [1] * 24 + [0] * 8, [5] * 32)
     new.load_state_dict(old.state_dict())

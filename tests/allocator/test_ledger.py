@@ -132,7 +132,7 @@ fates = st.sampled_from(Disposition)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["add", "extend", "move"]), fates, fates, st.integers(-3, 30)), max_size=40))
-def test_fates_add_up_to_what_was_generated(moves: list[Move]) -> None:
+def test_dispositions_add_up_to_what_was_generated(moves: list[Move]) -> None:
     account, generated, rollouts = TokenAccount(), 0, 0
     for action, source, target, n in moves:
         before = (account.tokens.copy(), account.rollouts.copy())
@@ -171,7 +171,7 @@ def test_a_loaded_account_is_the_saved_one_until_what_is_pending_is_written_off(
     assert loaded.rollouts == {Disposition.TRAINED: 1, Disposition.CANCELLED: 2}
 
 
-def test_a_loaded_ledger_goes_on_where_the_saved_one_was() -> None:
+def test_a_loaded_ledger_continues_where_the_saved_one_was() -> None:
     ledger = Ledger()
     first, second, third = (issue(ledger) for _ in range(3))
     ledger.finish(first.work, 0, Expired(reason="silent", tokens=7))

@@ -76,7 +76,7 @@ def test_versions_count_from_the_one_that_a_run_starts_with() -> None:
     assert [item.min_version for item in a.ask(12, 40)] == [40] * 12
 
 
-def test_a_skipped_batch_leaves_the_version_and_the_work_goes_on() -> None:
+def test_a_skipped_batch_leaves_the_version_and_the_work_continues() -> None:
     a = allocator(max_lag=0)
     tell_all(a, a.ask(100, 0), Cancelled(reason="stop"))
     assert a.batch(0) == ()
@@ -134,13 +134,13 @@ def test_before_any_length_is_known_a_budget_in_tokens_is_one_in_rollouts(budget
     assert [sum(group.planned for group in groups) for groups in batches] == [6, 8]
 
 
-def test_when_responses_have_outgrown_a_budget_in_tokens_every_visit_has_the_fewest_rollouts() -> None:
+def test_when_responses_have_outgrown_a_budget_in_tokens_every_group_has_the_fewest_rollouts() -> None:
     a = allocator(policy="neyman", budget=Tokens(rollouts=3.0, tokens=40.0), shadow_uniform=0.0)
     batches = run_steps(a, 4, lambda item: scored(tokens=30))
     assert [group.planned for groups in batches[2:] for group in groups] == [2] * 4
 
 
-def test_shadow_visits_are_a_random_share_of_the_same_size() -> None:
+def test_control_groups_are_a_random_share_of_the_same_size() -> None:
     a = allocator(40, policy="neyman", prompts_per_step=40, shadow_uniform=0.25, max_lag=0, steps=None)
 
     def uneven(item: WorkItem) -> Scored:
@@ -167,7 +167,7 @@ def test_a_down_sampled_group_keeps_all_members_but_trains_on_few() -> None:
 # --- energies ---
 
 
-def test_an_energy_may_come_after_the_verdict_and_until_the_batch_is_settled() -> None:
+def test_a_grad_sq_norm_may_come_after_the_verdict_and_until_the_batch_is_committed() -> None:
     a = allocator(max_lag=0)
     items = a.ask(6, 0)
     assert not a.observe_grad_sq_norm(items[0].work, 4.0)  # no verdict yet

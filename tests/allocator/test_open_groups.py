@@ -75,7 +75,7 @@ def test_a_rule_reads_rollouts_in_launch_order_and_replaces_those_without_a_verd
     assert (group.planned, group.unused, group.cancel) == (2, (), ())
 
 
-def test_a_rule_goes_on_until_it_has_what_it_wants_or_the_last_round() -> None:
+def test_a_rule_continues_until_it_has_what_it_wants_or_the_last_round() -> None:
     a = sequential(rounds=3)
     for _ in range(2):
         assert tell_all(a, a.ask(9, 0), scored(0.0)) == []
@@ -109,7 +109,7 @@ def test_rounds_launched_ahead_are_cancelled_or_drained_and_never_trained_on(on_
     assert a.estimates.evidence(position) == ((1, 1) if on_close == "cancel" else (3, 1))
 
 
-def test_a_dropped_visit_is_not_trained_on_and_what_runs_of_it_is_cancelled() -> None:
+def test_a_dropped_group_is_not_trained_on_and_what_runs_of_it_is_cancelled() -> None:
     a = allocator(max_lag=0)
     items = a.ask(6, 0)
     tell(a, items[0], scored(1.0))
@@ -128,7 +128,7 @@ def test_a_dropped_visit_is_not_trained_on_and_what_runs_of_it_is_cancelled() ->
 
 
 @pytest.mark.parametrize("dropped", [0, 2])
-def test_the_second_stage_does_not_wait_for_a_visit_that_was_dropped(dropped: int) -> None:
+def test_the_second_stage_does_not_wait_for_a_group_that_was_dropped(dropped: int) -> None:
     a = allocator(
         policy="gvm_two_stage",
         options={"pilot": 2},
@@ -150,7 +150,7 @@ def test_the_second_stage_does_not_wait_for_a_visit_that_was_dropped(dropped: in
     assert len(train(a, 1)) == 2
 
 
-def test_a_step_of_which_every_visit_is_dropped_can_be_settled() -> None:
+def test_a_step_of_which_every_group_is_dropped_can_be_committed() -> None:
     a = allocator(policy="gvm_two_stage", options={"pilot": 2}, shadow_uniform=0.0, max_lag=0)
     for number in {item.group for item in a.ask(99, 0)}:
         a.drop(number, "not wanted")

@@ -37,7 +37,7 @@ from tests.support.allocator_host import (
 
 @settings(deadline=None)
 @given(st.integers(1, 9), st.integers(1, 6))
-def test_an_epoch_visits_every_prompt_once_and_a_batch_none_twice(prompts: int, per_step: int) -> None:
+def test_an_epoch_samples_every_prompt_once_and_a_batch_none_twice(prompts: int, per_step: int) -> None:
     a = allocator(prompts, prompts_per_step=per_step, steps=None)
     steps = -(-3 * prompts // min(prompts, per_step))  # three epochs
     batches = prompts_of(run_steps(a, steps))
@@ -204,7 +204,7 @@ def test_unscorable_or_cancelled_rollouts_quarantine_nothing() -> None:
     assert first.prompt not in a.quarantined
 
 
-def test_a_batch_goes_on_though_its_prompts_are_quarantined_meanwhile() -> None:
+def test_a_batch_continues_though_its_prompts_are_quarantined_meanwhile() -> None:
     a = allocator(2, max_lag=0)
     items = a.ask(10, 0)
     for prompt in ("train-0", "train-1"):
@@ -234,7 +234,7 @@ def test_a_prompt_shown_to_be_dead_is_left_out_for_a_while() -> None:
         visited += prompts_of(run_steps(a, 1, outcome))[0]
     assert a.retired == ["train-1"] == [visited[-1]]
     assert a.explain("train-1").status == "retired"
-    assert a.explain("train-1").acceptance_interval == (0.0, 1.0)  # begins anew when it is back
+    assert a.explain("train-1").acceptance_interval == (0.0, 1.0)  # starts over when it is back
     assert "train-1" not in {prompt for batch in prompts_of(run_steps(a, 4, outcome)) for prompt in batch}
     assert "train-1" in {prompt for batch in prompts_of(run_steps(a, 4, outcome)) for prompt in batch}
 
@@ -248,7 +248,7 @@ def test_when_every_prompt_is_retired_the_one_that_has_been_for_longest_comes_ba
 
 
 @pytest.mark.parametrize("policy", ["uniform", "vade"])
-def test_retired_prompts_come_back_whoever_selects(policy: str) -> None:
+def test_retired_prompts_come_back_with_any_selection(policy: str) -> None:
     a = allocator(1, policy=policy, prompts_per_step=1, max_lag=0, steps=None, shadow_uniform=0.0, **RETIRING)
     run_steps(a, 30, lambda item: scored(0.0))
     assert a.committed_steps == 30

@@ -107,7 +107,7 @@ def in_order(a: OnlineAllocator, chance: random.Random | None) -> list[ClosedGro
 )
 @settings(max_examples=effort(3, 15))
 @given(seed=st.integers(0, 10**9))
-def test_what_a_visit_comes_to_does_not_depend_on_which_rollout_ends_first(
+def test_what_a_group_comes_to_does_not_depend_on_which_rollout_ends_first(
     plan: dict[str, Any], name: str, seed: int
 ) -> None:
     chance = random.Random(seed)

@@ -1,4 +1,4 @@
-"""A prompt is blamed only for a fault of its own, and not for ever."""
+"""A prompt is blamed only for a fault of its own, and not forever."""
 
 from __future__ import annotations
 

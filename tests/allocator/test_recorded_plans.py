@@ -2,7 +2,7 @@
 
 A record is a digest of the whole numbers (prompts, group sizes, members) and checksums of the floats (weights,
 coefficients, priors), which are compared with a tolerance. After an intended change, make the records of one kind of
-estimates anew with `python -m tests.allocator.test_recorded_plans counts` (or `learned`).
+estimates again with `python -m tests.allocator.test_recorded_plans counts` (or `learned`).
 """
 
 from __future__ import annotations

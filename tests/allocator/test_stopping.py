@@ -149,7 +149,7 @@ def test_a_posterior_rule_spends_more_where_the_outcome_is_less_certain() -> Non
     assert costs[0] < 0.7 * costs[3]
 
 
-def test_a_single_rollout_never_ends_a_visit_by_the_posterior() -> None:
+def test_a_single_rollout_never_ends_a_group_by_the_posterior() -> None:
     assert PosteriorRule(1, 8, 1.0, 1.0, 1.0).ends == {(2, 0): 1, (1, 1): 2, (0, 2): 1}
 
 

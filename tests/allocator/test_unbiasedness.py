@@ -103,7 +103,7 @@ def test_the_mean_estimate_is_the_gradient_of_p(rule: StoppingRule, estimator: E
     assert bandit.has_mean(bandit.estimates(bandit.visits(rule), estimator, rule))
 
 
-def test_raft_estimates_the_gradient_of_log_p_but_for_visits_without_a_success() -> None:
+def test_raft_estimates_the_gradient_of_log_p_but_for_groups_without_a_success() -> None:
     p = 0.1
     bandit = Bandit(p)
     estimates = bandit.estimates(bandit.visits(Rule(8)), raft, Rule(8))

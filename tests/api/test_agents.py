@@ -58,7 +58,7 @@ async def lonely(row):
         ({"agent": len}, "agent = len is no async function"),
         ({"agent": lonely}, "cannot be called .*too many"),
         ({"agent": "nowhere.py:fn"}, "cannot be imported"),
-        ({"agent": lonely, "format": "raw"}, "does not go with environment.agent"),
+        ({"agent": lonely, "format": "raw"}, "is incompatible with environment.agent"),
         ({"reward": "agent"}, "expected environment.agent"),
     ],
 )

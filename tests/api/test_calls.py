@@ -1,4 +1,4 @@
-"""Which run a call with `resume=True` goes on with, and what a refused call leaves."""
+"""Which run a call with `resume=True` continues with, and what a refused call leaves."""
 
 from __future__ import annotations
 

@@ -220,7 +220,7 @@ def test_a_call_says_if_other_tokens_are_kept_than_in_transformers(translated, f
     assert (NOTES["sampler"] in " ".join(differences(config, GrpoArguments(**fields)))) == said
 
 
-def test_the_run_of_an_earlier_release_goes_on_with_the_keys_that_it_began_with(tmp_path):
+def test_the_run_of_an_earlier_release_continues_with_the_keys_that_it_began_with(tmp_path):
     module = sys.modules[gvm_stream.train.__module__]
 
     def own_run(optim):
@@ -346,7 +346,7 @@ def test_a_model_object_is_copied_only_if_the_script_has_changed_it(tmp_path):
 
 @pytest.mark.stream
 @forks.quick_start()
-def test_the_arguments_of_a_trainer_train_the_model_object_and_go_on_with_it(tmp_path):
+def test_the_arguments_of_a_trainer_train_the_model_object_and_continue_with_it(tmp_path):
     model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL), AutoTokenizer.from_pretrained(MODEL)
     tokens = tokenizer("1+1=", return_tensors="pt")["input_ids"]
     before = model(tokens).logits

@@ -43,7 +43,7 @@ def go(**budget):
 
 
 @pytest.mark.stream
-def test_a_notebook_trains_is_interrupted_and_goes_on_to_its_budget(tmp_path, capsys):
+def test_a_notebook_trains_is_interrupted_and_continues_to_its_budget(tmp_path, capsys):
     manager, client = start_new_kernel(cwd=str(tmp_path), env=forks.environment())
     printed = []
 

@@ -107,7 +107,7 @@ def test_an_observer_need_not_agree_and_sees_the_run() -> None:
     assert "evaluation after batch 0: 4 of 4 rollouts left" in [wait.what for wait in status.waits]
 
 
-def test_a_producer_started_again_replaces_itself_and_its_work_is_issued_again() -> None:
+def test_a_producer_restarted_replaces_itself_and_its_work_is_issued_again() -> None:
     stage, _, (old,) = ready(config(steps=1), p=4)
     stage.deliver()
     lost = list(old.orders)
@@ -117,7 +117,7 @@ def test_a_producer_started_again_replaces_itself_and_its_work_is_issued_again()
     assert [(order.work, order.attempt) for order, _ in new.orders.values()] == [(work, 1) for work in lost]
     ghost = Producer(stage, "p", epoch=1)
     stage.deliver()
-    assert ghost.all(m.Refused) == [m.Refused(reason="producer p has been started again since")]
+    assert ghost.all(m.Refused) == [m.Refused(reason="producer p has been restarted since")]
     stage.play()
     assert stage.report()["outcome"] == "finished"
 
@@ -152,16 +152,14 @@ def test_the_work_of_a_dead_producer_goes_to_the_others(how: str) -> None:
     assert alive.generated == report["tokens"]["generated"]
 
 
-def test_who_was_cut_off_says_hello_again_keeps_its_work_and_hears_what_it_has_missed() -> None:
+def test_a_process_that_was_cut_off_says_hello_again_keeps_its_work_and_receives_what_it_has_missed() -> None:
     stage, learner, (producer,) = ready(config(steps=1), p=4)
     stage.deliver()
     stage.broker.unreachable(producer.identity, stage.now)
     learner.say(m.Published(weights=weights(7), step=0))
     stage.deliver()
     assert producer.version == 0
-    assert "producer p to say hello again, or its work goes to others" in [
-        wait.what for wait in stage.broker.waits(stage.now)
-    ]
+    assert "producer p to reconnect, or its work is reassigned" in [wait.what for wait in stage.broker.waits(stage.now)]
     stage.wait(2)
     assert (producer.version, len(producer.all(m.Work))) == (7, 1)
     peer = stage.broker.peers.get(producer.identity)
@@ -170,7 +168,7 @@ def test_who_was_cut_off_says_hello_again_keeps_its_work_and_hears_what_it_has_m
 
 
 @pytest.mark.parametrize("how", ["goodbye", "unreachable", "silent"])
-def test_a_run_without_its_learner_waits_for_it_and_goes_on(how: str) -> None:
+def test_a_run_without_its_learner_waits_for_it_and_continues(how: str) -> None:
     stage, learner, (producer,) = ready(config(steps=2), p=4)
     stage.deliver()
     if how == "goodbye":
@@ -188,12 +186,12 @@ def test_a_run_without_its_learner_waits_for_it_and_goes_on(how: str) -> None:
     assert (stage.report()["outcome"], producer.gone) == ("finished", True)
 
 
-def test_a_learner_that_cannot_go_on_ends_the_run() -> None:
+def test_a_learner_that_cannot_continue_ends_the_run() -> None:
     stage, learner, (producer,) = ready(config(), p=4)
     stage.deliver()
     learner.leave(m.Goodbye(reason="no memory", failed=True))
     stage.deliver()
-    assert stage.broker.failure == "learner l cannot go on: no memory"
+    assert stage.broker.failure == "learner l cannot continue: no memory"
     assert producer.last(m.Stop) == m.Stop(reason=stage.broker.failure, final=False)
     report = stage.report()
     assert (report["outcome"], report["reason"]) == ("failed", stage.broker.failure)
@@ -232,10 +230,10 @@ def test_long_rollouts_that_grow_are_progress_and_stuck_ones_are_given_back() ->
     producer.orders.clear()  # it hangs
     stage.wait(55, l="batch 0")
     assert not producer.all(m.Cancel)
-    Producer(stage, "q")  # a process that joins is progress, so that the run itself goes on
+    Producer(stage, "q")  # a process that joins is progress, so that the run itself continues
     stage.wait(8, l="batch 0")
     assert producer.last(m.Cancel) == m.Cancel(works=(-1,), reason="no progress")
-    assert "producer p to return 1 rollouts that are not its own any more" in [
+    assert "producer p to return 1 rollouts whose leases have ended" in [
         wait.what for wait in stage.broker.waits(stage.now)
     ]
 
@@ -266,7 +264,7 @@ def test_the_first_reason_to_stop_wins() -> None:
     assert (stage.report()["outcome"], stage.report()["reason"]) == ("interrupted", "interrupted")
 
 
-def test_who_joins_a_run_that_stops_is_told_so() -> None:
+def test_a_process_that_joins_a_run_that_stops_is_told_so() -> None:
     stage, _, _ = ready(config(), p=4)
     stage.deliver()
     stage.broker.stop("interrupted", stage.now)

@@ -122,7 +122,7 @@ def test_payloads_stay_until_a_checkpoint_covers_their_batch() -> None:
     assert (d.spool.rollouts(0), d.spool.batch(0), d.state.oldest_checkpoint_step) == ({}, None, 1)
 
 
-def test_rollouts_whose_visit_is_over_are_to_be_cancelled_and_their_results_are_not_kept() -> None:
+def test_rollouts_whose_group_is_over_are_to_be_cancelled_and_their_results_are_not_kept() -> None:
     """Reinforce-Ada with a round launched ahead: the first round of both prompts is mixed, so the second is in vain."""
     settings = config(
         policy="reinforce_ada_balance",
@@ -167,7 +167,7 @@ def with_outcome(**changes: object) -> Callable[[m.Rollout], m.Rollout]:
     return lambda rollout: msgspec.structs.replace(rollout, outcome=msgspec.structs.replace(rollout.outcome, **changes))
 
 
-def test_energies_come_from_the_learner_or_from_producers_never_from_both() -> None:
+def test_grad_sq_norms_come_from_the_learner_or_from_producers_never_from_both() -> None:
     """They are in different units."""
     seen = {}
     for energies in ("off", "lm_head"):
@@ -234,7 +234,7 @@ def test_expired_work_goes_to_another_producer_and_the_late_result_is_not_used()
     got = d.training(stuck)
     for order in got[1:]:
         d.tell(stuck, rollout_of(order))
-    stuck.hear({1: 2}, 5.0)
+    stuck.renew_leases({1: 2}, 5.0)
     stalled = stuck.stalled(100.0, 60.0)
     d.dispatcher.expire(stuck, stalled, "no new token", 100.0)
     assert d.orders(stuck) == []  # with credits, but it still has the first attempt
@@ -262,10 +262,10 @@ def test_a_stalled_rollout_comes_back_before_its_producer_gets_more() -> None:
     assert d.state.allocator.account.generated == 5
 
 
-def test_released_work_keeps_the_tokens_last_heard_of() -> None:
+def test_released_work_keeps_the_tokens_last_reported() -> None:
     d, dead, other = Desk(config()), producer("dead", slots=3), producer("other", slots=3)
     d.orders(dead)
-    dead.hear({-1: 5, -2: 7}, 1.0)
+    dead.renew_leases({-1: 5, -2: 7}, 1.0)
     d.dispatcher.release(dead, "silent for 10 s", 9.0)
     assert (dead.leases, d.state.num_running, d.state.owners) == ({}, 0, {})
     assert of_tokens(d) == {Disposition.FAILED: 12}

@@ -142,7 +142,7 @@ def test_cancelled_work_is_not_tried_again() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 2), st.sampled_from("sfcx")), max_size=40))
-def test_a_question_is_answered_as_work_would_be_given_and_a_saved_round_goes_on(
+def test_a_question_is_answered_as_work_would_be_given_and_a_saved_round_continues(
     events: list[tuple[int, int, str]],
 ) -> None:
     e = evaluation((0, 0, 2), (1, 1, 1), (2, 2, 0))

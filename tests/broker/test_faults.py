@@ -62,7 +62,7 @@ class Faults(RuleBasedStateMachine):
     def live(self) -> list[Peer]:
         return [self.learner, *self.producers.values()]
 
-    # --- what goes on ---
+    # --- what continues ---
 
     @rule(number=st.integers(0, 2), count=st.integers(1, 4))
     def speak(self, number: int, count: int) -> None:
@@ -216,7 +216,7 @@ class Faults(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Without further faults the run ends, and every batch is in the last checkpoint. Who has left a run that
-        was then killed over its end is started again, as a user would."""
+        was then killed over its end is restarted, as a user would."""
         for _ in range(60):
             if self.stage.broker.done(self.stage.now):
                 break

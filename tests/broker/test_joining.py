@@ -29,7 +29,7 @@ def check(hello: Hello, identity: bytes = b"") -> None:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"protocol": PROTOCOL + 1}, f"it speaks protocol {PROTOCOL + 1}, the allocator {PROTOCOL}"),
+        ({"protocol": PROTOCOL + 1}, f"it uses protocol {PROTOCOL + 1}, the allocator {PROTOCOL}"),
         ({"agreed": {**AGREED, "model.path": "b"}}, "model.path = b, the allocator's has model: they must be the same"),
         ({"agreed": {}}, "sampling.temperature = nothing, the allocator's has 1.0"),
     ],
@@ -77,7 +77,7 @@ def test_a_learner_without_a_fitting_checkpoint_is_refused(covered: int, checkpo
 
 
 @pytest.mark.parametrize("step", [3, 4, 5, 6])
-def test_a_learner_that_lives_goes_on_where_it_is(step: int) -> None:
+def test_a_surviving_learner_continues_where_it_is(step: int) -> None:
     assert first(settled=5, covered=3, step=step, checkpoints=(3,)) == step
 
 
@@ -91,7 +91,7 @@ steps = st.integers(0, 9)
 
 
 @given(settled=steps, covered=steps, checkpoints=st.lists(steps, max_size=4), step=st.none() | steps)
-def test_no_learner_is_handed_what_is_gone_or_skips_what_is_settled(
+def test_no_learner_is_handed_what_is_gone_or_skips_what_is_committed(
     settled: int, covered: int, checkpoints: list[int], step: int | None
 ) -> None:
     try:

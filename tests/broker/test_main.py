@@ -14,7 +14,7 @@ from gvm_stream.errors import ConfigError, StreamError
 from tests.support.chaos import write_config
 
 
-def test_a_run_that_cannot_go_on_keeps_its_configuration(tmp_path: Path) -> None:
+def test_a_run_that_cannot_continue_keeps_its_configuration(tmp_path: Path) -> None:
     """Whoever has resumed it with another one, or beside the allocator that has it, may try again without."""
     config = write_config(tmp_path, rollouts=256)
     run = Path(config.run.dir)
@@ -33,7 +33,7 @@ def test_a_run_that_was_not_written_down_is_not_begun_again_as_if_it_went_on(tmp
 
 
 @pytest.mark.usefixtures("quick_start")
-def test_a_run_that_goes_on_keeps_its_prompts_unless_it_is_told_of_others(tmp_path: Path) -> None:
+def test_a_run_that_continues_keeps_its_prompts_unless_it_is_told_of_others(tmp_path: Path) -> None:
     config = write_config(tmp_path, rollouts=256)
     run, rows = Path(config.run.dir), Path(config.data.train)
     prompts = prepare(config, run)

@@ -44,29 +44,29 @@ def works(leases: list[Lease]) -> list[int]:
 
 def test_progress_renews_a_lease_and_mere_presence_does_not() -> None:
     p = with_work(1, 2)
-    assert p.hear({1: 5, 2: 5, 99: 1}, 30.0)
-    assert not p.hear({1: 5, 2: 4, 99: 2}, 55.0)
-    assert p.hear({1: 6, 2: 5}, 60.0)
+    assert p.renew_leases({1: 5, 2: 5, 99: 1}, 30.0)
+    assert not p.renew_leases({1: 5, 2: 4, 99: 2}, 55.0)
+    assert p.renew_leases({1: 6, 2: 5}, 60.0)
     assert works(p.stalled(95.0, 60.0)) == [2]
 
 
-def test_work_that_its_owner_does_not_name_has_gone_astray() -> None:
+def test_work_that_its_owner_does_not_name_is_lost() -> None:
     p = with_work(1, 2)
-    p.hear({1: 0}, 9.0)
-    assert p.astray(10.0, 10.0) == []
-    assert works(p.astray(10.5, 10.0)) == [2]
+    p.renew_leases({1: 0}, 9.0)
+    assert p.lost_leases(10.0, 10.0) == []
+    assert works(p.lost_leases(10.5, 10.0)) == [2]
 
 
-def test_an_expired_lease_is_owed_until_it_is_returned_or_no_longer_in_hand() -> None:
+def test_an_expired_lease_is_owed_until_it_is_returned_or_no_longer_in_flight() -> None:
     p = with_work(1, 2, 3)
     for work in (1, 2):
         p.lose(p.leases[work])
     assert (p.credits, p.takes_work) == (5, False)
     p.returned(1, 0)
     assert not p.takes_work
-    p.hear({2: 9, 3: 9}, 1.0)
+    p.renew_leases({2: 9, 3: 9}, 1.0)
     assert not p.takes_work
-    p.hear({3: 9}, 2.0)
+    p.renew_leases({3: 9}, 2.0)
     assert (p.owed, p.takes_work, p.credits) == (set(), True, 7)
 
 
@@ -87,7 +87,7 @@ def test_work_is_for_those_who_have_said_hello_loaded_weights_and_have_room() ->
 
 
 @given(st.dictionaries(st.integers(1, 9), st.integers(0, 2)), st.dictionaries(st.integers(1, 9), st.integers(0, 2)))
-def test_after_a_hello_leases_and_work_in_hand_agree(leased: dict[int, int], in_hand: dict[int, int]) -> None:
+def test_after_a_hello_leases_and_work_in_flight_agree(leased: dict[int, int], in_hand: dict[int, int]) -> None:
     p = peer()
     for work, attempt in leased.items():
         p.take(item(work, attempt), 0.0)
@@ -107,7 +107,7 @@ def test_a_newer_epoch_replaces_an_older_one_and_never_the_other_way_round() -> 
     assert table.add(old) is None
     assert table.add(new) is old
     assert (table.get(old.identity), table.get(new.identity)) == (None, new)
-    with pytest.raises(StreamError, match="producer p has been started again since"):
+    with pytest.raises(StreamError, match="producer p has been restarted since"):
         table.add(peer(epoch=1))
     assert table.all() == [new]
     assert table.add(again := peer(epoch=2)) is new
@@ -121,7 +121,7 @@ def test_the_same_name_in_another_role_is_somebody_else() -> None:
     assert len(table.all()) == 3
 
 
-def test_who_has_not_said_hello_does_not_take_part() -> None:
+def test_a_process_that_has_not_said_hello_does_not_take_part() -> None:
     table = PeerTable()
     table.add(peer(name="here"))
     table.add(absent_producer("producer/a/b/1f", {3: 1}, 0.0))

@@ -18,7 +18,7 @@ def state_of(stage: Stage) -> bytes:
     "message",
     [m.Ask(slots=4, version=0), m.Heartbeat(), m.BatchRequest(step=0), m.StatusRequest(), m.Goodbye(reason="bye")],
 )
-def test_strangers_are_told_to_say_hello(message: m.ToAllocator) -> None:
+def test_unknown_peers_are_told_to_say_hello(message: m.ToAllocator) -> None:
     stage, _, _ = ready(config(), p=4)
     stage.deliver()
     before = state_of(stage)
@@ -140,7 +140,7 @@ def test_a_learner_that_is_ahead_of_the_allocator_ends_the_run() -> None:
     assert stage.broker.failure == "the learner is done with batch 3, the allocator stands after 0"
 
 
-def test_a_batch_that_is_settled_twice_counts_once() -> None:
+def test_a_batch_that_is_committed_twice_counts_once() -> None:
     stage, learner, _ = ready(config(steps=2), p=4)
     stage.play(lambda: bool(learner.model))
     learner.say(done(learner.model[0], 1))
@@ -158,7 +158,7 @@ def test_tokens_that_a_producer_never_reported_are_in_the_report() -> None:
     assert stage.report()["engine_tokens_unaccounted"] == 17
 
 
-def test_a_rollout_whose_attempts_all_fail_is_left_out_and_the_batch_goes_on() -> None:
+def test_a_rollout_whose_attempts_all_fail_is_left_out_and_the_batch_continues() -> None:
     stage, learner, (producer,) = ready(config(steps=1, max_attempts=2), p=30)
     stage.deliver()
     while producer.orders:

@@ -1,4 +1,4 @@
-"""Runs that go on: an allocator from its journal, a learner from a checkpoint, in any combination."""
+"""Runs that continue: an allocator from its journal, a learner from a checkpoint, in any combination."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def history(learner: Learner) -> list[int]:
 
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.parametrize("batches", [0, 1, 3])
-def test_peers_that_outlive_an_allocator_go_on_with_the_next_one(batches: int, snapshot: bool) -> None:
+def test_peers_that_outlive_an_allocator_continue_with_the_next_one(batches: int, snapshot: bool) -> None:
     stage, learner, producers = ready(config(steps=4), p=4, q=3)
     stage.play(lambda: len(learner.model) == batches)
     stage.commit(snapshot=snapshot)
@@ -103,7 +103,7 @@ def test_work_of_a_producer_that_died_with_the_allocator_goes_to_others_in_time(
     dead.silent = dead.gone = True
     stage.restart()
     stage.wait(5)
-    assert "producer dead to say hello again, or its work goes to others" in [
+    assert "producer dead to reconnect, or its work is reassigned" in [
         wait.what for wait in stage.broker.waits(stage.now)
     ]
     stage.wait(6)
@@ -163,7 +163,7 @@ def test_a_learner_is_handed_again_what_its_checkpoint_does_not_have() -> None:
     assert [row["step"] for row in report["history"]["steps"]] == [0, 1, 2, 3]
 
 
-def test_everything_dies_and_goes_on() -> None:
+def test_everything_dies_and_continues() -> None:
     stage, learner, _ = ready(config(steps=4), p=4, q=2)
     for epoch in range(2, 5):
         stage.play(partial(has_trained, learner, epoch - 1))
@@ -190,7 +190,7 @@ def test_a_learner_whose_checkpoints_are_gone_is_refused() -> None:
     stage.deliver()
     assert second.last(m.Refused).reason == (
         "the learner has checkpoints after batches [0], the allocator stands after 3 and can give batches from 2 on "
-        "again: none of the checkpoints goes with that"
+        "again: none of the checkpoints matches that"
     )
 
 
@@ -224,7 +224,7 @@ def resume(stage: Stage, now: Config, epoch: int = 2) -> None:
     Producer(stage, "p", epoch)
 
 
-def test_a_finished_run_goes_on_to_more_batches() -> None:
+def test_a_finished_run_continues_to_more_batches() -> None:
     stage, _, _ = ready(config(steps=2), p=4)
     stage.play(lambda: stage.broker.stopping is not None)
     stage.commit(snapshot=True)
@@ -267,7 +267,7 @@ def test_any_policy_may_follow_any_other(until_now: str, now: dict[str, Any], sn
     [({"per_step": 4}, [2, 2, 4, 4]), ({"max_lag": 3}, [2] * 4), ({"steps": 3}, [2] * 3)],
     ids=str,
 )
-def test_a_killed_run_goes_on_with_other_values(change: dict[str, Any], groups: list[int]) -> None:
+def test_a_killed_run_continues_with_other_values(change: dict[str, Any], groups: list[int]) -> None:
     stage, learner, _ = ready(config(), p=4)
     stage.play(lambda: len(learner.model) == 1)
     resume(stage, config(**change))
@@ -358,7 +358,7 @@ def test_an_allocator_that_dies_over_the_goodbyes_ends_the_run_though_everybody_
     assert (report["outcome"], report["final_version"]) == ("finished", learner.version)
 
 
-def test_who_has_not_heard_of_the_end_hears_it_from_the_next_allocator() -> None:
+def test_a_process_that_has_not_received_the_end_receives_it_from_the_next_allocator() -> None:
     stage, _, _ = ready(config(), p=4)
     stage.play(lambda: stage.broker.stopping is not None)
     stage.peers.clear()

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from gvm_stream.broker.main import SPOOL
-from gvm_stream.broker.resuming import check_resume, nothing_left, way_on
+from gvm_stream.broker.resuming import check_resume, nothing_left, recovery_advice
 from gvm_stream.broker.spool import Changes
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.config.file import parse_config, written
@@ -54,7 +54,7 @@ def refusal(config, run, error=ConfigError):
     return str(caught.value)
 
 
-def test_what_changes_is_said_key_by_key(run):
+def test_what_changes_is_reported_key_by_key(run):
     assert check_resume(changed(), run) == []
     assert check_resume(changed("--learner.lr=0.5", "--allocation.policy=uniform", "--run.dir=elsewhere"), run) == [
         'allocation.policy = "uniform" instead of "neyman"',
@@ -137,12 +137,14 @@ def test_a_run_whose_state_is_lost_is_not_begun_again_as_if_it_went_on(run, dama
     assert refusal(changed(), run, StreamError) == f"{run} cannot be continued: {lost}; {expected}"
 
 
-def test_after_a_failure_a_run_goes_on_unless_its_state_is_damaged(run):
-    assert way_on(changed(), run) == f"continue with: gvm-stream run --resume {run}"
-    assert way_on(changed(), run, PYTHON_CALL) == f"continue with: output_dir='{run}', resume=True"
+def test_after_a_failure_a_run_continues_unless_its_state_is_damaged(run):
+    assert recovery_advice(changed(), run) == f"continue with: gvm-stream run --resume {run}"
+    assert recovery_advice(changed(), run, PYTHON_CALL) == f"continue with: output_dir='{run}', resume=True"
     (payloads,) = (run / "allocator" / "spool.sqlite-payloads").iterdir()
     payloads.unlink()
-    assert way_on(changed(), run).startswith("begin a new run from the newest checkpoint with: gvm-stream run ")
+    assert recovery_advice(changed(), run).startswith(
+        "begin a new run from the newest checkpoint with: gvm-stream run "
+    )
 
 
 def test_a_run_that_has_not_begun_may_begin(tmp_path):

@@ -130,7 +130,7 @@ async def test_at_the_end_of_a_run_the_newest_are_written_too(tmp_path):
     assert [(found.step, found.evaluation) for found in read_samples(tmp_path)] == [(0, True), (0, False), (1, True)]
 
 
-async def test_a_run_goes_on_if_they_cannot_be_written(tmp_path, caplog):
+async def test_a_run_continues_if_they_cannot_be_written(tmp_path, caplog):
     stage, _, _ = ready(config(steps=1), p=4)
     (tmp_path / "rollouts").write_text("")
     await keep_samples(stage.broker, tmp_path)

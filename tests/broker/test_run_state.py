@@ -92,7 +92,7 @@ def test_a_journal_alone_and_a_snapshot_with_the_rest_lead_to_the_same_state() -
         assert encoded(after) == encoded(stage.broker.dispatcher.state)
 
 
-def test_a_state_of_before_pass_at_k_and_entropy_were_kept_goes_on() -> None:
+def test_a_state_of_before_pass_at_k_and_entropy_were_kept_continues() -> None:
     """Its evaluation is half done: of the rewards so far nobody knows which prompts they are of."""
     stage, _, _ = ready(config(steps=2), p=2)
     rounds = stage.broker.dispatcher.state.evaluation
@@ -114,7 +114,7 @@ def test_a_state_of_before_pass_at_k_and_entropy_were_kept_goes_on() -> None:
     assert state.record.steps == expected.steps
 
 
-def test_a_collapse_of_entropy_is_said_once_and_not_again_after_a_restart(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_collapse_of_entropy_is_reported_once_and_not_again_after_a_restart(caplog: pytest.LogCaptureFixture) -> None:
     stage, learner, _ = ready(config(steps=16), p=9)
     honest = learner.say
 

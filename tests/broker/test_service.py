@@ -218,7 +218,7 @@ async def test_what_was_answered_is_written_down_and_a_stop_ends_the_service_aft
     assert saved.journal == []
 
 
-async def test_a_killed_service_goes_on_where_it_was(tmp_path: Path) -> None:
+async def test_a_killed_service_continues_where_it_was(tmp_path: Path) -> None:
     async with service(tmp_path) as running:
         async with running.peer("learner") as learner:
             await learner.say(m.Published(weights=WEIGHTS, step=0))

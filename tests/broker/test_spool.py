@@ -106,7 +106,7 @@ def test_a_snapshot_replaces_the_journal_of_its_turn_and_all_before_it(path: Pat
         assert (saved.snapshot, saved.journal, spool.rollouts(5)) == (b"of 4", [b"5", b"6", b"7"], {1: b"stays"})
 
 
-def test_the_journal_goes_on_after_a_snapshot_that_left_nothing_of_it(path: Path) -> None:
+def test_the_journal_continues_after_a_snapshot_that_left_nothing_of_it(path: Path) -> None:
     with opened(path) as spool:
         commit(spool, Changes(journal=[b"1"]), Changes(snapshot=b"of 1"))
     with opened(path) as spool:
@@ -305,7 +305,7 @@ class MemoryModel(Model):
 
 
 @pytest.mark.parametrize("model", [Model, MemoryModel])
-def test_any_sequence_of_turns_leaves_what_a_plain_picture_of_it_has(model: type[Model]) -> None:
+def test_any_sequence_of_turns_leaves_what_a_simple_model_of_it_has(model: type[Model]) -> None:
     run_state_machine_as_test(model, settings=settings(max_examples=effort(7, 30), stateful_step_count=40))
 
 

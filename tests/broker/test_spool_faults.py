@@ -92,7 +92,7 @@ def test_a_commit_that_fails_leaves_nothing_of_its_turns(path: Path) -> None:
 
 
 def fill_up(path: Path, cause: str, make_room: Callable[[], None]) -> None:
-    """Commit until there is no more room, then go on."""
+    """Commit until there is no more room, then continue."""
     done = 0
 
     def commit_for_ever(spool: Spool) -> None:
@@ -112,7 +112,9 @@ def fill_up(path: Path, cause: str, make_room: Callable[[], None]) -> None:
 
 
 @pytest.mark.parametrize("most", [3 * MIB, 9 * MIB])  # before and after the log went into the main file
-def test_an_error_of_the_disk_leaves_the_last_good_state_and_the_spool_goes_on_after_it(path: Path, most: int) -> None:
+def test_an_error_of_the_disk_leaves_the_last_good_state_and_the_spool_continues_after_it(
+    path: Path, most: int
+) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (most, hard))
     try:
@@ -139,7 +141,7 @@ NAMESPACE = ["unshare", "--user", "--map-root-user", "--mount"]
     reason="no mount namespaces here",
 )
 @pytest.mark.parametrize("size", [6 * MIB, 15 * MIB])
-def test_a_full_disk_leaves_the_last_good_state_and_the_spool_goes_on_once_there_is_room(
+def test_a_full_disk_leaves_the_last_good_state_and_the_spool_continues_once_there_is_room(
     tmp_path: Path, size: int
 ) -> None:
     mount = f'mount -t tmpfs -o size={size} tmpfs "{tmp_path}" && exec "$@"'

@@ -36,7 +36,7 @@ def test_what_the_run_waits_for_is_added_up_by_reason() -> None:
     assert waited(stage)["loading"] == 1, "two that load are waited for once"
 
 
-def test_every_visit_that_ends_says_how() -> None:
+def test_every_group_that_ends_says_how() -> None:
     stage, _, _ = ready(config(steps=2), p=4)
     stage.play()
     stage.broker.tick(stage.now)
@@ -86,7 +86,7 @@ def test_a_few_missing_verdicts_are_counted_and_do_no_harm() -> None:
     assert record.hopeless() == ""
 
 
-def test_a_run_that_could_not_score_goes_on_once_its_verifier_is_repaired() -> None:
+def test_a_run_that_could_not_score_continues_once_its_verifier_is_repaired() -> None:
     stage, _, (producer,) = ready(config(steps=2), p=4)
     stage.deliver()
     while producer.orders:

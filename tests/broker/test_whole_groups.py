@@ -67,7 +67,7 @@ def test_a_run_that_changes_to_groups_says_that_its_first_rewards_mean_nothing()
 def test_a_response_that_waits_for_its_group_has_not_stalled():
     desk, peer = desk_with_groups(), producer(slots=10)
     ids = [order.rollout_id for order in desk.orders(peer)]
-    peer.hear({ids[0]: 3}, 1000.0)
+    peer.renew_leases({ids[0]: 3}, 1000.0)
     assert [lease.rollout_id for lease in desk.dispatcher.stalled(peer, 1001.0)] == ids[5:]
 
 

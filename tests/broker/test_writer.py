@@ -274,7 +274,7 @@ async def test_batches_and_those_handed_out_again_come_with_their_payloads(durab
         nursery.cancel_scope.cancel()
 
 
-async def test_who_cannot_be_reached_is_told_to_the_broker() -> None:
+async def test_a_process_that_cannot_be_reached_is_told_to_the_broker() -> None:
     d = Desk(MemorySpool(), durable=False)
     producer = Producer(d.stage, "p")
     d.stage.receive(producer)

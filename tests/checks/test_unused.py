@@ -83,7 +83,7 @@ def test_every_key_of_an_example_has_an_effect(path: Path) -> None:
     assert not list(unused_keys(load_config(path)))
 
 
-def test_the_command_gives_key_value_and_reason_and_goes_on() -> None:
+def test_the_command_gives_key_value_and_reason_and_continues() -> None:
     done = gvm("config", ROOT / "examples" / "arithmetic.toml", "--allocation.price=0.5")
     assert done.returncode == 0
     assert 'allocation.price = 0.5 has no effect with allocation.budget = "rollouts"; it is for "price"' in done.stderr

@@ -169,7 +169,7 @@ def test_a_baseline_that_never_gets_there_gives_a_lower_bound(tmp_path: Path, pr
     assert "Cannot be told. To reach the target accuracy, arm 1 needs at least 0.50" in text
 
 
-def test_no_gain_a_target_below_the_start_and_a_repeated_seed_are_said(tmp_path: Path, printed: Compare) -> None:
+def test_no_gain_a_target_below_the_start_and_a_repeated_seed_are_reported(tmp_path: Path, printed: Compare) -> None:
     runs = [run_in(tmp_path / name, accuracies=(0.3, 0.3)) for name in "ab"]
     text = printed(*runs, "--html", tmp_path / "page.html")
     assert "There is no target" in text

@@ -91,14 +91,14 @@ def test_members_are_added_and_revoked_by_name(keys: Path) -> None:
         ("learner", "second", "has a learner already"),
     ],
 )
-def test_who_cannot_be_added(keys: Path, role: Role, name: str, part: str) -> None:
+def test_keys_that_cannot_be_added(keys: Path, role: Role, name: str, part: str) -> None:
     before = sorted(keys.iterdir())
     with pytest.raises(ConfigError, match=part):
         add_key(keys, role, name)
     assert sorted(keys.iterdir()) == before
 
 
-def test_who_cannot_be_revoked(keys: Path) -> None:
+def test_keys_that_cannot_be_revoked(keys: Path) -> None:
     with pytest.raises(ConfigError, match="has nobody named x; there are allocator, learner, producer, observer"):
         revoke_key(keys, "x")
     with pytest.raises(ConfigError, match="is the allocator"):

@@ -74,7 +74,7 @@ def test_the_same_seeds_give_the_same_run() -> None:
     assert run(slots=16)[2] == run(slots=16)[2]
 
 
-def test_rollouts_that_a_visit_no_longer_needs_are_cancelled_half_way() -> None:
+def test_rollouts_that_a_group_no_longer_needs_are_cancelled_half_way() -> None:
     allocator, world, _ = run(design="sequential", ahead=2)
     assert allocator.ledger.ended["cancelled"] > 0
     assert allocator.account.tokens[Disposition.CANCELLED] > 0
@@ -192,7 +192,7 @@ def test_options_of_a_policy_are_not_for_the_uniform_one(capsys: Capture) -> Non
     assert list(found) == ["uniform", "gvm"]
 
 
-def test_a_table_and_a_picture_for_people(capsys: Capture, tmp_path: Path) -> None:
+def test_a_table_and_a_plot(capsys: Capture, tmp_path: Path) -> None:
     picture = tmp_path / "error.png"
     assert simulate("--policies=gvm", "--coefficient=raft", "--steps=1", "--seeds=1", "--plot", str(picture)) == 0
     table = capsys.readouterr().out

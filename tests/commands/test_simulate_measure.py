@@ -145,7 +145,7 @@ def test_a_wrong_response_that_the_verifier_took_counts_as_wrong() -> None:
     assert_mean(np.array(pieces), 0.8**2 * (world.truth(0).target ** 2).mean())
 
 
-def test_a_prompt_without_a_visit_counts_as_an_estimate_of_0() -> None:
+def test_a_prompt_without_a_group_counts_as_an_estimate_of_0() -> None:
     world = world_of("raft")
     nothing = SimulatedStep(0, 0, (), {}, 4000, world.settings.prompts)
     measured = measure(world, [nothing, nothing])
@@ -208,7 +208,7 @@ def test_resolved_shares_are_kept_apart_by_difficulty() -> None:
 
 
 @pytest.mark.parametrize("coefficient", ["rloo", "raft"])
-def test_scores_have_mean_0_where_energies_allow_it(coefficient: Coefficient) -> None:
+def test_scores_have_mean_0_where_grad_sq_norms_allow_it(coefficient: Coefficient) -> None:
     truth = world_of(coefficient).truth(0)
     p = truth.acceptance
     mean = p * truth.mean_success + (1 - p) * truth.mean_failure
@@ -217,7 +217,7 @@ def test_scores_have_mean_0_where_energies_allow_it(coefficient: Coefficient) ->
     assert min(truth.noise_success.min(), truth.noise_failure.min()) > 0
 
 
-def test_rollouts_have_the_acceptance_length_and_energy_of_their_prompt() -> None:
+def test_rollouts_have_the_acceptance_length_and_grad_sq_norm_of_their_prompt() -> None:
     world = world_of("rloo", cost_sd=0.5, length_bias=0.5, verifier_noise=0.1)
     p, cost = world.truth(0).acceptance[7], world.truth(0).cost[7]
     drawn = [world.rollout(7, 0) for _ in range(20_000)]

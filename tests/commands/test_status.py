@@ -101,10 +101,10 @@ async def test_numbers_that_are_not_finite_are_null_in_json() -> None:
 
 
 async def test_a_refusal_is_one_sentence() -> None:
-    done = await asked(local_stream(), answers=(Refused(reason="it speaks protocol 2, the allocator 3"),))
+    done = await asked(local_stream(), answers=(Refused(reason="it uses protocol 2, the allocator 3"),))
     assert done.returncode == 1
     assert done.stderr.startswith("error: ")
-    assert done.stderr.endswith("it speaks protocol 2, the allocator 3\n")
+    assert done.stderr.endswith("it uses protocol 2, the allocator 3\n")
 
 
 def test_nobody_there_is_one_sentence_with_the_address() -> None:
@@ -139,7 +139,7 @@ async def test_the_question_is_hello_then_status() -> None:
 
 
 @pytest.mark.parametrize("sample", [status(), new_run()], ids=["training", "new"])
-def test_every_picture_fits_80_columns(sample: Status) -> None:
+def test_every_view_fits_80_columns(sample: Status) -> None:
     assert max(map(len, printed(sample).splitlines())) <= 80
 
 
@@ -187,7 +187,7 @@ def test_lengths_and_a_likely_fault_are_shown() -> None:
     assert "all is cut off" in text
 
 
-def test_a_broken_account_and_faults_are_said() -> None:
+def test_a_broken_account_and_faults_are_reported() -> None:
     assert "conserved" in printed(status())
     text = printed(status(conserved=False, expired=3, duplicates=2, refused=1))
     assert "NOT CONSERVED; 3 expired, 2 reported twice, 1 refused" in text
@@ -201,7 +201,7 @@ def test_durations_are_in_units_that_people_read(seconds: float, text: str) -> N
     assert terminal.duration(seconds) == text
 
 
-def test_rates_are_differences_by_the_runs_clock_and_begin_anew_when_it_goes_back() -> None:
+def test_rates_are_differences_by_the_runs_clock_and_begin_again_when_it_goes_back() -> None:
     rates, found = terminal.Rates(), []
     for seconds, tokens in ((0, 0), (1, 500), (4, 2000), (2, 1000), (3, 1100)):
         rates.see(status(seconds=seconds, rollouts=seconds, tokens={"generated": tokens}))

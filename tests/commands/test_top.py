@@ -49,7 +49,7 @@ def drawn(view: TopView, width: int = 80, height: int = 24, now: float = NOW) ->
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("processes", [0, 3, 100])
 @pytest.mark.parametrize("waits", [0, 2, 100])
-def test_a_picture_fills_the_terminal_and_no_more_and_ends_with_the_keys(
+def test_a_view_fills_the_terminal_and_no_more_and_ends_with_the_keys(
     size: tuple[int, int], processes: int, waits: int
 ) -> None:
     sample = status(
@@ -152,13 +152,13 @@ def test_before_the_first_answer_it_says_whom_it_asks() -> None:
 
 def test_an_old_answer_is_called_old_and_a_new_one_clears_that() -> None:
     view = view_of()
-    assert not view.complaint(NOW + LATE_S / 2)
+    assert not view.connection_error(NOW + LATE_S / 2)
     view.problem = "silent"
     late = "\n".join(drawn(view, now=NOW + 75))
     assert re.search(r"no answer since \d\d:\d\d:\d\d, 1 min 15 s ago: silent", late)
     assert "run arithmetic" in late
     view.saw(status(), NOW + 80)
-    assert not view.complaint(NOW + 81)
+    assert not view.connection_error(NOW + 81)
 
 
 def test_lengths_and_a_likely_fault_are_drawn() -> None:
@@ -169,7 +169,7 @@ def test_lengths_and_a_likely_fault_are_drawn() -> None:
     assert "9 of 32 groups" in "".join(lines)
 
 
-def test_a_held_picture_stays_until_it_is_let_go() -> None:
+def test_a_paused_view_stays_until_it_is_let_go() -> None:
     view = view_of()
     view.press("p")
     view.saw(status(step=99), NOW)
@@ -194,7 +194,7 @@ def test_s_goes_through_the_orders_of_the_processes() -> None:
     assert orders == [["c", "a", "b"], ["a", "b", "c"], ["c", "b", "a"], ["c", "a", "b"]]
 
 
-def test_help_covers_the_picture_until_a_key_is_pressed() -> None:
+def test_help_covers_the_view_until_a_key_is_pressed() -> None:
     view = view_of()
     view.press("?")
     assert any("hold the picture" in line for line in drawn(view))

@@ -39,7 +39,7 @@ def run(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_run_of_the_first_release_goes_on_whole(run: Path) -> None:
+def test_a_run_of_the_first_release_continues_whole(run: Path) -> None:
     prompts = load_prompt_set(run / "prompts.msgpack")
     config = Config(
         run=RunSection(steps=40),

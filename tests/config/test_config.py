@@ -114,7 +114,7 @@ def test_a_synonym_is_no_key_and_stands_for_one() -> None:
     assert not SYNONYMS.keys() & keys
 
 
-def test_a_wrong_value_is_said_to_stand_where_it_does(file: Path) -> None:
+def test_a_wrong_value_is_reported_to_stand_where_it_does(file: Path) -> None:
     file.write_text(file.read_text() + "seed = -1\n")
     with pytest.raises(ConfigError, match=rf"^run\.seed = -1 in {file}: expected"):
         load_config(file, ["--run.steps=1"])
@@ -201,7 +201,7 @@ def test_a_wrong_value_is_one_sentence_with_key_value_expectation_and_file(raw: 
         ),
     ],
 )
-def test_fields_that_do_not_go_together_are_named_with_their_values(raw: Raw, parts: list[str]) -> None:
+def test_fields_that_conflict_are_named_with_their_values(raw: Raw, parts: list[str]) -> None:
     sentence = refusal(raw)
     assert sentence.startswith("a.toml: ")
     for part in parts:

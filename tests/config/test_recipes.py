@@ -17,7 +17,7 @@ from gvm_stream.config.file import load_config, parse_config, written
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import ConfigError
 from tests.support import ROOT
-from tests.support.matrix.short_life import train
+from tests.support.matrix.short_run import train
 
 EXAMPLE = ROOT / "examples" / "arithmetic.toml"
 

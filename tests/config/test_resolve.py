@@ -75,7 +75,7 @@ def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(fi
     assert values_of(load_config(file.with_name("config.json"), changes)) == stored | changes | following
 
 
-def test_origins_outlast_resumes_and_an_edited_key_counts_as_given(file):
+def test_origins_survive_resumes_and_an_edited_key_counts_as_given(file):
     stored = store(resolve_config(file, {"run.recipe": "recommended", "run.epochs": 1}), file.parent)
     store(resolve_config(stored, {"learner.lr": 1e-5}), file.parent)
     stored.write_text(stored.read_text().replace('"min_signal_groups": 8', '"min_signal_groups": 3'))

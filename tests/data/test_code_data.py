@@ -102,7 +102,7 @@ def test_published_columns_reward_the_right_program_only(tmp_path, name, ending)
         assert verdict.reward == reward, verdict
 
 
-def test_a_model_without_chat_template_goes_on_with_the_body_of_the_function(tmp_path):
+def test_a_model_without_chat_template_continues_with_the_body_of_the_function(tmp_path):
     config = configured(tmp_path, SETS["HumanEval"][0], options=["--data.format=raw"])
     prompt = prepared(config).train[0]
     assert prompt.text.endswith('"""')

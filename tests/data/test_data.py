@@ -750,7 +750,7 @@ STRETCHED = {"rope_type": "linear", "rope_theta": 10000.0, "factor": 4.0}
         ({"max_position_embeddings": 100, "rope_parameters": STRETCHED}, {"engine": "vllm"}, ""),
     ],
 )
-def test_what_no_restart_of_a_producer_cures_ends_the_preparation(
+def test_what_no_restart_of_a_producer_fixes_ends_the_preparation(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], architecture: Row, keys: Row, message: str
 ) -> None:
     model = tmp_path / "model"

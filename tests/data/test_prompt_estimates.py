@@ -56,7 +56,7 @@ def run(tmp_path_factory) -> Path:
 
 @pytest.mark.stream
 def test_the_list_shows_wrong_golds_and_the_next_run_starts_from_it(run, tmp_path, capsys) -> None:
-    with closing(SqliteSpool(run / SPOOL)):  # as a run that goes on holds it
+    with closing(SqliteSpool(run / SPOOL)):  # as a run that continues holds it
         assert cli.main(["prompts", str(run), "--json"]) == 0
     (listed := tmp_path / "prompts.jsonl").write_text(capsys.readouterr().out)
     rows = {row["prompt"]: row for row in map(json.loads, listed.read_text().splitlines())}

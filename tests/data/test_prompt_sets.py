@@ -109,7 +109,7 @@ def test_so_many_prompts_are_measured_of_each_set(tmp_path: Path) -> None:
         ("data.train_sets.a b.path=x", r'has the names \["sums", "more", "a b"\]'),
         ("data.train=x.jsonl", 'data.train = "x.jsonl" and data.train_sets exclude each other'),
         ("data.heldout=x.jsonl", 'data.heldout = "x.jsonl" and data.heldout_sets exclude each other'),
-        ("data.source=reasoning_gym", "do not go with data.source"),
+        ("data.source=reasoning_gym", "are incompatible with data.source"),
         ("allocation.policy=vade", "chooses the prompts itself"),
     ],
 )
@@ -168,7 +168,7 @@ def test_a_prompt_that_was_away_does_not_make_up_for_what_it_missed() -> None:
     assert after.count(0) <= 12
 
 
-def test_the_order_goes_on_after_a_restart() -> None:
+def test_the_order_continues_after_a_restart() -> None:
     def made() -> Prompts:
         prompts = Prompts(3, lambda count: None, lambda position: None)
         prompts.add([f"a{i}" for i in range(30)], 0.5)
@@ -191,7 +191,7 @@ def test_a_frequency_must_be_a_number_above_0(frequency: float) -> None:
         drawn([(1, frequency)], 1, 1)
 
 
-def test_a_run_visits_its_sets_by_their_shares(tmp_path: Path) -> None:
+def test_a_run_samples_its_sets_by_their_shares(tmp_path: Path) -> None:
     config = load_config(folder_with(tmp_path), ["allocation.prompts_per_step=8", "allocation.max_lag=0"])
     train = [f"train-sums-{i}" for i in range(300)] + [f"train-more-{i}" for i in range(500)]
     prompts = RunState(config, train, []).allocator.prompts

@@ -1,4 +1,4 @@
-"""Packages and drivers that do not go with the installed torch."""
+"""Packages and drivers that are incompatible with the installed torch."""
 
 import ctypes
 import subprocess

@@ -53,7 +53,7 @@ def test_a_repeated_waiting_line_is_printed_once(capsys, caplog, monkeypatch) ->
 MEASURED = msgspec.structs.replace(STATS, response_tokens=61.2, cut_share=0.125, unsolved_groups=9)
 
 
-def test_lengths_are_in_the_line_and_a_likely_fault_is_said_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lengths_are_in_the_line_and_a_likely_fault_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
     with plain() as progress:
         for seconds in (250, 251):
             progress.show(status(seconds=seconds, last_step=MEASURED, diagnosis="all is cut off"))
@@ -70,7 +70,7 @@ def test_a_run_in_which_nothing_has_happened_has_a_line(capsys: pytest.CaptureFi
 @pytest.mark.parametrize(
     "sample", [new_run(), status(), status(peers=tuple(peer("producer", f"p{i}") for i in range(99)))]
 )
-def test_the_live_picture_fits_a_small_terminal(sample: Any) -> None:
+def test_the_live_view_fits_a_small_terminal(sample: Any) -> None:
     view = TopView("tcp://h:1")
     view.saw(sample, 0.0)
     console = Console(width=80, highlight=False, color_system=None)
@@ -126,7 +126,7 @@ def test_the_summary_warns_of_a_collapse_of_entropy(capsys: pytest.CaptureFixtur
     assert "collapsed" in capsys.readouterr().out
 
 
-def test_rows_that_are_left_out_are_said_once_at_the_start_and_in_the_summary(
+def test_rows_that_are_left_out_are_reported_once_at_the_start_and_in_the_summary(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     text = "300 train rows left out, too_long: rows 1, 2, ... ([red]\x1b)"

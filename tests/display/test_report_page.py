@@ -139,7 +139,7 @@ def test_the_bottleneck_is_who_was_waited_for(waited: float | None, verifier: fl
         ),
     ],
 )
-def test_whatever_makes_a_run_unsound_is_said(changes: dict[str, Any], said: str) -> None:
+def test_whatever_makes_a_run_unsound_is_reported(changes: dict[str, Any], said: str) -> None:
     assert sound(report()).answer == "Yes"
     verdict = sound(report(**changes))
     assert verdict.answer == "Not quite"
@@ -367,7 +367,7 @@ def test_samples_of_the_evaluations_are_on_the_page(tmp_path: Path) -> None:
     assert f"<td>reward 0, {len(ids):,} tokens, truncated</td>" in page
 
 
-def test_why_there_are_no_samples_is_said(tmp_path: Path) -> None:
+def test_why_there_are_no_samples_is_reported(tmp_path: Path) -> None:
     assert "Not kept: by an earlier version" in render(report(), "a run", tmp_path)
     RolloutLog(tmp_path, 1 << 20).write([])
     assert "There was no evaluation." in render(report(), "a run", tmp_path)
@@ -531,7 +531,7 @@ def test_the_limits_hold_a_run_of_150_000_batches_with_the_deepest_configuration
     ("command", "locked", "mode"),
     [("report", "report.json", 0), ("report", "", 0o500), ("report", "", 0), ("compare", "", 0), ("status", "", 0)],
 )
-def test_a_lack_of_permission_is_said(command: str, locked: str, mode: int, tmp_path: Path) -> None:
+def test_a_lack_of_permission_is_reported(command: str, locked: str, mode: int, tmp_path: Path) -> None:
     (folder_with(tmp_path, json.dumps(report())) / locked).chmod(mode)
     done = confined(command, tmp_path)
     (tmp_path / locked).chmod(0o700)
@@ -541,7 +541,7 @@ def test_a_lack_of_permission_is_said(command: str, locked: str, mode: int, tmp_
 # --- in a browser ---
 
 
-def test_the_page_opens_offline_in_light_and_dark_on_desks_and_phones(tmp_path: Path) -> None:
+def test_the_page_opens_offline_in_light_and_dark_on_desktops_and_phones(tmp_path: Path) -> None:
     path = tmp_path / "report.html"
     path.write_text(render(report(), "a run"))
     check_looks(path, tmp_path / "profile")

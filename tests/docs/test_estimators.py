@@ -47,7 +47,7 @@ def test_sources_are_those_of_the_code(registry: Registry[msgspec.Struct]) -> No
 @pytest.mark.parametrize(
     "row", re.findall(r"^\| (\d) \| (0\.\d) \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", BENCHMARKS, re.MULTILINE)
 )
-def test_opob_gains_what_is_said_where_energies_differ(row: tuple[str, ...]) -> None:
+def test_opob_gains_what_is_reported_where_grad_sq_norms_differ(row: tuple[str, ...]) -> None:
     ratio, p, *said = map(float, row)
     random = np.random.default_rng(0)
     for n, expected in zip((4, 8, 32), said, strict=True):

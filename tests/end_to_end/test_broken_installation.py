@@ -1,4 +1,4 @@
-"""A process that cannot work ends the run with its cause, and is not started again and again."""
+"""A process that cannot work ends the run with its cause, and is not restarted repeatedly."""
 
 from importlib.metadata import version
 
@@ -9,7 +9,7 @@ from tests.support.stream_processes import CONFIG, steady
 from tests.support.user_process import python
 
 pytestmark = pytest.mark.stream
-TWICE = "has failed twice in the same way before it ever worked"
+TWICE = "has failed twice at start-up with the same error"
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ TWICE = "has failed twice in the same way before it ever worked"
         ("producer", "instruction", 1, f"producer-0 {TWICE}: killed by signal 4 (Illegal instruction)"),
         ("allocator", "instruction", 1, f"allocator {TWICE}: killed by signal 4"),
         ("learner", "instruction", 1, f"learner {TWICE}: killed by signal 4"),
-        ("learner", "backward", 0, "learner has failed before it ever worked: AttributeError: module 'torch' has no"),
+        ("learner", "backward", 0, "learner has failed at start-up: AttributeError: module 'torch' has no"),
     ],
 )
 def test_a_run_ends_with_cause_releases_and_log_and_no_advice_to_resume(process, how, restarts, cause, tmp_path):
@@ -30,7 +30,7 @@ def test_a_run_ends_with_cause_releases_and_log_and_no_advice_to_resume(process,
     assert f"torch {version('torch')}, transformers {version('transformers')}" in error
     (log,) = (tmp_path / "run" / "logs").glob(f"{process}*")
     assert error.endswith(f"its log is {log}")
-    assert (printed.count("is started again"), "resume" in printed) == (restarts, False)
+    assert (printed.count("is restarted"), "resume" in printed) == (restarts, False)
     assert not [*log.parent.glob(".*")]
 
 
@@ -38,5 +38,5 @@ def test_a_run_ends_with_cause_releases_and_log_and_no_advice_to_resume(process,
 def test_a_launcher_gives_up_as_well(command, tmp_path):
     variables = broken(command[0], "instruction")
     printed = python(tmp_path, "-m", "gvm_stream", *command, CONFIG, *steady(tmp_path), status=1, **variables)
-    assert printed.count("started again") == 1
+    assert printed.count("restarted") == 1
     assert f"{TWICE}: killed by signal 4" in printed.splitlines()[-1]

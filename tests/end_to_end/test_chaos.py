@@ -1,4 +1,4 @@
-"""Everything that can die does, while a run goes on; `python -m benchmarks.chaos` does it for longer."""
+"""Everything that can die does, while a run continues; `python -m benchmarks.chaos` does it for longer."""
 
 from __future__ import annotations
 

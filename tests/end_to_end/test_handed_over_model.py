@@ -21,7 +21,7 @@ from gvm_stream.models.description import description, write_description
 from gvm_stream.wire.messages import Evaluated
 from tests.support.effort import effort
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import STEPS, short_config, train
+from tests.support.matrix.short_run import STEPS, short_config, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 

@@ -1,4 +1,4 @@
-"""Strangers at the door of an allocator at work: each is counted or refused, and the run goes on without them."""
+"""Strangers at the door of an allocator at work: each is counted or refused, and the run continues without them."""
 
 from __future__ import annotations
 
@@ -112,16 +112,16 @@ def flood(config: Config, bomb: PickleBomb) -> int:
 
 
 def lie(config: Config) -> None:
-    """Say hello as a process that has been started again since, as another one, and as one that does not fit."""
+    """Say hello as a process that has been restarted since, as another one, and as one that does not fit."""
     with Stranger(config.stream, "p0") as old:
-        assert "has been started again since" in refusal(old.answer_to(hello(config, "p0")))
+        assert "has been restarted since" in refusal(old.answer_to(hello(config, "p0")))
         for name in ("rollouts", "ask", "step_done", "goodbye"):
             assert old.answer_to(TO_ALLOCATOR[name]) == m.Unknown()
     with Stranger(config.stream, "mallory") as mallory:
         forged = hello(config, "p0", epoch=2**62)
         assert "not of the process that its socket belongs to" in refusal(mallory.answer_to(forged))
         older = hello(config, "mallory", protocol=2)
-        assert f"it speaks protocol 2, the allocator {m.PROTOCOL}" in refusal(mallory.answer_to(older))
+        assert f"it uses protocol 2, the allocator {m.PROTOCOL}" in refusal(mallory.answer_to(older))
         other = hello(config, "mallory", agreed={})
         assert "they must be the same" in refusal(mallory.answer_to(other))
 
@@ -147,7 +147,7 @@ def status_in_words(config: Path) -> dict[str, Any]:
     return content
 
 
-async def test_an_allocator_at_work_counts_what_strangers_send_and_goes_on(tmp_path: Path) -> None:
+async def test_an_allocator_at_work_counts_what_unknown_peers_send_and_continues(tmp_path: Path) -> None:
     config = chaos.write_config(
         tmp_path, rollouts=256, batch=32, **{"stream.silence_s": "30", "stream.max_message_mib": "1"}
     )

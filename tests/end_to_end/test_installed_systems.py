@@ -56,14 +56,14 @@ def gvm_stream(folder, kernel, *arguments):
 def test_the_example_learns(kernel, ranks, folder):
     given = ["--run.steps=20", f"--learner.ranks={ranks}", "--eval.samples=2"]
     printed = gvm_stream(folder, kernel, "run", "--example=arithmetic", *given)
-    assert "started again" not in printed
+    assert "is restarted" not in printed
     report = json.loads((folder / "runs" / "arithmetic" / "report.json").read_text())
     assert report["heldout_after"] > report["heldout_before"]
     assert (folder / "runs" / "arithmetic" / "report.html").exists()
 
 
 @pytest.mark.parametrize("kernel", ["old", "no namespaces"])
-def test_programs_are_judged_in_a_run_and_a_weaker_sandbox_is_said(kernel, folder):
+def test_programs_are_judged_in_a_run_and_a_weaker_sandbox_is_reported(kernel, folder):
     model = save_family("Llama", folder / "model")
     (model / "generation_config.json").write_text(json.dumps({"eos_token_id": END_TOKENS}))
     (model / "model.safetensors").chmod(0o644)

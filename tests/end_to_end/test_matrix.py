@@ -1,4 +1,4 @@
-"""Every pair of settings lives the whole life of a run, or is refused before a process starts."""
+"""Every pair of settings completes a full run, or is refused before a process starts."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from gvm_stream import cli
 from tests.support.effort import few
-from tests.support.matrix.life import live
+from tests.support.matrix.full_run import full_run
 from tests.support.matrix.rows import ADAPTERS, EPISODES, EXTRA, FACTORS, IMAGES, Row, table, write_config
-from tests.support.matrix.short_life import distinct, live_shortly, short_config
+from tests.support.matrix.short_run import distinct, short_config, train_resume_reload
 from tests.support.matrix.tables import PAGE, with_tables
 
 pytestmark = pytest.mark.filterwarnings(
@@ -45,8 +45,8 @@ def test_config_doctor_and_run_refuse_a_row_with_the_same_sentence(row, tmp_path
 
 
 @pytest.mark.parametrize("row", few(LIVING, distinct([row for row in LIVING if row.extra != "compile"])), ids=str)
-def test_a_row_lives_a_short_life(row, tmp_path):
-    live_shortly(row, tmp_path, short_config(row, tmp_path))
+def test_train_resume_reload(row, tmp_path):
+    train_resume_reload(row, tmp_path, short_config(row, tmp_path))
 
 
 @pytest.mark.vllm
@@ -58,25 +58,25 @@ def test_a_row_lives_a_short_life(row, tmp_path):
     ],
     ids=str,
 )
-def test_some_rows_live_a_whole_life(row, tmp_path):
-    live(row, tmp_path)
+def test_full_run_of_some_rows(row, tmp_path):
+    full_run(row, tmp_path)
 
 
 @pytest.fixture(scope="module")
-def lives(request, tmp_path_factory):
-    """The lives of the selected rows, a few at a time. If these are all rows, their outcomes go into the docs."""
-    rows = [item.callspec.params["row"] for item in request.session.items if "lives" in item.fixturenames]
+def runs(request, tmp_path_factory):
+    """The runs of the selected rows, a few at a time. If these are all rows, their outcomes go into the docs."""
+    rows = [item.callspec.params["row"] for item in request.session.items if "runs" in item.fixturenames]
     pool = ThreadPoolExecutor(AT_ONCE)
-    futures = {row: pool.submit(live, row, tmp_path_factory.mktemp(str(row))) for row in rows}
+    futures = {row: pool.submit(full_run, row, tmp_path_factory.mktemp(str(row))) for row in rows}
     yield futures
     pool.shutdown(cancel_futures=True)
     if rows == LIVING and not any(future.cancelled() for future in futures.values()):
-        PAGE.write_text(with_tables(PAGE.read_text(), {row: not life.exception() for row, life in futures.items()}))
+        PAGE.write_text(with_tables(PAGE.read_text(), {row: not run.exception() for row, run in futures.items()}))
 
 
 @pytest.mark.matrix
 @pytest.mark.timeout(1200)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("row", LIVING, ids=str)
-def test_a_row_lives_its_whole_life(row, lives):
-    lives[row].result()
+def test_full_run_of_a_row(row, runs):
+    runs[row].result()

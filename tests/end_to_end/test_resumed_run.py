@@ -10,7 +10,7 @@ from tests.support.stream_processes import CONFIG, TIMEOUT_S, report, started, s
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(3 * TIMEOUT_S)]
 
 
-def test_a_finished_run_goes_on_says_that_it_is_done_and_is_followed_by_a_new_one(tmp_path):
+def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_one(tmp_path):
     def gvm(*arguments, status=0):
         output = tmp_path / "out.txt"
         with started([*arguments], output) as process:

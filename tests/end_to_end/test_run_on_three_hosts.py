@@ -51,7 +51,7 @@ def status(network: Hosts, config: Path) -> dict[str, Any]:
 
 @pytest.mark.stream
 @pytest.mark.timeout(300)
-def test_a_run_on_three_hosts_survives_the_loss_of_a_cable(tmp_path: Path) -> None:
+def test_a_run_on_three_hosts_survives_a_network_partition(tmp_path: Path) -> None:
     create_keys(tmp_path / "keys")
     (tmp_path / "run").mkdir()
     # The producer's host does not see the learner's files: it fetches the weights.

@@ -125,7 +125,7 @@ def test_by_hand_in_any_order_with_two_producers_and_no_lag(tmp_path: Path) -> N
     assert_account_sums(content)
 
 
-def test_a_learner_that_cannot_go_on_ends_the_run_at_once_with_its_reason(tmp_path: Path) -> None:
+def test_a_learner_that_cannot_continue_ends_the_run_at_once_with_its_reason(tmp_path: Path) -> None:
     impossible = {"learner__max_logprob_mismatch": "1e-12", "learner__max_skipped": "1"}
     common = ["--config", str(CONFIG), *steady(tmp_path, run__steps="8", **impossible)]
     with (
@@ -135,7 +135,7 @@ def test_a_learner_that_cannot_go_on_ends_the_run_at_once_with_its_reason(tmp_pa
     ):
         statuses = [process.wait(TIMEOUT_S) for process in (learner, allocator, producer)]
     assert statuses == [1, 1, 0]
-    assert "error: learner learner cannot go on: 1 batches in a row gave no usable gradient" in (
+    assert "error: learner learner cannot continue: 1 batches in a row gave no usable gradient" in (
         (tmp_path / "allocator.txt").read_text()
     )
     assert report(tmp_path)["outcome"] == "failed"
@@ -177,7 +177,7 @@ async def train(folder: Path, faults: Sequence[tuple[str, int]]) -> list[list[in
     return batches
 
 
-def test_a_run_trains_on_the_same_batches_whoever_is_killed(tmp_path: Path) -> None:
+def test_a_run_trains_on_the_same_batches_whichever_process_is_killed(tmp_path: Path) -> None:
     batches = {}
     for name, faults in {
         "undisturbed": [],

@@ -80,7 +80,7 @@ def network(tmp_path: Path) -> Iterator[Network]:
         yield Network(built, tmp_path / "keys")
 
 
-async def test_what_is_said_in_a_short_cut_arrives_after_it_once_and_in_order(network: Network) -> None:
+async def test_what_is_reported_in_a_short_cut_arrives_after_it_once_and_in_order(network: Network) -> None:
     """Shorter than `silence_s`: connections stand, and nothing is lost."""
     async with (
         network.program("producer") as producer,  # who starts first does not matter
@@ -103,7 +103,8 @@ async def test_what_is_said_in_a_short_cut_arrives_after_it_once_and_in_order(ne
 
 
 async def test_a_host_that_was_cut_off_for_long_is_soon_back(network: Network) -> None:
-    """Longer than `silence_s`: the connection is given up and made anew; what was on its way is the protocol's care."""
+    """Longer than `silence_s`: the connection is given up and made again; what was on its way is the protocol's
+    care."""
     async with network.program("allocator") as allocator, network.program("producer") as producer:
         assert await allocator.read() == "listens"
         await producer.write("before")
@@ -117,7 +118,7 @@ async def test_a_host_that_was_cut_off_for_long_is_soon_back(network: Network) -
         assert await producer.read() == "after"
 
 
-async def test_a_stranger_on_the_network_is_refused(network: Network, tmp_path: Path) -> None:
+async def test_an_unknown_peer_on_the_network_is_refused(network: Network, tmp_path: Path) -> None:
     strangers = tmp_path / "strangers"
     create_keys(strangers)
     (strangers / "public.keys").write_text((tmp_path / "keys" / "public.keys").read_text())

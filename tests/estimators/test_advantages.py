@@ -208,7 +208,7 @@ def test_raft_accepts_from_one_half_on_whatever_the_others_got() -> None:
 
 
 @given(st.lists(st.sampled_from([0.0, 1.0]), min_size=1, max_size=12))
-def test_allocated_is_rloo_for_a_planned_visit(rewards: list[float]) -> None:
+def test_allocated_is_rloo_for_a_planned_group(rewards: list[float]) -> None:
     c = coefficients.rloo(np.array(rewards)).tolist()
     np.testing.assert_allclose(advantages("allocated", group(rewards, c=c)), advantages("rloo", group(rewards)))
 
@@ -291,14 +291,14 @@ def even(by: str, lengths: list[int], energies: list[float]) -> Measured:
 
 
 @pytest.mark.parametrize("estimator", [Opob(), Otb()])
-def test_rollouts_of_equal_energy_have_the_baseline_of_rloo(estimator: Advantage) -> None:
+def test_rollouts_of_equal_grad_sq_norm_have_the_baseline_of_rloo(estimator: Advantage) -> None:
     g = group([1, 0, 0, 0.5], [3] * 4)
     found = estimator.of_measured(g, even(estimator.measured, [3] * 4, [0.7] * 4))
     for of_rollout, expected in zip(found, advantages("rloo", g)[0], strict=True):
         np.testing.assert_allclose(of_rollout, expected)
 
 
-def test_energies_in_proportion_to_length_make_opob_opo() -> None:
+def test_grad_sq_norms_in_proportion_to_length_make_opob_opo() -> None:
     g = group([1, 0, 0, 0.5], [3, 9, 1, 20])
     found = Opob().of_measured(g, even("response", [3, 9, 1, 20], [0.3, 0.9, 0.1, 2.0]))
     np.testing.assert_allclose(np.concatenate(found), advantages("opo", g)[0])

@@ -92,7 +92,7 @@ def test_exit_statuses_and_signals_are_reported(server, tmp_path):
         assert process.wait() == -number
 
 
-def test_other_variables_or_circumstances_get_a_new_python(server, tmp_path):
+def test_other_variables_or_process_attributes_get_a_new_python(server, tmp_path):
     for name in ("OMP_NUM_THREADS", "MALLOC_ARENA_MAX", "PYTHONHASHSEED", "UNHEARD_OF"):
         output(server, tmp_path, "", not_forked=name, **{name: "13"})
     before = os.umask(0o057)
@@ -126,7 +126,7 @@ def test_nothing_is_forked_once_the_cuda_driver_is_initialised(answer, monkeypat
         preload.require_forkable()
 
 
-def test_the_server_outlasts_sigterm_and_takes_its_forks_along_if_it_is_killed(server, tmp_path):
+def test_the_server_survives_sigterm_and_takes_its_forks_along_if_it_is_killed(server, tmp_path):
     process = start(server, tmp_path, PAUSE)
     parent = psutil.Process(process.pid).parent()
     parent.terminate()
@@ -166,7 +166,7 @@ def test_a_running_server_is_used_again_unless_it_lacks_variables(server, tmp_pa
 
 
 @pytest.mark.parametrize("reason", ["variable", "macos", "sitecustomize"])
-def test_there_is_no_server_where_every_python_must_start_anew(reason, tmp_path, monkeypatch):
+def test_there_is_no_server_where_every_python_must_start_again(reason, tmp_path, monkeypatch):
     if reason == "variable":
         monkeypatch.setenv(VARIABLE, OFF)
     elif reason == "macos":

@@ -45,7 +45,7 @@ def test_the_best_evaluated_model_is_kept_although_its_version_is_gone(tmp_path:
     best.evaluated(None)
     best.evaluated(Evaluated(newest=10, best=10))
     assert (kept(tmp_path), held(tmp_path)) == ("weights 10", [20])
-    best = best_model(tmp_path)  # the learner was killed and started again
+    best = best_model(tmp_path)  # the learner was killed and restarted
     publish(best, tmp_path, 25)
     best.evaluated(Evaluated(newest=20, best=10))
     assert (kept(tmp_path), held(tmp_path)) == ("weights 10", [25])

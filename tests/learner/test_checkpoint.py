@@ -250,7 +250,7 @@ def test_a_refusal_for_lack_of_checkpoints_names_the_damaged_file(tmp_path: Path
     (save_checkpoint(tmp_path, 5, 5, make_model(), tokenizer, STATE, keep=2) / "trainer" / ".metadata").unlink()
     named = r"no intact checkpoint .* in .*step-000005, trainer/\.metadata: No such file"
     with pytest.raises(ModelError, match=named), naming_damage(tmp_path, complete_checkpoints(tmp_path)):
-        raise StreamError("the allocator refused this process: none of the checkpoints goes with that")
+        raise StreamError("the allocator refused this process: none of the checkpoints matches that")
     with pytest.raises(StreamError), naming_damage(tmp_path, []):
         raise StreamError("the allocator does not answer")
 
@@ -301,7 +301,7 @@ def test_checkpoints_of_a_history_that_was_left_are_set_aside(
         "step": 10,
         "version": 14,
     }
-    assert "goes on from before checkpoint" in caplog.text
+    assert "continues from before checkpoint" in caplog.text
 
 
 @pytest.mark.parametrize("too_large", ["model", "trainer_state"])

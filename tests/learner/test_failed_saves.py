@@ -12,9 +12,9 @@ from gvm_stream.errors import ModelError
 from gvm_stream.learner.checkpoint import complete_checkpoints
 from gvm_stream.sizing.disk_needs import bytes_to_come
 from tests.support.gate import Gate
-from tests.support.matrix.life import wait_until
+from tests.support.matrix.full_run import wait_until
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import short_config, train
+from tests.support.matrix.short_run import short_config, train
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, find, started, steady
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")

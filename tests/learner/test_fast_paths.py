@@ -113,7 +113,7 @@ def test_a_learner_that_does_not_fit_without_a_path_stops_with_the_cause(folder,
         changes(config)
 
 
-def test_several_faulty_paths_are_turned_off_and_a_named_kernel_gives_way_to_the_default(folder, monkeypatch):
+def test_several_faulty_paths_are_turned_off_and_a_named_kernel_falls_back_to_the_default(folder, monkeypatch):
     monkeypatch.setattr(loading, "compile_layers", no_kernel)
     monkeypatch.setattr(precision, "has_native_bfloat16", no_kernel)
     wrap(
@@ -204,7 +204,7 @@ class Nothing(LearnerMethod):
 @pytest.mark.stream
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize(("command", "ranks"), [("doctor", "1"), ("run", "1"), ("run", "2")])
-def test_commands_warn_and_go_on_if_trees_fail_on_the_last_rank(command, ranks, tmp_path):
+def test_commands_warn_and_continue_if_trees_fail_on_the_last_rank(command, ranks, tmp_path):
     (fault := tmp_path / "fault.py").write_text(BROKEN_TREES)
     small = {"run__steps": "3", "eval__prompts": "8", "allocation__prompts_per_step": "8"}
     given = overrides(tmp_path, learner__ranks=ranks, run__methods=f'["{fault}:Nothing"]', **small)

@@ -99,7 +99,7 @@ async def test_the_hello_says_which_checkpoints_there_are_and_the_answer_where_t
         assert (hello.role, hello.agreed, hello.checkpoints, hello.step) == ("learner", {"k": "v"}, (0, 4), None)
 
 
-async def test_a_hello_is_said_until_it_is_answered() -> None:
+async def test_a_hello_is_reported_until_it_is_answered() -> None:
     async with staged(local_stream(silence_s=0.1)) as stage, trio.open_nursery() as nursery:
         nursery.start_soon(trio.to_thread.run_sync, stage.feed.join)
         first = await stage.allocator.receive()
@@ -172,7 +172,7 @@ async def test_an_allocator_that_knows_nothing_of_many_messages_gets_one_hello()
         assert await stage.batch(4) == batch(4)
 
 
-async def test_a_learner_outlives_an_allocator_that_is_started_again() -> None:
+async def test_a_learner_outlives_an_allocator_that_is_restarted() -> None:
     stream = local_stream()
     with trio.fail_after(60):
         async with feed_of(stream) as feed, trio.open_nursery() as nursery:
@@ -224,23 +224,23 @@ async def test_a_refusal_ends_the_learner_with_its_reason() -> None:
 
         async def refuse() -> None:
             await stage.allocator.receive()
-            stage.allocator.say(m.Refused(reason="it speaks protocol 0"))
+            stage.allocator.say(m.Refused(reason="it uses protocol 0"))
 
         await stage.join()
         nursery.start_soon(refuse)
-        with pytest.raises(StreamError, match="refused this process: it speaks protocol 0"):
+        with pytest.raises(StreamError, match="refused this process: it uses protocol 0"):
             await stage.batch(4)
 
 
-async def test_a_learner_that_is_refused_at_once_hears_the_reason() -> None:
+async def test_a_learner_that_is_refused_at_once_receives_the_reason() -> None:
     async with staged(local_stream()) as stage, trio.open_nursery() as nursery:
 
         async def refuse() -> None:
             await stage.allocator.receive()
-            stage.allocator.say(m.Refused(reason="it speaks protocol 0"))
+            stage.allocator.say(m.Refused(reason="it uses protocol 0"))
 
         nursery.start_soon(refuse)
-        with pytest.raises(StreamError, match="refused this process: it speaks protocol 0"):
+        with pytest.raises(StreamError, match="refused this process: it uses protocol 0"):
             await trio.to_thread.run_sync(stage.feed.join)
 
 

@@ -122,7 +122,7 @@ def test_a_thread_that_stalls_after_a_save_holds_no_copy_during_the_next(qwen, t
 
 
 @pytest.mark.parametrize(("capability", "dtype"), [(T4, "float32"), (T4, "bfloat16"), ((8, 0), "float32")])
-def test_attention_keeps_a_fused_kernel_where_flash_attention_is_not_to_be_had(qwen, capability, dtype, monkeypatch):
+def test_attention_keeps_a_fused_kernel_where_flash_attention_is_unavailable(qwen, capability, dtype, monkeypatch):
     def change():
         with emulated_cuda(capability=capability) as device:
             found = weight_change(qwen, trees=False, device="cuda", dtype=dtype, micro_batch_tokens=2048)
@@ -174,7 +174,7 @@ def test_a_planted_fault_is_found(qwen, tmp_path, monkeypatch, fault):
         )
 
 
-def test_a_card_that_is_too_small_for_a_pass_gives_the_same_steps(qwen, caplog):
+def test_a_gpu_that_is_too_small_for_a_pass_gives_the_same_steps(qwen, caplog):
     with emulated_cuda() as device:
         expected = weight_change(qwen, trees=False, device="cuda", micro_batch_tokens=4096)
     with emulated_cuda(capacity=int(0.7 * device.memory.peak)):

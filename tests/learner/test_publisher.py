@@ -21,7 +21,7 @@ from gvm_stream.weights.publish import publish
 from gvm_stream.wire.messages import Published
 from tests.support import training as small
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import short_config, train
+from tests.support.matrix.short_run import short_config, train
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.tiny_models import VOCABULARY, tiny_model
 
@@ -47,7 +47,7 @@ def assert_holds(published: Published, bias: float) -> None:
         torch.testing.assert_close(weight, start[name] + bias, atol=1e-6, rtol=0)
 
 
-def test_the_training_goes_on_while_weights_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_training_continues_while_weights_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model, feed, go_on = tiny_model("qwen2", seed=0), ScriptedFeed(), threading.Event()
     monkeypatch.setattr(publisher, "publish", lambda *a, **k: (go_on.wait(), publish(*a, **k))[1])
     publishing = make_publisher(model, tmp_path, feed)

@@ -1,6 +1,6 @@
 """Every method moves the weights as it did when `stored/gradients.json` was recorded.
 
-A change that should alter numbers records them anew: `GVM_STREAM_RECORD=1 pytest` on this file.
+A change that should alter numbers records them again: `GVM_STREAM_RECORD=1 pytest` on this file.
 """
 
 from __future__ import annotations

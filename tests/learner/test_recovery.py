@@ -53,7 +53,7 @@ def test_what_a_dead_learner_had_trained_on_is_trained_on_again_bit_for_bit(
 def test_muon_and_an_average_of_the_weights_survive_a_death_bit_for_bit(
     tmp_path: Path, batches: list[TrainGroup]
 ) -> None:
-    """Checkpoints hold the average, and so does what is published last; training goes on with its own weights."""
+    """Checkpoints hold the average, and so does what is published last; training continues with its own weights."""
     more = {"optimizer": "muon", "muon_lr": 1e-2, "average": 0.9}
     whole, feed = tmp_path / "whole", ScriptedFeed(batches)
     learner(whole, feed, **more).run()
@@ -113,7 +113,7 @@ def saved_after(*steps: int) -> list[Checkpoint]:
 def test_a_learner_with_checkpoints_does_not_begin_again_because_the_allocator_has_lost_its_state() -> None:
     with pytest.raises(ModelError, match=r'knows of 0 batches, .* saved after 4: .* with model\.path = "step-8"$'):
         history(saved_after(8, 4), start=0, committed=0)
-    with pytest.raises(ModelError, match="goes on from batch 4, for which there is no checkpoint"):
+    with pytest.raises(ModelError, match="continues from batch 4, for which there is no checkpoint"):
         history(saved_after(8, 6), start=4, committed=7)
     assert history(saved_after(8, 4), start=4, committed=6) == saved_after(4)
     assert history(saved_after(1), start=0, committed=0) == []  # trained on, and killed before the allocator knew

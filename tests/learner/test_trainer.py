@@ -112,7 +112,7 @@ def test_gvpo_compares_each_rollout_with_the_others_of_its_prompt() -> None:
 
 
 @pytest.mark.parametrize("advantage", ["opob", "otb"])
-def test_baselines_weighted_by_energy_are_those_of_the_policy_as_it_is(advantage: str) -> None:
+def test_baselines_weighted_by_grad_sq_norm_are_those_of_the_policy_as_it_is(advantage: str) -> None:
     """Advantages from the logits of each response alone, then the gradient of `pg`, written out."""
     responses = {1: ([4, 5], 1.0, -0.3), 2: ([6, 7, 8, 9], 0.0, 0.2), 3: ([10], 0.5, 0.1), 4: ([11, 5, 4], 0.0, 0.0)}
     model = make_model()
@@ -388,7 +388,7 @@ def test_the_noise_is_measured_on_every_so_many_steps_only() -> None:
     assert measured == [True, False, False, True, False]
 
 
-def test_energies_are_those_of_the_gradient_in_the_lm_head() -> None:
+def test_grad_sq_norms_are_those_of_the_gradient_in_the_lm_head() -> None:
     model = make_model()
     groups = [good_and_bad(model, n) for n in range(2)]
     expected: dict[int, float] = {}

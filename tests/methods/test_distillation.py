@@ -215,13 +215,13 @@ def test_a_teacher_with_other_tokens_is_refused(tmp_path: Path) -> None:
     ("overrides", "message"),
     [
         (["--learner.loss=distill"], 'learner.loss = "distill" needs learner.teacher'),
-        ([f"--learner.teacher={ARITHMETIC}"], 'is of no use to learner.loss = "pg"'),
+        ([f"--learner.teacher={ARITHMETIC}"], 'has no effect with learner.loss = "pg"'),
         (
             ["--learner.loss=distill", "--learner.teacher=http://127.0.0.1:1", "--sampling.temperature=0.5"],
             r"sampling.temperature = 0.5 must be 1 if learner.teacher is a server",
         ),
     ],
 )
-def test_a_teacher_and_a_loss_that_do_not_go_together_are_refused(overrides: list[str], message: str) -> None:
+def test_a_teacher_and_a_loss_that_conflict_are_refused(overrides: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         config(*overrides)

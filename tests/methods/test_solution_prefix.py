@@ -143,7 +143,7 @@ def test_after_a_kill_the_same_parts_are_given(keys: dict[str, Any], snapshot: b
     assert ours["allocator"]["estimates"] == theirs["allocator"]["estimates"]
 
 
-def test_a_visit_under_way_keeps_its_start_after_a_kill() -> None:
+def test_a_group_under_way_keeps_its_start_after_a_kill() -> None:
     allocator = Allocator(solution_after_failure=True)
     allocator.visit(0, *FAILED)
     before = allocator.orders(1)

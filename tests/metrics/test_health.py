@@ -129,7 +129,7 @@ def test_ipv6_is_served(registry: CollectorRegistry, health: Health) -> None:
         assert get(f"http://[::1]:{port}/healthz")[0] == 200
 
 
-def test_who_loads_or_writes_files_does_not_hang_for_an_hour(clock: Clock, health: Health) -> None:
+def test_a_process_that_loads_or_writes_files_does_not_hang_for_an_hour(clock: Clock, health: Health) -> None:
     with health.busy():
         clock.now = 3600
         assert health.is_busy

@@ -27,7 +27,7 @@ from gvm_stream.runner.preflight import preflight
 from gvm_stream.weights.canary import canary_logprobs, canary_tokens
 from tests.support.families import TOKENIZER, VOCABULARY, save_family
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import live_shortly, short_config, train
+from tests.support.matrix.short_run import short_config, train, train_resume_reload
 from tests.support.stream_processes import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore::UserWarning:peft")
@@ -47,7 +47,7 @@ WEIGHTS = "adapter_model.safetensors"
 )
 def test_what_is_named_is_trained_and_nothing_else(tmp_path, family, targets, changed):
     row = Row(family, weights="lora")
-    live_shortly(row, tmp_path, short_config(row, tmp_path, f"learner.lora_targets={targets}"))
+    train_resume_reload(row, tmp_path, short_config(row, tmp_path, f"learner.lora_targets={targets}"))
     start, last = load_file(tmp_path / "model" / "model.safetensors"), load_file(max(tmp_path.glob("run/weights/v*")))
     moved = [name for name in start if not torch.equal(start[name].float(), last[name])]
     assert {name.removesuffix(".weight").rpartition(".")[2] for name in moved} == changed
@@ -73,7 +73,7 @@ def test_peft_loads_the_adapter_of_a_deep_model_with_shared_experts(tmp_path):
     save_family(
         row.family, tmp_path / "model", num_hidden_layers=4, layer_types=["linear_attention", "full_attention"] * 2
     )
-    live_shortly(row, tmp_path, config)
+    train_resume_reload(row, tmp_path, config)
 
 
 def test_small_steps_move_an_adapter_beside_bfloat16_also_after_a_resume(tmp_path):
@@ -138,7 +138,7 @@ def test_a_run_starts_from_an_adapter(tmp_path, family, weights, settings):
     found = torch.frombuffer(bytearray(first.published[0].weights.canary.logprobs), dtype=torch.float32)
     torch.testing.assert_close(found, expected, atol=1e-4, rtol=0)
     assert first.done[0].stats.kl == pytest.approx(0, abs=1e-9)  # from the adapter, not from its base model
-    live_shortly(row, tmp_path, config)
+    train_resume_reload(row, tmp_path, config)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_an_adapter_without_a_tensor_or_without_its_base_model_is_refused(tmp_pa
         preflight(config)
 
 
-def test_a_bfloat16_adapter_of_71eaae2_goes_on_in_float32_with_its_moments(tmp_path, capsys, monkeypatch):
+def test_a_bfloat16_adapter_of_71eaae2_continues_in_float32_with_its_moments(tmp_path, capsys, monkeypatch):
     """It was saved on another machine, so its base model is not where it says."""
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     config = short_config(Row(dtype="bfloat16"), tmp_path, f"model.path={TOKENIZER}", "learner.lora_rank=2")

@@ -24,7 +24,7 @@ from gvm_stream.producers.self_test import learner_logprobs
 from gvm_stream.runner.preflight import TESTED, preflight
 from tests.support.families import FAMILIES, TEXT, save_family
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import live_shortly, short_config
+from tests.support.matrix.short_run import short_config, train_resume_reload
 from tests.support.samples import exact_grad_sq_norms, sample, teacher_of
 from tests.support.tiny_models import random_prompts, requests_for, run
 
@@ -48,7 +48,7 @@ def test_scaled_capped_and_biased_logits_have_the_gradient_of_a_plain_pass(tmp_p
 
 
 @pytest.mark.parametrize("method", ["exact", "sketch"])
-def test_energies_follow_a_cap(method):
+def test_grad_sq_norms_follow_a_cap(method):
     torch.manual_seed(0)
     hidden, weight, tokens = torch.randn(6, 8), torch.randn(20, 8, requires_grad=True), torch.arange(6)
     total = (2 * (hidden @ weight.T / 2).tanh() / 0.7).log_softmax(-1).diagonal().sum()
@@ -98,7 +98,9 @@ def test_a_multimodal_checkpoint_keeps_its_own_names_and_its_processor(tmp_path)
     older = {name.replace("tower.", "tower.vision_model."): one.clone() for name, one in load_file(file).items()}
     save_file(older, file, {"format": "pt"})
     file.with_name("preprocessor_config.json").write_text('{"do_resize": true}')
-    assert (live_shortly(row, tmp_path, config) / "preprocessor_config.json").read_text() == '{"do_resize": true}'
+    assert (
+        train_resume_reload(row, tmp_path, config) / "preprocessor_config.json"
+    ).read_text() == '{"do_resize": true}'
 
 
 @pytest.mark.parametrize(
@@ -115,7 +117,7 @@ def test_the_context_window_follows_the_scaling_of_positions(rope, expected):
 
 
 @pytest.mark.parametrize(("family", "last", "shared"), [("Llama", 127, 128), ("Qwen2", 191, 160)])
-def test_a_teacher_with_other_padding_speaks_of_the_tokens_that_both_have(tmp_path, family, last, shared):
+def test_a_teacher_with_other_padding_scores_the_tokens_that_both_have(tmp_path, family, last, shared):
     config = short_config(Row(family, teacher="teacher"), tmp_path, "learner.teacher_top_k=500")
     (scores,) = teacher_of(config).scores([micro_batch([5, last, 7])])
     assert sorted(scores.tokens[0].tolist()) == list(range(shared))

@@ -45,7 +45,7 @@ def by_autograd(hidden: Tensor, weight: Tensor, tokens: Tensor, lengths: Sequenc
     seed=st.integers(0, 1000),
 )
 @settings(max_examples=effort(12, 50))
-def test_exact_energies_equal_autograd_on_ragged_rollouts_whatever_the_tiles(
+def test_exact_grad_sq_norms_equal_autograd_on_ragged_rollouts_whatever_the_tiles(
     lengths: list[int], vocabulary: int, width: int, temperature: float, tile: int, seed: int
 ) -> None:
     hidden, weight, tokens = batch(lengths, vocabulary, width, seed)
@@ -58,7 +58,7 @@ def test_exact_energies_equal_autograd_on_ragged_rollouts_whatever_the_tiles(
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_energies_of_a_model_equal_those_of_its_own_lm_head(family: str) -> None:
+def test_grad_sq_norms_of_a_model_equal_those_of_its_own_lm_head(family: str) -> None:
     """Rollouts as rows of a forward pass; with a tied embedding, autograd is asked for the lm_head's use alone."""
     model = tiny_model(family, seed=1)
     rows = torch.randint(0, VOCABULARY, (3, 20), generator=torch.Generator().manual_seed(2))
@@ -73,7 +73,7 @@ def test_energies_of_a_model_equal_those_of_its_own_lm_head(family: str) -> None
     torch.testing.assert_close(found.double(), expected, rtol=1e-4, atol=0)
 
 
-def test_confident_rollouts_keep_their_small_energies() -> None:
+def test_confident_rollouts_keep_their_small_grad_sq_norms() -> None:
     hidden, weight, _ = batch([30, 30], 64, 32, scale=12.0)
     best, tokens = (hidden @ weight.T).softmax(-1).max(-1)
     confident = best > 0.98
@@ -84,7 +84,7 @@ def test_confident_rollouts_keep_their_small_energies() -> None:
     torch.testing.assert_close(found.double(), expected, rtol=1e-4, atol=0)
 
 
-def test_sketched_energies_are_unbiased_with_the_stated_spread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sketched_grad_sq_norms_are_unbiased_with_the_stated_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grad_norm, "BUCKETS", 8)
     lengths = [3, 25]
     hidden, weight, tokens = batch(lengths, 100, 16)
@@ -146,7 +146,7 @@ def test_small_models_are_exact_and_long_responses_of_large_ones_sketched() -> N
     assert cheaper([1000], vocabulary=152_000, width=1536) == "sketch"
 
 
-def test_energies_in_any_parameter_by_backward_passes() -> None:
+def test_grad_sq_norms_in_any_parameter_by_backward_passes() -> None:
     model = tiny_model("llama", seed=0)
     rows = torch.randint(0, VOCABULARY, (2, 12), generator=torch.Generator().manual_seed(0))
     logprobs = model(rows).logits[:, 4:-1].log_softmax(-1).gather(2, rows[:, 5:, None]).sum((1, 2))

@@ -66,7 +66,7 @@ def test_values_and_gradients_are_those_of_a_softmax_whatever_the_chunks(
 
 
 @pytest.mark.parametrize("per_chunk", [1, 4, 100])
-def test_energies_of_tokens_are_those_of_the_gradient_in_the_logits(
+def test_grad_sq_norms_of_tokens_are_those_of_the_gradient_in_the_logits(
     per_chunk: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     torch.manual_seed(0)
@@ -206,7 +206,7 @@ def test_dropout_stays_off_in_checkpointed_layers(tmp_path: Path) -> None:
 
 def test_checkpointing_a_model_without_layers_for_it_is_an_error() -> None:
     model = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, hidden_size=32, num_hidden_layers=0))
-    with pytest.raises(ModelError, match=r"learner\.gradient_checkpointing is of no use to LlamaForCausalLM"):
+    with pytest.raises(ModelError, match=r"learner\.gradient_checkpointing has no effect with LlamaForCausalLM"):
         checkpoint_layers(model)
 
 

@@ -22,7 +22,7 @@ from gvm_stream.runner.preflight import preflight
 from gvm_stream.verify.answers import answer_text
 from tests.support.families import save_family
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import live_shortly, short_config
+from tests.support.matrix.short_run import short_config, train_resume_reload
 from tests.support.stream_processes import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
@@ -125,7 +125,7 @@ def test_checkpoints_have_the_template_that_they_were_trained_with(tmp_path):
     (tmp_path / "own.jinja").write_text(THINKING)
     config = short_config(Row(), tmp_path, "data.chat_template=own.jinja")
     (tmp_path / "own.jinja").write_text("{{ messages }} edited during the run")
-    checkpoint = live_shortly(Row(), tmp_path, config)
+    checkpoint = train_resume_reload(Row(), tmp_path, config)
     assert load_tokenizer(str(checkpoint)).chat_template == THINKING
 
 
@@ -156,7 +156,7 @@ def test_a_pinned_model_is_the_only_one_that_is_read(tmp_path, monkeypatch):
     config = short_config(row, tmp_path, *pinned, f"learner.teacher_revision={commit}")
     snapshot = shutil.copytree(tmp_path / "model", tmp_path / "models--org--tiny" / "snapshots" / commit)
     shutil.copytree(tmp_path / "teacher", tmp_path / "models--org--teacher" / "snapshots" / commit)
-    adapter = json.loads((live_shortly(row, tmp_path, config) / "adapter_config.json").read_text())
+    adapter = json.loads((train_resume_reload(row, tmp_path, config) / "adapter_config.json").read_text())
     assert (adapter["base_model_name_or_path"], adapter["revision"]) == ("org/tiny", commit)
     assert model_arguments(config.model.source, {})["revision"] == commit
     assert setup_of(config).tokenizer == str(snapshot)

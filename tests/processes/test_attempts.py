@@ -66,7 +66,7 @@ def test_a_process_that_has_worked_is_never_hopeless(attempts):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_of_several_ranks_the_one_with_the_cause_is_heard(attempts, order):
+def test_of_several_ranks_the_one_with_the_cause_is_reported(attempts, order):
     for error in [ModelError("the cause"), StreamError("the learner ends because of rank 1")][::order]:
         report_failure(error)
     assert attempts.failed(1).cause == "the cause"

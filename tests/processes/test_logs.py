@@ -139,7 +139,7 @@ def test_what_was_left_out_last_is_told_at_the_end(capsys: pytest.CaptureFixture
     assert line.endswith("W 5 lines that repeated others were left out")
 
 
-def test_libraries_that_chatter_are_heard_from_warnings_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verbose_libraries_are_logged_from_warnings_on(capsys: pytest.CaptureFixture[str]) -> None:
     set_up_logging("learner", "learner")
     logging.getLogger("httpx").info("GET")
     logging.getLogger("httpx").warning("refused")

@@ -44,7 +44,7 @@ def test_an_old_kernel_with_namespaces_confines_programs_as_a_new_one_does(tmp_p
     assert not (tmp_path / "written").exists()
 
 
-def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it_is_said_once(tmp_path):
+def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it_is_reported_once(tmp_path):
     forks = "import os, time\nif not (pid := os.fork()): time.sleep(99)\n"
     forks += f"open({str(tmp_path / 'pid')!r}, 'w').write(str(pid))\n"
     rewards, said = judged(tmp_path, NO_NAMESPACES, RIGHT, "print(5)", forks + RIGHT)
@@ -52,7 +52,7 @@ def test_without_namespaces_programs_are_judged_their_children_are_killed_and_it
     assert gone_within([int((tmp_path / "pid").read_text())], TIMEOUT_S) == []
 
 
-def test_workers_do_not_go_on_without_the_namespaces_that_their_pool_had(tmp_path):
+def test_workers_do_not_continue_without_the_namespaces_that_their_pool_had(tmp_path):
     script = (
         "from gvm_stream.verify.code import verify_code, protection\n"
         "from gvm_stream.config import CodeSection\n"

@@ -91,7 +91,7 @@ async def test_rollouts_that_end_together_share_a_message(autojump_clock: trio.t
         assert [len(works) for works in cable.take()] == [MAX_PER_MESSAGE, 100 - MAX_PER_MESSAGE]
 
 
-async def test_a_rollout_stays_in_hand_until_it_is_received(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_rollout_stays_in_flight_until_it_is_received(autojump_clock: trio.testing.MockClock) -> None:
     async with delivering(1, 2, 3) as (delivery, _):
         await finish(delivery, 1)
         await finish(delivery, 2)
@@ -146,7 +146,7 @@ async def test_nothing_is_sent_again_to_an_allocator_that_is_silent(autojump_clo
         assert cable.take()[0] == [1]
 
 
-async def test_the_end_waits_until_nothing_is_in_hand(autojump_clock: trio.testing.MockClock) -> None:
+async def test_the_end_waits_until_nothing_is_in_flight(autojump_clock: trio.testing.MockClock) -> None:
     async with delivering(1, 2) as (delivery, _), trio.open_nursery() as nursery:
         empty = trio.Event()
 
@@ -162,7 +162,7 @@ async def test_the_end_waits_until_nothing_is_in_hand(autojump_clock: trio.testi
         await delivery.wait_until_empty()
 
 
-async def test_work_given_again_is_still_in_hand_when_its_older_attempt_is_received(
+async def test_work_given_again_is_still_in_flight_when_its_older_attempt_is_received(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with delivering(1) as (delivery, _):

@@ -160,7 +160,7 @@ async def test_the_thread_is_gone_after_the_block_however_it_ends() -> None:
     assert engine.steps == steps
 
 
-async def test_progress_is_a_picture_of_the_running_requests() -> None:
+async def test_progress_is_a_snapshot_of_the_running_requests() -> None:
     engine = ScriptedEngine()
     async with running(lambda: engine) as (thread, events):
         seen: list[dict[int, int]] = []

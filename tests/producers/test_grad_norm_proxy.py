@@ -8,7 +8,7 @@ import pytest
 from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 
 
-def test_certain_tokens_have_no_energy_and_unlikely_ones_have_one_each() -> None:
+def test_certain_tokens_have_no_grad_sq_norm_and_unlikely_ones_have_one_each() -> None:
     assert grad_sq_norm_proxy(np.zeros(5, np.float32)) == 0
     assert grad_sq_norm_proxy(np.array([np.log(0.5), -30.0], np.float32)) == pytest.approx(0.25 + 1, abs=1e-6)
     assert grad_sq_norm_proxy(np.zeros(0, np.float32)) == 0

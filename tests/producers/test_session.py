@@ -107,7 +107,7 @@ async def test_work_that_was_taken_for_lost_and_is_ordered_again_ends_once_for_e
 
 
 @pytest.mark.parametrize("how", ["stop", "leave"])
-async def test_at_the_end_work_in_hand_goes_back_with_its_tokens_before_the_goodbye(tmp_path: Path, how: str) -> None:
+async def test_at_the_end_work_in_flight_goes_back_with_its_tokens_before_the_goodbye(tmp_path: Path, how: str) -> None:
     async with staged(tmp_path, max_tokens=FOR_EVER) as stage:
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
@@ -129,7 +129,7 @@ async def test_at_the_end_work_in_hand_goes_back_with_its_tokens_before_the_good
     assert stage.result == reason
 
 
-async def test_an_order_that_crosses_the_farewell_goes_back_too(tmp_path: Path) -> None:
+async def test_an_order_that_crosses_the_shutdown_goes_back_too(tmp_path: Path) -> None:
     async with staged(tmp_path, max_tokens=FOR_EVER) as stage:
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
@@ -148,7 +148,9 @@ async def test_an_order_that_crosses_the_farewell_goes_back_too(tmp_path: Path) 
     assert message.generated_tokens == sum(rollout.outcome.tokens for rollout in found.values())
 
 
-async def test_a_restarted_allocator_hears_what_is_in_hand_and_gets_what_it_had_not_received(tmp_path: Path) -> None:
+async def test_a_restarted_allocator_receives_what_is_in_flight_and_gets_what_it_had_not_received(
+    tmp_path: Path,
+) -> None:
     async with staged(tmp_path, max_tokens=FOR_EVER) as stage:
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
@@ -173,7 +175,7 @@ async def test_a_restarted_allocator_hears_what_is_in_hand_and_gets_what_it_had_
         assert (await stage.rollouts(1)).keys() == {2}
 
 
-async def test_rollouts_that_are_not_received_are_sent_again_and_stay_in_hand(tmp_path: Path) -> None:
+async def test_rollouts_that_are_not_received_are_sent_again_and_stay_in_flight(tmp_path: Path) -> None:
     async with staged(tmp_path, silence_s=0.3) as stage:
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
@@ -187,7 +189,7 @@ async def test_rollouts_that_are_not_received_are_sent_again_and_stay_in_hand(tm
 
 
 @pytest.mark.parametrize("how", ["stop", "leave"])
-async def test_a_farewell_waits_no_longer_than_the_silence_for_an_allocator_that_is_gone(
+async def test_a_shutdown_waits_no_longer_than_the_silence_for_an_allocator_that_is_gone(
     tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with staged(tmp_path, silence_s=0.3, max_tokens=FOR_EVER) as stage:

@@ -22,7 +22,7 @@ from gvm_stream.models.rounding import rounded
 from tests.support import ROOT
 from tests.support.families import TOKENIZER
 from tests.support.matrix.rows import Row
-from tests.support.matrix.short_life import short_config, train
+from tests.support.matrix.short_run import short_config, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 

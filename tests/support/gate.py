@@ -25,7 +25,7 @@ def _address(folder: Path | str) -> str:
 
 
 class Gate:
-    """Engines go on only during `hold`, and after `open`."""
+    """Engines continue only during `hold`, and after `open`."""
 
     def __init__(self, folder: Path) -> None:
         self._listener, self._path = socket.socket(socket.AF_UNIX), Path(_address(folder))
@@ -38,7 +38,7 @@ class Gate:
         """That of the engine that was held last."""
 
     def hold(self, version: int) -> int:
-        """Let the run go on until an engine has work for this version or a later one, and return its process id."""
+        """Let the run continue until an engine has work for this version or a later one, and return its process id."""
         while True:
             self.release()
             self._held = self._listener.accept()[0]
@@ -49,7 +49,7 @@ class Gate:
                     return pid
 
     def release(self) -> None:
-        """Let the engine go on until its next version."""
+        """Let the engine continue until its next version."""
         self._held.close()
 
     def open(self) -> None:

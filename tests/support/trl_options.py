@@ -140,7 +140,7 @@ def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
     with pytest.raises(ValueError, match="is damaged"):
         build(**options).train("out/checkpoint-2")
     state.unlink()
-    with pytest.warns(UserWarning, match="the allocator begins anew"):
+    with pytest.warns(UserWarning, match="the allocator starts over"):
         build(**options).train("out/checkpoint-2")
 
 

@@ -78,7 +78,7 @@ def test_a_function_is_found(response, starter):
         f"return g(x)\n\ndef g(x):\n    return 2 * x\n\nprint(1 / 0)\n{WRONG}\ndef cut_off(",
     ],
 )
-def test_a_response_may_go_on_where_the_prompt_ends(response):
+def test_a_response_may_continue_where_the_prompt_ends(response):
     assert function(response, STARTER)(3) == 6
 
 

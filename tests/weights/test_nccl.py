@@ -208,7 +208,7 @@ def test_producers_share_one_broadcast_and_the_group_of_a_dead_one_is_freed(
 def test_without_nccl_nothing_is_taken_for_sent(
     stream: StreamSection, models: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The communicator of vLLM 0.32 and 0.33 goes on without a word."""
+    """The communicator of vLLM 0.32 and 0.33 continues without a word."""
     monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 0)
     calls: list[CallName] = []
     with pytest.raises(

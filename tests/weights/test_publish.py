@@ -64,7 +64,7 @@ def test_published_weights_are_the_models_and_match_their_announcement(tmp_path:
 
 
 @pytest.mark.parametrize(("of_folder", "of_file"), [(0o755, 0o644), (0o750, 0o640), (0o700, 0o600)])
-def test_who_may_list_the_folder_may_read_the_weights(of_folder: int, of_file: int, tmp_path: Path) -> None:
+def test_a_user_who_may_list_the_folder_may_read_the_weights(of_folder: int, of_file: int, tmp_path: Path) -> None:
     tmp_path.chmod(of_folder)
     info = publish(make_model(), tmp_path, 0, "", keep=1)
     assert stat.S_IMODE(Path(info.path).stat().st_mode) == of_file

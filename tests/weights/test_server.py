@@ -96,7 +96,7 @@ async def test_weights_that_are_not_the_announced_ones_are_refused(
     assert names(tmp_path) == []
 
 
-async def test_a_version_that_is_gone_is_said_to_be(folder: Path, address: str, source: WeightsSource) -> None:
+async def test_a_version_that_is_gone_is_reported_to_be(folder: Path, address: str, source: WeightsSource) -> None:
     sentence = await failure(source, msgspec.structs.replace(announced(folder, address), version=2))
     assert sentence.startswith("weights of version 2 cannot be fetched: they are not there any more")
 
@@ -113,7 +113,7 @@ async def test_a_copy_that_cannot_be_written_is_a_weights_error(folder: Path, ad
     assert "No such file or directory" in await failure(source, announced(folder, address))
 
 
-async def test_a_server_that_talks_nonsense_is_a_weights_error(folder: Path, source: WeightsSource) -> None:
+async def test_a_server_that_sends_invalid_data_is_a_weights_error(folder: Path, source: WeightsSource) -> None:
     address = free_address()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with ZmqSocket(bind_router(context, address, "k", stream=StreamSection(), server="learner")) as rogue:
@@ -128,7 +128,7 @@ async def test_a_server_that_talks_nonsense_is_a_weights_error(folder: Path, sou
     context.term()
 
 
-async def test_nonsense_and_impossible_offsets_do_not_end_the_server(
+async def test_invalid_requests_and_impossible_offsets_do_not_end_the_server(
     folder: Path, address: str, tmp_path: Path
 ) -> None:
     bomb = PickleBomb(tmp_path / "marker")

@@ -1,4 +1,4 @@
-"""Encryption and who may join, with real sockets: only a key on the list gets through, and nobody waits for ever."""
+"""Encryption and who may join, with real sockets: only a key on the list gets through, and nobody waits forever."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ async def test_no_key_is_told_to_get_one(keys: Path) -> None:
 
 
 async def test_a_server_with_another_key_than_expected_is_not_talked_to(keys: Path) -> None:
-    """Somebody else listens there, or keys were made anew and not copied."""
+    """Somebody else listens there, or keys were made again and not copied."""
     stream = section(keys)
     others = keys.with_name("others")
     create_keys(others)
@@ -207,7 +207,7 @@ async def test_nobody_is_refused_by_a_server_that_is_not_there_yet(keys: Path) -
             assert await early.say(b"hello") == [b"too early"]
 
 
-async def test_a_revoked_key_is_not_heard_any_more_and_does_not_come_in_again(keys: Path) -> None:
+async def test_a_revoked_key_is_ignored_and_does_not_come_in_again(keys: Path) -> None:
     add_key(keys, "producer", "stolen")
     thief = keys.with_name("thief")
     shutil.copytree(keys, thief)
@@ -245,7 +245,7 @@ async def test_a_list_that_is_broken_on_the_way_leaves_the_old_one_in_force(
     assert "the list of keys as it was stays in force: line 1 of" in caplog.text
 
 
-async def test_nobody_speaks_in_the_name_of_another_role(keys: Path) -> None:
+async def test_no_peer_can_impersonate_another_role(keys: Path) -> None:
     """A producer's key must not publish weights."""
     stream = section(keys)
     async with echo(stream) as server, peer(stream, "producer", identity=b"learner/x/1") as liar:
@@ -282,7 +282,7 @@ async def test_a_flood_of_refusals_is_counted_and_hardly_logged(keys: Path, capl
 
 
 @pytest.mark.parametrize("sent", STRANGERS.values(), ids=STRANGERS)
-async def test_what_strangers_send_disturbs_nobody_and_is_never_a_message(keys: Path, sent: bytes) -> None:
+async def test_what_unknown_peers_send_disturbs_nobody_and_is_never_a_message(keys: Path, sent: bytes) -> None:
     stream = section(keys)
     async with echo(stream) as server, peer(stream) as client:
         assert await client.say(b"before") == [b"before"]

@@ -86,7 +86,7 @@ async def test_a_file_of_another_run_with_the_same_id_is_replaced(hosts):
         assert await hosts.read(image) == hosts.fetcher.read(image) == files[image]
 
 
-async def test_a_transfer_goes_on_when_the_allocator_is_started_again(hosts):
+async def test_a_transfer_continues_when_the_allocator_is_restarted(hosts):
     image, half_way = hosts.store.add(Random(0).randbytes(20 * CHUNK_BYTES)), trio.Event()
     token = trio.lowlevel.current_trio_token()
     hosts.answering = lambda request: request.offset and token.run_sync_soon(half_way.set)

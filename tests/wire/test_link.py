@@ -72,9 +72,9 @@ async def test_the_hello_says_who_joins_and_the_welcome_is_kept() -> None:
 
 
 async def test_a_refusal_gives_its_reason() -> None:
-    error = await joined(local_stream(), Refused(reason="it speaks protocol 0"))
+    error = await joined(local_stream(), Refused(reason="it uses protocol 0"))
     assert isinstance(error, StreamError)
-    assert str(error).endswith("refused this process: it speaks protocol 0")
+    assert str(error).endswith("refused this process: it uses protocol 0")
 
 
 async def test_an_answer_that_is_no_welcome_is_a_wire_error() -> None:
@@ -101,7 +101,7 @@ async def test_an_allocator_that_starts_later_is_found() -> None:
             allocator.say(WELCOME)
 
 
-async def test_a_hello_is_said_until_it_is_answered() -> None:
+async def test_a_hello_is_reported_until_it_is_answered() -> None:
     stream = local_stream(silence_s=0.1)
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(join, stream)
@@ -170,7 +170,7 @@ async def test_heartbeats_of_the_allocator_hold_off_silence_which_ends_the_link(
             assert link.silent_since is not None
 
 
-async def test_a_link_outlives_an_allocator_that_is_started_again(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_link_outlives_an_allocator_that_is_restarted(caplog: pytest.LogCaptureFixture) -> None:
     stream = local_stream(silence_s=0.1)
     async with trio.open_nursery() as nursery:
         async with scripted_allocator(stream) as allocator:
@@ -215,7 +215,7 @@ async def test_an_allocator_that_knows_nothing_of_many_messages_gets_one_hello()
                 assert await allocator.receive() == Loaded(version=1)
 
 
-async def test_a_hello_to_an_unknowing_allocator_is_said_again_when_it_seems_to_be_lost() -> None:
+async def test_a_hello_to_an_unknowing_allocator_is_reported_again_when_it_seems_to_be_lost() -> None:
     stream = local_stream(silence_s=0.3)
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
@@ -247,7 +247,7 @@ async def test_a_peer_beats_with_its_state_of_the_moment() -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_an_observer_asks_for_a_picture_of_the_run() -> None:
+async def test_an_observer_asks_for_the_status() -> None:
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)
@@ -261,7 +261,7 @@ async def test_an_observer_asks_for_a_picture_of_the_run() -> None:
             assert await link.status() == TO_PEER["status"]
 
 
-async def test_an_observer_asks_an_allocator_that_has_been_started_again_once_more() -> None:
+async def test_an_observer_asks_an_allocator_that_has_been_restarted_once_more() -> None:
     stream = local_stream()
     async with scripted_allocator(stream) as allocator, trio.open_nursery() as nursery:
         nursery.start_soon(welcome, allocator)

@@ -1,4 +1,4 @@
-"""Addresses, IPv6, and what reaches a port that is open to strangers: everybody else goes on."""
+"""Addresses, IPv6, and what reaches a port that is open to strangers: everybody else continues."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ def test_a_socket_is_watched_while_the_monitor_of_one_with_its_descriptor_is_sti
 
 
 @pytest.mark.parametrize("sent", STRANGERS.values(), ids=STRANGERS)
-def test_what_strangers_send_disturbs_nobody(sent: bytes, context: Context) -> None:
+def test_what_unknown_peers_send_disturbs_nobody(sent: bytes, context: Context) -> None:
     """While they stay connected, and after."""
     address = free_address()
     dealer, watch = connect(context, address)

@@ -1,4 +1,4 @@
-"""What a rollout function returns to `stream_batches`, and what the training loop gets from it."""
+"""Input and output records of `stream_batches`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gvm_stream.allocator.types import ClosedGroup, Outcome, PromptId, Scored, U
 
 
 class RolloutResult(msgspec.Struct, frozen=True):
-    """What a rollout function returns if it has more than a reward. Numbers may be scalars of numpy or torch.
+    """Result of a rollout function that returns more than a reward. Numbers may be scalars of numpy or torch.
 
     Example:
 
@@ -53,7 +53,7 @@ class WeightedRollout(msgspec.Struct, frozen=True, kw_only=True):
     lag: int
     """Number of batches that were committed since the rollout began, at most `Settings.max_lag`."""
     rollout_id: int
-    """For `OnlineAllocator.observe_grad_sq_norm`, and to find the rollout among the members of its group."""
+    """Id of the rollout in its group's members and for `OnlineAllocator.observe_grad_sq_norm`."""
 
 
 class TrainingBatch(msgspec.Struct, frozen=True, kw_only=True):

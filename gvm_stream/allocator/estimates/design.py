@@ -72,7 +72,7 @@ class DenseBlock:
 
     def __init__(self, first: int, width: int, dtype: npt.DTypeLike) -> None:
         self.rows = np.zeros((0, 1 + width), dtype)
-        """For each prompt, a 1 followed by the feature's values; all 0 if the prompt lacks the feature."""
+        """Design row of each prompt: a 1 followed by the feature's values; all 0 if it lacks the feature."""
         self._columns = slice(first, first + width)
         self._mean, self._scale, self._scaled_by = np.zeros(width), np.zeros(width), 0
 

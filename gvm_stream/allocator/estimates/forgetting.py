@@ -33,7 +33,7 @@ class ForgettingRule:
     def update(
         self, prompt: int, counts: Sequence[float], version: int, age: float, successes: int, failures: int, cost: float
     ) -> tuple[RuleCounts, bool]:
-        """Return the counts after a further group, `age` policy versions after the last, and whether they started anew
+        """Return the counts after a further group, `age` policy versions after the last, and whether they started over
         at a change point. `cost` is the group's mean tokens of a rollout; 0 if none was completed."""
         raise NotImplementedError
 

@@ -66,7 +66,7 @@ class Estimates:
         learned: bool = False,
     ) -> None:
         """`memory` has the policy versions after which the fast and the slow counts have decayed to 1/e. A group makes
-        its prompt start anew if its log Bayes factor, of what was known of the prompt against the prior, is below minus
+        its prompt start over if its log Bayes factor, of what was known of the prompt against the prior, is below minus
         `change_point`; 0 for never. `max_tokens` is the maximum response length. `learned` selects the rule
         `LearnedDrift`, which reads neither the fast memory, `learn_prior` nor `change_point`."""
         self.prior = OnlinePrior(*prior)

@@ -27,7 +27,7 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     variance_target: float | None
     """Target of the gradient variance, as in `OnlineAllocator`; None while it is not known."""
     sampling: BatchSampling | None = None
-    """What the allocator did in the newest committed batch."""
+    """Sampling statistics of the newest committed batch."""
 
 
 def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:

@@ -1,4 +1,4 @@
-"""What the allocator did in a batch: group sizes, reasons for stopping, and the variance against its target."""
+"""Sampling statistics of a batch: group sizes, stop reasons, and the variance against its target."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class BatchSampling(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VarianceMeter(msgspec.Struct):
-    """Discounted sums of the variances of groups, and of those that uniform groups would have had. They begin anew
+    """Discounted sums of the variances of groups, and of those that uniform groups would have had. They start over
     with another target."""
 
     target: float | None = None

@@ -181,7 +181,7 @@ class Outcomes:
 
 @dataclass(frozen=True, kw_only=True)
 class Capabilities:
-    """What a policy does besides planning group sizes. Front ends read this, never the policy's name or class.
+    """Features of a policy besides planning group sizes. Front ends read this, never the policy's name or class.
 
     Example:
 

@@ -25,7 +25,7 @@ class Dapo(Uniform, frozen=True, kw_only=True):
 
     max_tries: int = 10
     metric: Literal["success", "reward"] = "success"
-    """What must differ within a group. `reward` is for graded rewards that have no notion of success."""
+    """Quantity that must differ within a group. `reward` is for graded rewards that have no notion of success."""
 
     def __post_init__(self) -> None:
         if self.max_tries < 1:

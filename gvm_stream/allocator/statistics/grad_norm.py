@@ -11,7 +11,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats
 
 MAX_RATIO = 30.0
-"""A squared norm counts as at most MAX_RATIO times, and at least 1 / MAX_RATIO times, what its length predicts."""
+"""Maximum factor by which a squared norm may lie above or below what its length predicts."""
 MEMORY = 4096
 """Number of rollouts after which the weight of one has decayed to 1/e; for the variance estimates, number of groups."""
 BORROWED = 4.0
@@ -26,7 +26,7 @@ LOG_MIN = log(MIN_NORM)
 SHRINKAGE_RANGE = (0.1, 20.0)
 
 GradNormObservation = tuple[bool, int, float]
-"""A rollout: whether it succeeded, its tokens, its squared norm."""
+"""Success, token count and squared gradient norm of a rollout."""
 
 
 class Line(NamedTuple):
@@ -61,7 +61,7 @@ class GradNormModel:
         # observed, the predicted squared norm is the number of tokens.
         nothing = [1e-6, 0.0, 0.0, 0.0, 0.0, 1e-6]
         self._sums = {True: nothing, False: nothing.copy()}
-        """For each class, discounted sums of 1, x, y, xx, xy and ratios; x = log tokens, y = log squared norm."""
+        """Discounted sums of 1, x, y, xx, xy and ratios by class; x = log tokens, y = log squared norm."""
         self._groups, self._within, self._around = 8.0, 1.0, 1.5
         """Discounted number of groups, and over these the variance of squared norms relative to their prediction:
         within a group, and around 1. The initial values stand for a variance of 1 within a prompt and of 1/2 between

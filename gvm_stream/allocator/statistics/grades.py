@@ -41,7 +41,7 @@ class RewardModel:
         self._first: list[float | None] = [None, None]
         """The first reward seen for a failure and for a success, by which graded rewards are detected."""
         self._sums: Floats = np.zeros((0, 4))
-        """For each prompt: squared gaps and their number, squares within classes and their degrees of freedom."""
+        """Sums by prompt: squared gaps and their number, squares within classes and their degrees of freedom."""
         self._totals: Floats = np.zeros(4)
 
     def observe(self, prompt: int, rewards: Sequence[float], successes: Sequence[bool]) -> None:

@@ -26,7 +26,7 @@ FLOOR_QUANTILE = 0.05
 
 
 class RecentRewards(msgspec.Struct):
-    """What the scales need of the groups so far."""
+    """Statistics of recent groups, from which the reward scales are estimated."""
 
     gaps: list[float | None] = []
     levels: list[tuple[bool, float]] = []

@@ -1,4 +1,4 @@
-"""The settings that do not go with a variance target."""
+"""The settings that are incompatible with a variance target."""
 
 from __future__ import annotations
 

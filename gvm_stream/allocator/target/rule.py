@@ -21,13 +21,13 @@ from gvm_stream.allocator.types import Scored
 FIRST_ROUND = 1 / 3
 """Least share of the rollouts that seem to be needed which a round launches."""
 GROWTH = 2
-"""A round may launch this many times as many rollouts as have ended."""
+"""Maximum size of a round, as a multiple of the rollouts that have ended."""
 MIN_RELATIVE = 1e-3
 """Least reward variance and squared norm, relative to the usual ones."""
 
 
 class PromptEvidence(msgspec.Struct):
-    """What is known of a prompt, from earlier groups and from the rollouts of this one so far."""
+    """Evidence on a prompt, from earlier groups and from the rollouts of this one so far."""
 
     a: float
     b: float
@@ -77,7 +77,7 @@ class TargetProgress(NamedTuple):
     """Number of scored rollouts at the end of the current round. The group is complete if it has so many."""
     weights: list[float]
     predictors: list[tuple[float, ...]]
-    """Those before each rollout."""
+    """Predictors before each rollout."""
     variance_ratio: float
     """Predicted variance over the prompt's share of the target. It is above 1 only if `max_rollouts` were too few."""
 

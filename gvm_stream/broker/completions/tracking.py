@@ -28,7 +28,7 @@ class CompletionTables:
         self._due = -math.inf if wanted else math.inf
 
     async def track(self, committed: int) -> None:
-        """Log the kept rollouts of the newest committed batch, if a table is due. The run goes on if that fails."""
+        """Log the kept rollouts of the newest committed batch, if a table is due. The run continues if that fails."""
         try:
             if trio.current_time() >= self._due and await trio.to_thread.run_sync(self._log, committed):
                 self._due = trio.current_time() + TABLE_INTERVAL_S

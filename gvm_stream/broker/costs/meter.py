@@ -23,7 +23,7 @@ from gvm_stream.wire.messages import EpisodeTime, Heartbeat, StepDone, StepStats
 MEMORY_BATCHES, MEMORY_S = 8, 10.0
 """The sums decay to 1/e within this many batches, or seconds if that is longer."""
 SHARPNESS = 4
-"""A side's share of the pace is in proportion to its working time to this power. Batches vary, so the side that is less
+"""Exponent of a side's working time in its share of the pace. Batches vary, so the side that is less
 busy on average delays some of them, too."""
 BATCHES_AFTER_OUTAGE = 2
 """Number of batches that are not measured after an outage: the one that waited, and the next, during which producers
@@ -65,11 +65,11 @@ class CostMeter:
         self._committed_at: float | None = None
         self._new_sums: dict[str, float] = defaultdict(float)
         self._new_busy: dict[str, float] = defaultdict(float)
-        """What producers have reported since the last batch, like `_new_sums`."""
+        """Working times that producers have reported since the last batch, like `_new_sums`."""
         self._in_outage: set[str] = set()
         self._batches_to_skip = 0
 
-    def hear(self, producer: str, heartbeat: Heartbeat) -> None:
+    def observe_heartbeat(self, producer: str, heartbeat: Heartbeat) -> None:
         if heartbeat.outage:
             self._in_outage.add(producer)
             self._batches_to_skip = BATCHES_AFTER_OUTAGE

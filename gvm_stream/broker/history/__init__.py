@@ -1,1 +1,1 @@
-"""What a run remembers of its batches, rewards and verdicts, for its report and its warnings."""
+"""History of a run's batches, rewards and verdicts, for its report and its warnings."""

@@ -19,7 +19,7 @@ class MissingVerdicts:
 
     def __init__(self) -> None:
         self._reasons: defaultdict[int, Counter[str]] = defaultdict(Counter)
-        """For each batch, the number of rollouts by the reason why they have no verdict; empty if they have one."""
+        """Number of rollouts by batch and by the reason for a missing verdict, which is empty if they have one."""
 
     def see(self, step: int, outcome: Outcome, *, last_attempt: bool) -> None:
         if isinstance(outcome, Scored):
@@ -33,8 +33,8 @@ class MissingVerdicts:
         self._reasons.pop(step - KEPT_BATCHES, None)
 
     def problem(self, step: int, skipped: int = 0) -> str:
-        """Return why nearly all of the last `MIN_JUDGED` rollouts up to batch `step` have no verdict, or an empty text.
-        With `skipped`, return why most rollouts of so many batches before it have none."""
+        """Return why nearly all of the last `MIN_JUDGED` rollouts up to batch `step` have no verdict, or an empty
+        string. With `skipped`, return why most rollouts of so many batches before it have none."""
         reasons: Counter[str] = Counter()
         for earlier in range(step, step - min(skipped or KEPT_BATCHES, KEPT_BATCHES) - 1, -1):
             reasons.update(self._reasons.get(earlier, ()))

@@ -20,7 +20,7 @@ class LastStops:
         self._of_prompt[prompt] = self._numbers.setdefault(reason, len(self._numbers))
 
     def reasons(self) -> list[str]:
-        """Return that of each prompt; an empty text if none is known."""
+        """Return that of each prompt; an empty string if none is known."""
         texts = list(self._numbers)
         return [texts[number] for number in self._of_prompt.tolist()]
 

@@ -23,7 +23,7 @@ TARGET_SHARE = 0.9
 """Share of the gain that all runs have in common, at which the target lies unless it is given. At the very top, where
 curves are flat, the cost is mostly noise."""
 ROUNDING = 1e-9
-"""A rise below this is none: the mean of ranks is constant up to rounding, and its error is 0."""
+"""Smallest rise that counts: the mean of ranks is constant up to rounding, and its error is 0."""
 
 
 class CostToTarget(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Which keys of a configuration make another experiment, and which make another measure of accuracy. Configurations
+"""Configuration keys that distinguish experiments, and those that change how accuracy is measured. Configurations
 are given as values by dotted keys."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a comparison reads from the report of a run."""
+"""The data that a comparison reads from the report of a run."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class ComparedRun(msgspec.Struct, frozen=True):
     config: dict[str, Any]
     """Values by dotted keys. A key that the run's version did not have has its default."""
     heldout_rows: Literal["all", "sample", "first"] = "all"
-    """Which rows of the held-out sets were evaluated. With `first`, these may have been all."""
+    """Rows of the held-out sets that were evaluated. With `first`, these may have been all."""
     success_guessed: bool = False
     reward_code: str = ""
 

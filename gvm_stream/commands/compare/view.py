@@ -20,7 +20,7 @@ def show(comparison: RunComparison) -> None:
 
 
 def picture(comparison: RunComparison) -> RenderableType:
-    """Return the tables and sentences. What is too long for its column goes on in the next line."""
+    """Return the tables and sentences. What is too long for its column continues in the next line."""
     parts: list[RenderableType] = []
     for table in *tables.results(comparison), tables.curve(comparison, "tokens"), tables.curve(comparison, "seconds"):
         parts += _drawn(table, figures=True)

@@ -65,10 +65,10 @@ def combination(config: Config) -> Finding:
     try:
         preflight(config)
     except ConfigError as error:
-        return Finding("fail", str(error), "docs/data.md#models says what goes together")
+        return Finding("fail", str(error), "docs/data.md#models lists the supported combinations")
     if not text_settings(config.model.source):
         return Finding("warn", "not known: the model cannot be loaded", "see the model")
-    return Finding("ok", "model, engine and learner go together")
+    return Finding("ok", "model, engine and learner are compatible")
 
 
 def prefix_tree(config: Config) -> Finding:

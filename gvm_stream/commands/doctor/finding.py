@@ -13,7 +13,7 @@ class Finding(msgspec.Struct, frozen=True):
     the run is slower than it could be."""
     found: str
     advice: str = ""
-    """What the user can do about it."""
+    """Suggested remedy."""
 
 
 def gib(size: float) -> str:

@@ -87,9 +87,9 @@ def keys(stream: StreamSection) -> Finding:
     found = f'stream.keys = "{folder}": {len(entries)} may join; here are keys of ' + (
         ", ".join(f"{role} ({fingerprint(pair.public)})" for role, pair in pairs.items()) or "nobody"
     )
-    strangers = [role for role, pair in pairs.items() if pair.public not in listed]
-    if strangers:
-        return Finding("fail", f"{found}; not on the list: {', '.join(strangers)}", "copy public.keys here again")
+    unlisted = [role for role, pair in pairs.items() if pair.public not in listed]
+    if unlisted:
+        return Finding("fail", f"{found}; not on the list: {', '.join(unlisted)}", "copy public.keys here again")
     if not pairs:
         return Finding("fail", found, "copy ROLE.secret of what runs on this host from where the keys were made")
     return Finding("ok", found)

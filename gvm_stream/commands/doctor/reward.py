@@ -41,7 +41,7 @@ def _reward(config: Config, store: ImageStore) -> Finding:
         )
         comparing = grouped_parts(config, [prompt])
         if problem := group_problem(config, comparing):
-            return Finding("fail", problem, "docs/rewards.md says what goes with whole groups")
+            return Finding("fail", problem, "docs/rewards.md lists the settings for whole groups")
         with BlockingVerifier(replace(settings, workers=1)) as verifier:
             size = max(MIN_GROUP, round(config.allocation.rollouts_per_prompt))
             group = [item] + [replace(item, response="I do not know.")] * (size - 1)

@@ -70,7 +70,7 @@ def produce(config: Config, small: str) -> TrialRollout:
     first = None
     with suppress(GvmStreamError):  # other checks say why
         first = None if config.environment.id else first_prompt(config, None, ImageStore(Path(config.run.dir) / IMAGES))
-    config = _frugal(_with_model(config, small))
+    config = _minimal_engine_config(_with_model(config, small))
     make, decode = prepare_engine(config, "doctor")
     prompt = np.arange(10, 10 + min(PROMPT_TOKENS, config.max_length - 1), dtype=np.int32)
     tokens = min(TOKENS, config.max_length - len(prompt))
@@ -182,7 +182,7 @@ def _with_model(config: Config, small: str) -> Config:
     return replace(config, model=model) if small else config
 
 
-def _frugal(config: Config) -> Config:
+def _minimal_engine_config(config: Config) -> Config:
     """Return the configuration of an engine for a few short requests, which gets no weights from anywhere."""
     producer = replace(config.producer, slots=RESPONSES)
     if producer.engine == "vllm":

@@ -36,11 +36,11 @@ def experiment(
     if not measured.whole:
         return ExperimentResult(measured, np.nan, np.nan, allocator.gain.gain)
     uniform = settings.budget.rollouts
-    believed = np.array([allocator.explain(prompt).variance for prompt in world.ids])
-    left = (believed / np.maximum(measured.rollouts - world.offset, 1)).mean()
+    estimated = np.array([allocator.explain(prompt).variance for prompt in world.ids])
+    left = (estimated / np.maximum(measured.rollouts - world.offset, 1)).mean()
     return ExperimentResult(
         measured=measured,
         oracle_over_uniform=oracle_over_uniform(world, uniform, settings.min_rollouts, settings.max_rollouts),
-        predicted=float(left / (believed / (uniform - world.offset)).mean()),
+        predicted=float(left / (estimated / (uniform - world.offset)).mean()),
         shadow_gain=allocator.gain.gain,
     )

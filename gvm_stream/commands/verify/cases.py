@@ -23,7 +23,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     category: str = ""
     prompt: str = ""
     columns: dict[str, object] = {}
-    """What a reward function takes besides gold and output."""
+    """Arguments of a reward function besides gold and output."""
 
 
 class Judged(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""What the directory of a run says about it: where its allocator listens, and how it has ended."""
+"""The allocator's address and the run's outcome, read from a run directory."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def settings_file(folder: Path) -> Path:
 
 
 def has_ended(folder: Path) -> bool:
-    """Return whether the run has a report, and has not been started again since."""
+    """Return whether the run has a report, and has not been restarted since."""
     return _written(folder / REPORT) >= max(0, _written(settings_file(folder)))
 
 

@@ -2,7 +2,7 @@
 lines.
 
 One task asks the allocator, one reads the keyboard, and one notices a resized terminal. Each of them updates the
-`TopView`, from which everything is drawn. If the allocator stops answering, `top` goes on and shows how old its data
+`TopView`, from which everything is drawn. If the allocator stops answering, `top` continues and shows how old its data
 is.
 """
 
@@ -61,7 +61,7 @@ async def _live(stream: StreamSection, view: TopView, console: Console, stop: tr
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_resized, draw)
-            nursery.start_soon(_ask_for_ever, stream, view)
+            nursery.start_soon(_poll_status, stream, view)
             nursery.start_soon(_keyboard, view, draw, stop)
             while True:
                 draw()
@@ -70,16 +70,16 @@ async def _live(stream: StreamSection, view: TopView, console: Console, stop: tr
 
 async def _lines(stream: StreamSection, view: TopView, console: Console) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_ask_for_ever, stream, view)
+        nursery.start_soon(_poll_status, stream, view)
         await trio.sleep(INTERVAL_S)
         while True:
-            complaint = view.complaint(time.time())
+            complaint = view.connection_error(time.time())
             text = terminal.line(view.status, view.rates, WIDE) if view.status and not complaint else complaint
             console.print(text, soft_wrap=True)
             await trio.sleep(LINE_INTERVAL_S)
 
 
-async def _ask_for_ever(stream: StreamSection, view: TopView) -> None:
+async def _poll_status(stream: StreamSection, view: TopView) -> None:
     while True:
         try:
             async with open_link(

@@ -1,4 +1,4 @@
-"""Where a row has its images: in a column, or in the parts of its messages."""
+"""Location of a row's images: a column, or the parts of its messages."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from gvm_stream.images.store import IMAGES, ImageStore
 
 SHOWN = f"[image {IMAGES}/"
-"""How an image begins in a `readable` text."""
+"""Prefix of an image in a `readable` text."""
 _NONCE = uuid.uuid4().hex
 MARK = re.compile(rf"(<{_NONCE} -\d+ \d+ \d+>)")
 

@@ -87,7 +87,7 @@ def by_reference(data: DataSection, split: Split, store: ImageStore | None) -> C
 
 
 def _lost_image(row: RawRow, messages: Sequence[Message], data: DataSection, split: Split) -> str:
-    """Return what shows that a row without images was meant to have some, or an empty text."""
+    """Return what shows that a row without images was meant to have some, or an empty string."""
     folder, texts = folder_of(getattr(data, split)), (data.prompt_column, data.answer_column)
     for name, value in row.columns.items():
         if name not in texts and holds_images(name, value, folder):

@@ -41,7 +41,7 @@ class SourceRows:
         encoder = encoder and encoder.with_system(source.data.system)
         rows = source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier)
         self.rows: dict[int, Prompt | Problem] = {}
-        """What has become of each row, by its number."""
+        """Result of each row, by its number."""
         self._columns = Categories(source.data)
         self.unused_images = UnusedImages(getattr(source.data, split))
         try:

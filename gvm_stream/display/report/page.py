@@ -50,7 +50,7 @@ DAMAGED = (
     AttributeError,
     ArithmeticError,
 )
-"""What a report causes whose values are missing or of other types."""
+"""Errors raised for a report with missing or mistyped values."""
 Figure = Literal[
     "reward_mean", "loss", "grad_norm", "effective_sample_size", "mismatch", "mean_lag", "max_lag",
     "response_tokens", "cut_share", "unsolved_groups",

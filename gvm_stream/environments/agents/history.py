@@ -1,4 +1,4 @@
-"""Turns an agent's messages into prompts that continue the sampled tokens wherever its conversation goes on.
+"""Turns an agent's messages into prompts that continue the sampled tokens wherever its conversation continues.
 
 Rendering a reply again may give other tokens than the model has sampled. So a request that repeats an earlier request
 with its reply gets their tokens, and only its new messages are rendered. Any other is rendered as a whole. So is one
@@ -45,7 +45,7 @@ class ChatHistory:
         except Exception as error:  # a template may raise anything about messages that it does not expect
             raise InvalidRequest(f"the chat template cannot render the messages: {error}") from error
         if not prompt:
-            raise InvalidRequest("the chat template renders the messages as an empty text")
+            raise InvalidRequest("the chat template renders the messages as an empty string")
         return prompt
 
     def add(self, request: ChatBody, prompt: list[int], tokens: list[int]) -> ChatMessage:

@@ -32,7 +32,7 @@ PIXEL_BYTES, FEATURE_BYTES = 128 << 20, 256 << 20
 
 class ProcessedImage(NamedTuple):
     tokens: Int32
-    """What the processor writes for the image token of a chat template, with the image's id for its image tokens."""
+    """The processor's expansion of a chat template's image token, with the image's id for its image tokens."""
     inputs: dict[str, npt.NDArray[Any]]
     """Arguments of the vision encoder, such as `pixel_values`, for a batch with this one image."""
 

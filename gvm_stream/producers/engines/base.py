@@ -36,7 +36,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     temperature: float
     """Sampling temperature; 0 is greedy."""
     judged: VerifyItem = VerifyItem(answer="", response="")
-    """What the verifier needs beside the response; in an environment, `columns` has the task. Engines ignore it."""
+    """Input of the verifier besides the response; in an environment, `columns` has the task. Engines ignore it."""
     stop_token_ids: tuple[int, ...] = ()
     """Tokens that end this response, beside the end tokens of the engine."""
     kind: SampleKind = SampleKind.TRAINING
@@ -69,9 +69,9 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     spans: tuple[tuple[int, int, int], ...]
     """Tuples (policy version, start, end) that cover [0, T) in order."""
     finish: str
-    """How the request ended: `stop` (an end token), `length` (`max_tokens` was reached), `abort` or `error`."""
+    """Finish reason: `stop` (an end token), `length` (`max_tokens` was reached), `abort` or `error`."""
     error: str = ""
-    """For `error`: one sentence that says what went wrong."""
+    """Error message, if `finish` is `error`."""
     verdict: Verdict | None = None
     """Verdict of the environment; None if the response has yet to be judged."""
     extra_cost: float = 0.0
@@ -85,7 +85,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     kept: KeptTokens | None = None
     """The tokens over which `logprobs` are normalised, if the request `wants_kept`."""
     result: AgentResult | None = None
-    """What the agent has returned."""
+    """Return value of the agent."""
     used: int = 0
     """Number of tokens of an agent's episode that count against `max_tokens`."""
     stand_in: bool = False
@@ -124,7 +124,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
-    """How full an engine is."""
+    """Current load of an engine."""
 
     running: int
     """Number of requests in generation."""
@@ -137,9 +137,9 @@ class EngineLoad(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Engine(Protocol):
-    """What a producer needs from an inference engine. An engine may also count the prompt tokens that it has computed
-    in `prefilled_tokens`, so that their cost can be told from that of generated tokens. One that decodes rollouts
-    together while they agree counts the response tokens that it has computed in `decoded_tokens`.
+    """Interface of an inference engine, as a producer uses it. An engine may also count the prompt tokens that it has
+    computed in `prefilled_tokens`, so that their cost can be told from that of generated tokens. One that decodes
+    rollouts together while they agree counts the response tokens that it has computed in `decoded_tokens`.
 
     A slow engine may show that it works without new tokens: by `activity`, a number that grows while it computes and
     that another thread reads, or by `advancing()`, which returns the ids of the requests that have advanced since its

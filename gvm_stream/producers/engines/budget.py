@@ -1,4 +1,4 @@
-"""How much an engine prefills in one step. The budget is work and not time, so that the seed decides the samples."""
+"""Prefill budget of one engine step. The budget is work and not time, so that the seed decides the samples."""
 
 from __future__ import annotations
 

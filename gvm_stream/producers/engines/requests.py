@@ -1,4 +1,4 @@
-"""What the engines share: their bookkeeping of requests, and the completions that end these."""
+"""Bookkeeping of requests and their completions, shared by the engines."""
 
 from __future__ import annotations
 

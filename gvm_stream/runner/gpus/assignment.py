@@ -25,8 +25,8 @@ from gvm_stream.sizing.memory_needs import (
 )
 
 MIN_SLOTS, CACHE_SHARE = 16, 0.5
-"""A chosen cache of vLLM holds at least so many rollouts, at this share of the longest length. Producers ask for no
-more than it holds."""
+"""Minimum number of rollouts in a chosen cache of vLLM, and their length as a share of the maximum. Producers ask for
+no more than it holds."""
 OFFLOADING_SHARE = 0.85
 """Share of the main memory that a chosen offloading may fill, for the whole run."""
 OWN_MEMORY = ("kv_cache_memory_bytes", "cpu_offload_gb", "quantization")

@@ -45,7 +45,7 @@ def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: C
             tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
             for keys, candidate in tried:
                 if _fits(candidate, shape, gpus, memory):
-                    return _news(config, remedy | keys)
+                    return _changed_keys(config, remedy | keys)
     return None
 
 
@@ -80,7 +80,7 @@ def changed(config: Config, keys: Keys) -> Config:
     return config
 
 
-def _news(config: Config, keys: Keys) -> Keys:
+def _changed_keys(config: Config, keys: Keys) -> Keys:
     return {key: value for key, value in keys.items() if key == PREFILL or attrgetter(key)(config) != value}
 
 
@@ -101,7 +101,7 @@ def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Ite
     lora, seen = {"learner.lora_rank": config.learner.lora_rank or LORA_RANK}, []
     for bits, dtype, adapter in product(_fewer_bits(config), types, ({}, lora)):
         for engine, saving in product(_engines(changed(config, bits | dtype | adapter)), savings):
-            keys = _news(config, bits | dtype | adapter | engine | saving)
+            keys = _changed_keys(config, bits | dtype | adapter | engine | saving)
             if "producer.engine" in keys and config.producer.device == "cpu":  # which vLLM disregards
                 keys["producer.device"] = "cuda"
             if keys not in seen and not any(key in fixed for key in keys):

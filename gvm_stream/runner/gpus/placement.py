@@ -37,16 +37,16 @@ def place(config: Config, gpus: Sequence[Gpu], fixed: Container[str] = ()) -> di
     try:
         return assign_free(config, shape, gpus, total_memory())
     except DoesNotFit as error:
-        raise ConfigError(f"{error}; {_way_out(config, shape, gpus, fixed)}") from error
+        raise ConfigError(f"{error}; {_memory_advice(config, shape, gpus, fixed)}") from error
 
 
 def shortage(config: Config, gpus: Sequence[Gpu]) -> str:
-    """Return why a run that `place` lets try is likely to be short of memory, and what fits; else an empty text."""
+    """Return why a run that `place` lets try is likely to be short of memory, and what fits; else an empty string."""
     shape = shape_of(config.model.source)
     try:
         assign_free(config, shape, gpus, total_memory(), strict=True)
     except DoesNotFit as error:
-        return f"memory is short: {error}; {_way_out(config, shape, gpus, ())}"
+        return f"memory is short: {error}; {_memory_advice(config, shape, gpus, ())}"
     return ""
 
 
@@ -71,7 +71,8 @@ def division_advice(
     gpus: Sequence[Gpu],
     measured: Mapping[str, float] | None = None,
 ) -> str:
-    """Return a sentence with a faster division of the GPUs, or an empty text. `measured` is `Status.batch_seconds`."""
+    """Return a sentence with a faster division of the GPUs, or an empty string. `measured` is
+    `Status.batch_seconds`."""
     if "learner" not in placements or len(gpus) < 3:
         return ""
     config = changed(config, {"learner.ranks": len(placements["learner"].gpus)})
@@ -83,8 +84,8 @@ def division_advice(
     return f"{basis} it would be {found[1]:.1f} times as fast with {_listed(found[0])}"
 
 
-def _way_out(config: Config, shape: Shape, gpus: Sequence[Gpu], fixed: Container[str]) -> str:
-    for other in _concessions(config, shape, len(gpus)):
+def _memory_advice(config: Config, shape: Shape, gpus: Sequence[Gpu], fixed: Container[str]) -> str:
+    for other in _fallback_settings(config, shape, len(gpus)):
         if (keys := fit(changed(config, other), shape, gpus, total_memory(), fixed)) is not None and other | keys:
             adapter = "as an adapter, which takes about ten times the learner.lr, " * ("learner.lora_rank" in keys)
             return f"{adapter}it fits with {_listed(other | keys)}"
@@ -100,7 +101,7 @@ def _way_out(config: Config, shape: Shape, gpus: Sequence[Gpu], fixed: Container
     return "no setting fits on one machine; expected more GPUs, with the learner under torchrun on several hosts"
 
 
-def _concessions(config: Config, shape: Shape, count: int) -> Iterator[Keys]:
+def _fallback_settings(config: Config, shape: Shape, count: int) -> Iterator[Keys]:
     """Yield no change, and then those that are advised but never chosen for a user."""
     yield {}
     options, prefix = config.producer.engine_options, "producer.engine_options."

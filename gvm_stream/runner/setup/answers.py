@@ -18,7 +18,7 @@ LATEX = re.compile(r"\\(?!boxed)[a-z]{2,}|\\[(\[]|\$[A-Za-z(][^$\n]{0,80}\$")
 
 
 class AnswerForm(NamedTuple):
-    """What the answers of a data set are, and what follows from it."""
+    """Answer format of a data set, and the settings that follow from it."""
 
     reason: str
     kind: str

@@ -48,7 +48,7 @@ CONTEXTS = ("context", "passage", "article", "paragraph", "story", "body", "prem
 """Usual names of a column that is read before the question."""
 OPTION_LISTS = (*CHOICES, "endings", "answer_choices")
 OPTION_NAMES = ("", "option_", "option", "choice_", "choice", "answer_", "answer", "ending", "sol", "op")
-"""What stands before the letter or number in the names of columns with one option each."""
+"""Prefixes of the letter or number in the names of columns with one option each."""
 NO_LETTERS = frozenset({"numeric", "gsm8k", "code"})
 """Verifiers for which no letter is a gold answer."""
 
@@ -152,7 +152,7 @@ def _decide_template(draft: Draft, rows: Sequence[Row], question: str, others: S
     template = "\n\n".join(f"{{{{{column}}}}}" for column in parts)
     data = draft.config().data
     if data.choice_columns and data.format == "raw" and all(isinstance(cell(row, question), str) for row in rows):
-        draft.decide("data.prompt_template", template + "\n\n{{choices}}\nAnswer:", "the model goes on with a letter")
+        draft.decide("data.prompt_template", template + "\n\n{{choices}}\nAnswer:", "the model continues with a letter")
     elif len(parts) > 1:
         draft.decide("data.prompt_template", template, "a problem stands in several columns")
     return bool(draft.given("data.prompt_template"))

@@ -23,7 +23,7 @@ from gvm_stream.runner.setup.draft import Draft
 ANY_COLUMNS = tuple(map(str, range(64)))
 """Names under which the header of a table is read like any other row."""
 NO_NAME = re.compile(r"[-+$]?[\d.,/ %]*\d[.%]?|.*[?=\\].*|.{61,}", re.DOTALL)
-"""What a cell may hold, but no column is called."""
+"""Pattern of cell values that cannot be column names."""
 
 
 def decide_source(draft: Draft, data: str) -> None:

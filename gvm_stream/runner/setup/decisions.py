@@ -92,7 +92,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     draft = Draft(str(out), overrides)
     draft.decide("run.dir", f"runs/{Path(data).stem}", "below the folder in which the run is started")
     if not any(draft.given(f"run.{budget}") for budget in BUDGETS):
-        draft.decide("run.steps", 100, "batches; a run that has ended goes on with --resume and more steps")
+        draft.decide("run.steps", 100, "batches; a run that has ended continues with --resume and more steps")
     source = with_revision(model, str(draft.given("model.revision")))
     tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
     size = shape_of(source).parameters
@@ -180,7 +180,7 @@ def _may_need_groups(verifier: VerifierSection) -> bool:
 def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
     if tokenizer.chat_template:
         return "chat", "the model has a chat template"
-    return "raw", "the model has no chat template, so it goes on with the text of the prompt"
+    return "raw", "the model has no chat template, so it continues with the text of the prompt"
 
 
 def _sample(config: Config) -> list[RawRow]:
@@ -246,7 +246,7 @@ def _decide_verifier(
     answers = [prompt.answer for prompt in prompts]
     form = form_for(config.verifier, answers) if given else form_of(answers, config.data.train, draft.wording)
     form = with_room(form, [prompt.text for prompt in prompts])
-    if not given and form.kind == "choice" and not _most(OPTIONS.search(prompt.text) for prompt in prompts):
+    if not given and form.kind == "choice" and not _majority(OPTIONS.search(prompt.text) for prompt in prompts):
         raise ConfigError(
             f"{draft.wording.data(config.data.train)}: the answers are option letters, but most prompts show no "
             f"options; name their columns with {draft.wording.setting('data.choice_columns')}, or say with "
@@ -271,7 +271,7 @@ def _decide_verifier(
     return form
 
 
-def _most(found: Iterable[object]) -> bool:
+def _majority(found: Iterable[object]) -> bool:
     votes = [bool(one) for one in found]
     return 2 * sum(votes) >= len(votes)
 

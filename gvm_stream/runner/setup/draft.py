@@ -16,7 +16,7 @@ from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.errors import plain
 
 LONGEST_LINE = 110
-"""A reason that would make its line longer than this stands above it."""
+"""Maximum length of a line with its reason; a longer reason goes above the line."""
 
 
 class Draft:
@@ -26,7 +26,7 @@ class Draft:
         self.wording = self._overrides.wording
         self._lines: dict[str, tuple[object, str]] = {}
         self.notes: list[str] = []
-        """What the user should know about the data, such as the columns that are not used."""
+        """Notices for the user, such as the columns that are not used."""
         for key, value in _leaves(self._overrides.apply({}), ""):
             self._lines[key] = (value, self.wording.given)
         self.fixed = frozenset(self._lines)
@@ -36,7 +36,7 @@ class Draft:
         return any(known == key or known.startswith(f"{key}.") for known in self._lines)
 
     def given(self, key: str) -> object:
-        """Return the value that a key has so far; an empty text if it has none."""
+        """Return the value that a key has so far; an empty string if it has none."""
         return self._lines.get(key, ("", ""))[0]
 
     def count(self, key: str) -> int:

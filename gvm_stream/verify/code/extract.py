@@ -238,7 +238,7 @@ def _with_definitions(sources: Sequence[str], main: int, names: Collection[str])
 
 
 def _correct_helpers(body: list[ast.stmt], later: Sequence[list[ast.stmt]], names: Collection[str]) -> bool:
-    """Replace the helper functions that later blocks write anew, and return whether there were any."""
+    """Replace the helper functions that later blocks write again, and return whether there were any."""
     functions = (node for block in later for node in block if isinstance(node, Function) and node.name not in names)
     newer = {node.name: node for node in functions if _returns(node) and "..." not in ast.unparse(node)}
     before = body.copy()

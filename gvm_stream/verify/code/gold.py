@@ -36,7 +36,7 @@ class CodeGold(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """Function under test. It may be a method of the class `Solution`."""
     calls: list[Call] = []
     starter: str = ""
-    """Code that the prompt gives. The program may use its imports and definitions, or go on where it ends."""
+    """Code that the prompt gives. The program may use its imports and definitions, or continue where it ends."""
     apps: bool = False
     """Whether `calls` are written as in APPS: whole numbers as keys have become texts, and the results may each be
     wrapped in a list."""

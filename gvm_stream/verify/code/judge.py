@@ -119,7 +119,7 @@ class JudgeTask:
         self._given = bound_names(*given)
         self._empty = "\n".join(ast.unparse(node) for node in starter if is_stub(node))
         self.names = entry | (self._suite.names - self._given if self._suite else set())
-        """What the tests may need the program to define."""
+        """Names that the tests may need the program to define."""
 
     def with_room(self, settings: CodeSection) -> CodeSection:
         """Return limits that the right output does not exceed. They are coarse, because a program can read them."""

@@ -29,7 +29,7 @@ _COMMON = re.compile(
 
 class ProgramExit(msgspec.Struct, frozen=True):
     failure: str
-    """What went wrong, in words, or an empty string if the program ended with status 0 within its limits."""
+    """Error message, or an empty string if the program ended with status 0 within its limits."""
     stdout: bytes
 
 

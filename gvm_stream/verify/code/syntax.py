@@ -68,7 +68,7 @@ def is_stub(node: ast.stmt) -> bool:
 
 
 def body_indent(starter: str) -> str:
-    """Return the indentation with which the last function of unfinished code goes on."""
+    """Return the indentation with which the last function of unfinished code continues."""
     last = starter.rstrip().rpartition("\n")[2]
     indent = last[: len(last) - len(last.lstrip())]
     if last.endswith(":"):

@@ -61,7 +61,7 @@ NOTHING = Extraction((), "no answer")
 
 
 class Form(msgspec.Struct, frozen=True):
-    """How answers of one kind are read outside of boxes."""
+    """Extraction rules for unboxed answers of one kind."""
 
     stated: Callable[[str], list[BoxedAnswer]]
     """Returns the answers that sentences announce."""

@@ -40,7 +40,7 @@ _ANOTHER = re.compile(
 """The label of an option within the text of another one."""
 _NEXT_OPTION = re.compile(r"[.):] [^\n]{1,200}\n *\(?([B-J])[.):] ")
 _SUMMARY = re.compile(r"\W*(?:both|neither|not|all|none|only)\b|\W*[A-Z] and [A-Z]\b", re.IGNORECASE)
-"""An option whose text speaks of other options."""
+"""An option that refers to other options."""
 _SENTENCE = re.compile(r"\.?(?:(?!\.\s|\b(?:because|since|as|while|whereas|not)\b).){0,200}")
 
 

@@ -75,7 +75,7 @@ _COPULA = re.compile(
 """The verb or sign between the quantity asked for and its value. An equals sign counts only after words or before an
 amount."""
 _STATES = re.compile(r"is|are|equal|.*[=:]", re.IGNORECASE)
-"""The verbs and signs of `_COPULA` that state a value even if the sentence breaks off. "She has 5" may go on."""
+"""The verbs and signs of `_COPULA` that state a value even if the sentence breaks off. "She has 5" may continue."""
 _AMOUNT = re.compile(
     r"""(?P<circumstance> \b(?:in|after|for|over|during|within|with|from|on|at|per|every|all|the|these|her|his|their
                               |out\ of)\ )?

@@ -15,7 +15,7 @@ _KINDS = (
     {"km": 10**6, "kilometer": 10**6, "m": 1000, "meter": 1000, "metre": 1000, "cm": 10, "centimeter": 10, "mm": 1},
     {"dollar": 100, "cent": 1},
 )
-"""For each kind of unit, the size of its units in the smallest of them."""
+"""Size of each unit in the smallest one of its kind."""
 _PART = re.compile(r"(?:and\s+)?(\d{1,9}(?:\.\d{1,9})?)\s*([a-zA-Z]+|''|'|\")\.?,?\s*")
 LONGEST = 100
 """Largest number of characters of a text that is read as such an amount."""

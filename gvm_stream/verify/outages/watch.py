@@ -1,4 +1,4 @@
-"""Tells an outage of a reward from a failure that belongs to one response, and waits for its end.
+"""Distinguishes an outage of a reward from a failure on one response, and waits for its end.
 
 After a failure, a control is scored. If that fails too, the reward is down: all work of its kind is held, and one task
 repeats the control with back-off. Work that fails while controls pass is unscorable.
@@ -45,7 +45,7 @@ class _Reward:
     """The work that waits; None for what has its verdicts."""
     failed_prompts: set[str] = field(default_factory=set)
     probed_at: float = -math.inf
-    """Start of the last probe that has let work go on."""
+    """Start of the last probe that has let work continue."""
     down_since: float = math.inf
     down_until: float = -math.inf
     reason: str = ""

@@ -57,7 +57,7 @@ class ServiceClient:
 
     async def ask(self, call: PartCall) -> PartResult:
         if call.control:
-            return await self._exchange(call) or await self._again(call)
+            return await self._exchange(call) or await self._retry(call)
         self._count(+1)
         try:
             async with self._slots:
@@ -68,7 +68,7 @@ class ServiceClient:
     async def _ask(self, call: PartCall) -> PartResult:
         crowd, result = self._slots.borrowed_tokens, await self._exchange(call)
         if call.part in MODEL_KINDS:
-            return result or await self._again(call)
+            return result or await self._retry(call)
         crowd = max(crowd, self._slots.borrowed_tokens)
         if result and not (crowd > 1 and _is_overloaded(call, result)):
             self._limit = min(self._limit + GROWTH, self._settings.concurrency)
@@ -77,7 +77,7 @@ class ServiceClient:
         self._slots.total_tokens = int(self._limit)
         return result
 
-    async def _again(self, call: PartCall) -> PartResult:
+    async def _retry(self, call: PartCall) -> PartResult:
         """Repeat a call whose process has ended."""
         if call.part not in MODEL_KINDS:
             return await self._alone(call)

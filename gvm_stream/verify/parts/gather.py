@@ -30,7 +30,7 @@ class Gathering:
         self._items, self._ask, first = items, ask, items[0]
         self._golds = alternatives((first.kind,) if first.kind else used_kinds(settings), first.answer)
         self._last = [item.truncated and settings.overlong.mode != "score" for item in items]
-        """Which responses get the lowest reward, for which the rules also ask about an empty one."""
+        """Mask of the responses that get the lowest reward, for which the rules also score an empty one."""
         self._given: list[list[GivenVerdict]] = [[] for _ in items]
         self.judge_tokens = 0
 

@@ -49,7 +49,7 @@ class Judgement(NamedTuple):
 
 @dataclass
 class _Question:
-    """What the calls with equal responses share."""
+    """State shared by the calls with equal responses."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     failure: RequestFailure | None = None

@@ -1,4 +1,4 @@
-"""What the pool and its processes exchange beside items and verdicts.
+"""Messages between the pool and its processes, besides items and verdicts.
 
 A part is `http`, `judge`, `reward_model`, or `python:` and the name of a function.
 """

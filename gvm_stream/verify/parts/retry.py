@@ -92,7 +92,7 @@ class RetryPolicy:
         return replace(last, reason=f"no time for another attempt after {last.reason}")
 
     async def _pause(self, began: float, deadline: float) -> None:
-        """Wait for the end of the shared pause, which other calls may extend, unless that is of no use."""
+        """Wait for the end of the shared pause, which other calls may extend, unless that is pointless."""
         while anyio.current_time() < self._paused_until < deadline:
             if self._is_broken(began):
                 return

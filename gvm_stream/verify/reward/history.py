@@ -1,5 +1,4 @@
-"""What a run remembers of its rewards: the means of their components, and whether they are used as the user may
-expect."""
+"""Reward history of a run: the means of the components, and whether they are used as the user may expect."""
 
 from __future__ import annotations
 

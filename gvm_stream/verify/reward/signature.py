@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 
 class Given(Enum):
-    """What a function can get beside the columns of the row."""
+    """Arguments that a function can take besides the columns of the row."""
 
     RESPONSE = auto()
     ANSWER = auto()

@@ -26,7 +26,7 @@ class JumpingSelector(selectors.DefaultSelector):
         self.now += seconds
 
     def select(self, timeout=None):
-        assert timeout is not None, "all tasks wait for ever"
+        assert timeout is not None, "all tasks wait forever"
         self.jump(timeout)
         return super().select(0)
 
@@ -141,7 +141,7 @@ async def test_a_bare_reward_is_enough(backend, reward):
 
 @on_both
 @pytest.mark.parametrize("missing", [None, np.float32("nan")])
-async def test_batches_without_a_verdict_are_skipped_but_not_for_ever(backend, missing):
+async def test_batches_without_a_verdict_are_skipped_but_not_forever(backend, missing):
     async def rollout(prompt):
         return missing if prompt == "0" else 1.0
 

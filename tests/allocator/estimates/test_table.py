@@ -82,7 +82,7 @@ def test_counts_age_by_policy_versions_at_two_speeds() -> None:
     assert (e.visits(FIRST).tolist(), e.last_version(FIRST).tolist()) == ([2], [8])
 
 
-def test_a_late_visit_by_an_older_policy_ages_nothing() -> None:
+def test_a_late_group_by_an_older_policy_ages_nothing() -> None:
     e = estimates()
     visit(e, 0, 1, 0, version=9)
     visit(e, 0, 0, 1, version=4)
@@ -110,7 +110,7 @@ def test_one_sided_counts_never_end_a_prompt(n: int, success: bool, prior: float
 # Which speed to believe
 
 
-def test_the_speeds_are_weighted_by_how_well_they_have_predicted_the_visits() -> None:
+def test_the_speeds_are_weighted_by_how_well_they_have_predicted_the_groups() -> None:
     e = estimates()
     visit(e, 0, 6, 2, version=0)  # nothing to predict it by: both have the prior
     assert fast_weight(e, 0) == 0.5
@@ -140,7 +140,7 @@ def test_a_rate_that_stays_is_left_to_the_slow_memory_and_one_that_moves_to_the_
 # Change points
 
 
-def test_a_visit_that_the_prior_explains_better_makes_the_prompt_start_anew() -> None:
+def test_a_group_that_the_prior_explains_better_makes_the_prompt_start_again() -> None:
     e = estimates(change_point=3.0)
     for version in range(4):
         visit(e, 0, 0, 8, version)
@@ -192,7 +192,7 @@ def test_rates_that_stay_seldom_pass_for_a_change() -> None:
     assert e.change_points < 20 * 200 * 0.005
 
 
-def test_what_is_known_of_energies_and_cost_survives_a_change_point() -> None:
+def test_what_is_known_of_grad_sq_norms_and_cost_survives_a_change_point() -> None:
     e = estimates(2, change_point=3.0)
     visit(e, 0, 0, 100, tokens=900)
     visit(e, 1, 0, 100, tokens=100)
@@ -206,7 +206,7 @@ def test_what_is_known_of_energies_and_cost_survives_a_change_point() -> None:
 # The prior
 
 
-def test_the_prior_is_learned_from_visits_and_changes_what_is_believed_of_every_prompt() -> None:
+def test_the_prior_is_learned_from_groups_and_changes_the_estimate_of_every_prompt() -> None:
     rng = np.random.default_rng(2)
     learning, fixed = estimates(513, learn_prior=True), estimates(513)
     rates = rng.beta(2, 5, 512)
@@ -220,7 +220,7 @@ def test_the_prior_is_learned_from_visits_and_changes_what_is_believed_of_every_
     assert (fixed.prior.a, fixed.prior.b) == (0.5, 0.5)
 
 
-def test_the_prior_learns_from_a_visit_given_the_slow_counts_before_it() -> None:
+def test_the_prior_learns_from_a_group_given_the_slow_counts_before_it() -> None:
     e, prior = estimates(learn_prior=True), OnlinePrior(0.5, 0.5)
     visit(e, 0, 3, 5, version=0)
     prior.observe(3, 5)
@@ -233,7 +233,7 @@ def test_the_prior_learns_from_a_visit_given_the_slow_counts_before_it() -> None
 # Evidence
 
 
-def test_evidence_is_raw_and_starts_anew_on_request() -> None:
+def test_evidence_is_raw_and_starts_again_on_request() -> None:
     e = estimates()
     visit(e, 0, 1, 7, version=0)
     visit(e, 0, 0, 8, version=1000)
@@ -288,7 +288,7 @@ def test_cost_never_exceeds_the_cap() -> None:
 # Energies
 
 
-def test_before_any_energy_is_observed_both_classes_have_the_expected_tokens() -> None:
+def test_before_any_grad_sq_norm_is_observed_both_classes_have_the_expected_tokens() -> None:
     e = estimates(2)
     visit(e, 0, 4, 4, tokens=200)
     accepted, rejected = e.grad_sq_norms(np.array([0, 1]))
@@ -310,7 +310,7 @@ def test_a_prompt_with_stronger_gradients_than_its_length_explains_is_told_apart
     assert rejected == pytest.approx(np.full(40, 600.0), rel=0.45)
 
 
-def test_the_energies_of_a_few_rollouts_are_shrunk_to_what_their_lengths_predict() -> None:
+def test_the_grad_sq_norms_of_a_few_rollouts_are_shrunk_to_what_their_lengths_predict() -> None:
     e = estimates(100)
     for prompt in range(100):
         visit(e, prompt, 1, 1, tokens=500)
@@ -322,7 +322,7 @@ def test_the_energies_of_a_few_rollouts_are_shrunk_to_what_their_lengths_predict
     assert strong == pytest.approx(500 * (8 * ratio + 1 + 10) / (8 + 2), rel=0.1)
 
 
-def test_old_energies_are_forgotten_with_the_slow_memory() -> None:
+def test_old_grad_sq_norms_are_forgotten_with_the_slow_memory() -> None:
     e = estimates(2)
     for prompt, energy in ((0, 2000.0), (1, 500.0)):
         visit(e, prompt, 50, 50, tokens=500)
@@ -337,7 +337,7 @@ def test_old_energies_are_forgotten_with_the_slow_memory() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 10**5), st.floats(0, 1e12)), max_size=20), st.integers(0, 8))
-def test_energies_and_costs_are_positive_and_finite_whatever_happens(
+def test_grad_sq_norms_and_costs_are_positive_and_finite_whatever_happens(
     rollouts: list[tuple[bool, int, float]], completed: int
 ) -> None:
     e = estimates(2)
@@ -391,7 +391,7 @@ def busy() -> Estimates:
     return e
 
 
-def test_saved_and_loaded_estimates_go_on_to_the_same_bits() -> None:
+def test_saved_and_loaded_estimates_continue_to_the_same_bits() -> None:
     e, loaded = busy(), estimates(3, learn_prior=True, change_point=3.0)
     loaded.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(e.state_dict())))
     assert loaded.state_dict() == e.state_dict()

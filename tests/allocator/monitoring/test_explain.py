@@ -31,7 +31,7 @@ def test_an_explanation_is_what_the_policy_goes_by() -> None:
     assert half.price == a.price
 
 
-def test_open_visits_are_named_until_their_batch_is_settled() -> None:
+def test_open_groups_are_named_until_their_batch_is_committed() -> None:
     a = allocator(2, max_lag=0)
     items = a.ask(6, 0)
     tell(a, items[0], scored())
@@ -43,7 +43,7 @@ def test_open_visits_are_named_until_their_batch_is_settled() -> None:
     assert a.explain(prompt).open_visits == ()
 
 
-def test_a_settled_visit_is_not_open_though_cancelled_rollouts_have_not_come_back() -> None:
+def test_a_committed_group_is_not_open_though_cancelled_rollouts_have_not_come_back() -> None:
     a = sequential(rounds_ahead=1)
     first, second, *_ = a.ask(4, 0)
     tell(a, first, scored(0.0))

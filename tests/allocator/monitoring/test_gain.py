@@ -37,7 +37,7 @@ def test_the_interval_covers_the_true_gain(error: float, tokens: float) -> None:
     assert np.mean([math.log(run.gain or 0) for run in runs]) == pytest.approx(math.log(truth), abs=0.05)
 
 
-def test_more_visits_make_the_interval_narrower_as_their_root() -> None:
+def test_more_groups_make_the_interval_narrower_as_their_root() -> None:
     widths = [
         np.mean([math.log((run.high or 0) / (run.low or 1)) for run in (measured(s, visits=n) for s in range(20))])
         for n in (400, 1600)
@@ -45,7 +45,7 @@ def test_more_visits_make_the_interval_narrower_as_their_root() -> None:
     assert widths[0] / widths[1] == pytest.approx(2, rel=0.15)
 
 
-def test_nothing_is_said_before_both_kinds_have_been_visited_often_enough() -> None:
+def test_nothing_is_reported_before_both_kinds_have_been_visited_often_enough() -> None:
     meter = GainMeter()
     for shadow in (False, True):
         for _ in range(MIN_GROUPS):
@@ -55,14 +55,14 @@ def test_nothing_is_said_before_both_kinds_have_been_visited_often_enough() -> N
     assert meter.estimate() == Gain(1.0, 1.0, 1.0, MIN_GROUPS, MIN_GROUPS)
 
 
-def test_nothing_is_said_while_no_visit_has_had_a_signal() -> None:
+def test_nothing_is_reported_while_no_group_has_had_a_signal() -> None:
     meter = GainMeter()
     for i in range(40):
         meter.observe(i % 2 == 0, 0.0, 2.0)
     assert meter.estimate() == Gain(None, None, None, 20, 20)
 
 
-def test_a_batch_is_measured_by_coefficients_energies_and_all_its_tokens() -> None:
+def test_a_batch_is_measured_by_coefficients_grad_sq_norms_and_all_its_tokens() -> None:
     a = allocator(policy="neyman", shadow_uniform=0.0, max_lag=0)
     items = a.ask(99, 0)
     for item in items:
@@ -95,7 +95,7 @@ def test_what_a_place_in_the_batch_took_counts_with_the_prompts_that_were_left_o
     assert a.monitor.gain_meter.allocated.t == 90
 
 
-def test_a_dropped_visit_is_not_measured() -> None:
+def test_a_dropped_group_is_not_measured() -> None:
     a = allocator(policy="neyman", shadow_uniform=0.0, max_lag=0)
     a.ask(99, 0)
     a.drop(0, "too late")

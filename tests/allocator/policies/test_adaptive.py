@@ -163,7 +163,7 @@ def test_tokens_are_kept_to_and_a_longer_prompt_gets_fewer_rollouts() -> None:
     assert short > long
 
 
-def test_a_variance_is_reached_with_fewer_tokens_than_uniform_visits_take() -> None:
+def test_a_variance_is_reached_with_fewer_tokens_than_uniform_groups_take() -> None:
     seen = learned(1)
     rollouts = planned(seen, Variance(rollouts=8, relative=0.9)).rollouts
     assert risk_of(seen, rollouts) <= 0.9 * risk_of(seen, np.full(64, 8))
@@ -204,7 +204,7 @@ def test_planned_numbers_keep_to_the_budget_of_bias() -> None:
 
 
 @pytest.mark.parametrize(("mean", "price_factor", "gain"), [(8, 1.12, 1.4), (16, 1.0, 1.4)])
-def test_stopping_by_the_accepted_rollouts_beats_uniform_visits_at_no_more_rollouts(
+def test_stopping_by_the_accepted_rollouts_beats_uniform_groups_at_no_more_rollouts(
     mean: int, price_factor: float, gain: float
 ) -> None:
     rng = np.random.default_rng(0)
@@ -231,7 +231,7 @@ def test_stopping_by_the_accepted_rollouts_beats_uniform_visits_at_no_more_rollo
     assert np.all(1 - unresolved >= 0.7 * (1 - none[:, mean]) - 1e-12)
 
 
-def test_a_budget_of_bare_minima_leaves_no_price_and_visits_end_as_soon_as_they_may() -> None:
+def test_a_budget_of_bare_minima_leaves_no_price_and_groups_end_as_soon_as_they_may() -> None:
     seen = view(np.full(3, 2.0), np.full(3, 2.0), least=2)
     plan = make_policy("raft_risk", {}).plan_rounds(seen, Rollouts(rollouts=2))
     assert math.isnan(plan.price)

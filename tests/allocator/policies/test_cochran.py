@@ -97,7 +97,7 @@ def test_long_prompts_get_more_rollouts_and_a_restored_allocator_knows_their_cos
     assert found[500.0] < 20
 
 
-def test_a_state_without_visit_costs_is_taken() -> None:
+def test_a_state_without_group_costs_is_taken() -> None:
     settings = Settings(policy="cochran", coefficient="reinforce", min_rollouts=1)
     allocator = OnlineAllocator(settings, seed=0)
     allocator.add([str(i) for i in range(500)])
@@ -151,7 +151,7 @@ def test_one_rollout_at_a_time_until_a_new_prompt_is_worth_more() -> None:
 
 
 @pytest.mark.parametrize("threshold", [0.01, 0.05, 0.2])
-def test_accepted_rollouts_stand_for_the_gradient_of_p_whenever_a_visit_ends(threshold) -> None:
+def test_accepted_rollouts_stand_for_the_gradient_of_p_whenever_a_group_ends(threshold) -> None:
     """By enumeration: their coefficients add up to p on average."""
     rule = AcceptedRule.near(1, 12, 1.0, 1.0, threshold)
     assert len(rule.ends) > 2
@@ -164,7 +164,7 @@ def test_accepted_rollouts_stand_for_the_gradient_of_p_whenever_a_visit_ends(thr
         assert total == pytest.approx(p)
 
 
-def test_closed_visits_settle_whatever_their_number() -> None:
+def test_closed_groups_settle_whatever_their_number() -> None:
     settings = Settings(
         policy="cochran", coefficient="reinforce", prompts_per_step=2, min_rollouts=1, max_lag=0, shadow_uniform=0
     )

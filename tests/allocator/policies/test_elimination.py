@@ -75,7 +75,7 @@ def test_solved_and_hopeless_prompts_are_only_probed(form: str) -> None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_the_census_finds_the_thirds_if_one_visit_is_enough(form: str) -> None:
+def test_the_census_finds_the_thirds_if_one_group_is_enough(form: str) -> None:
     allocator = allocator_with(**FORMS[form], shadow_uniform=0, options={"min_visits": 1})
     train(allocator, effort(80, 130))
     census = allocator.census()
@@ -101,7 +101,7 @@ def test_a_hopeless_prompt_comes_back_when_the_model_has_learned_it() -> None:
 
 
 @pytest.mark.parametrize(("min_visits", "hopeless"), [(4, 100), (0, 200)])
-def test_before_its_own_visits_only_a_very_low_prior_eliminates_a_prompt(min_visits: int, hopeless: int) -> None:
+def test_before_its_own_groups_only_a_very_low_prior_eliminates_a_prompt(min_visits: int, hopeless: int) -> None:
     allocator = allocator_with(options={"min_visits": min_visits})
     allocator.describe(IDS, Features(pass_rate=[0.0, 0.05, 0.5] * 100))
     assert allocator.census().prompts["hopeless"] == hopeless
@@ -198,7 +198,7 @@ def test_a_batch_of_all_prompts_shows_the_gain_of_its_group_sizes() -> None:
 
 @pytest.mark.parametrize("unbiased", [True, False])
 @pytest.mark.parametrize("form", FORMS)
-def test_a_restored_allocator_goes_on_exactly(form: str, unbiased: bool) -> None:
+def test_a_restored_allocator_continues_exactly(form: str, unbiased: bool) -> None:
     allocator = allocator_with(**FORMS[form], options={"unbiased": unbiased}, max_lag=1)
     allocator.describe(IDS, Features(labels={"rate": RATES}, tokens=IDS, vectors={"v": RATES}, pass_rate=RATES))
     train(allocator, 7)

@@ -131,7 +131,7 @@ def test_neyman_spends_more_on_what_is_uncertain_than_on_what_is_known() -> None
 
 
 @pytest.mark.parametrize("policy", ["neyman", "gvm"])
-def test_rollouts_go_with_the_root_of_energy_and_with_weight(policy: str) -> None:
+def test_rollouts_go_with_the_root_of_grad_sq_norm_and_with_weight(policy: str) -> None:
     betas: list[Beta] = [(3.0, 3.0)] * 2
     by_energy = view(betas, success=[1.0, 9.0], failure=[1.0, 9.0], most=100)
     by_weight = view(betas, weight=[1.0, 3.0], most=100)
@@ -154,7 +154,7 @@ def expected_of(plan: Plan, p: Floats) -> Floats:
     return np.array([expected_rollouts(rule, rate) for rule, rate in zip(plan.rules, p.tolist(), strict=True)])
 
 
-def test_sequential_visits_go_on_where_rewards_vary_until_the_price_stops_them() -> None:
+def test_sequential_groups_continue_where_rewards_vary_until_the_price_stops_them() -> None:
     seen = view([(1.0, 1.0)] * 3)
     plan = make_policy("neyman", {"round_size": 4}).plan_rounds(seen, Rollouts(rollouts=16))
     assert plan.rollouts.tolist() == [4, 4, 4]
@@ -164,7 +164,7 @@ def test_sequential_visits_go_on_where_rewards_vary_until_the_price_stops_them()
     assert 4 <= sure < unsure < even < 32
 
 
-def test_sequential_visits_meet_the_budget_about_and_the_price_factor_corrects_it() -> None:
+def test_sequential_groups_meet_the_budget_about_and_the_price_factor_corrects_it() -> None:
     rates = np.random.default_rng(0).beta(0.5, 0.8, 40)
     prior = [(0.5, 0.8)] * 40
 
@@ -201,7 +201,7 @@ def test_a_prompt_of_no_variance_and_a_budget_of_bare_minima_get_one_round() -> 
     assert expected_of(minima, np.full(2, 0.5)).tolist() == [4, 4]
 
 
-def test_sequential_visits_mind_costs_only_where_tokens_are_limited_and_take_a_given_price_as_it_is() -> None:
+def test_sequential_groups_consider_costs_only_where_tokens_are_limited_and_take_a_given_price_as_it_is() -> None:
     seen = view([(1.0, 1.0)] * 2, cost=[1.0, 9.0])
     even = np.full(2, 0.5)
 
@@ -276,7 +276,7 @@ def test_dapo_refills_groups_without_a_gradient_a_limited_number_of_times() -> N
     assert not make_policy("uniform", {}).refill(outcomes(0, 0), 1)
 
 
-def test_vade_visits_what_tells_most_and_explores_what_is_unknown() -> None:
+def test_vade_samples_what_tells_most_and_explores_what_is_unknown() -> None:
     vade = Vade()
     betas: list[Beta] = [(1e4, 2e4)] + [(1.0, 1.0)] * 8 + [(9e3, 1e3), (1.0, 1e4)]
 

@@ -25,13 +25,13 @@ def teach(model: GradNormModel, success: bool, count: int, level: float, slope: 
 
 
 @classes
-def test_before_anything_is_observed_energy_is_the_number_of_tokens(success: bool) -> None:
+def test_before_anything_is_observed_grad_sq_norm_is_the_number_of_tokens(success: bool) -> None:
     assert predicted(GradNormModel(), success, 700.0) == pytest.approx(700)
 
 
 @pytest.mark.parametrize("slope", [0.6, 1.0, 1.5])
 @pytest.mark.parametrize("level", [1e-4, 0.2, 1e4])
-def test_it_predicts_the_mean_of_skewed_energies_by_length_whatever_their_unit(level: float, slope: float) -> None:
+def test_it_predicts_the_mean_of_skewed_grad_sq_norms_by_length_whatever_their_unit(level: float, slope: float) -> None:
     model = GradNormModel()
     teach(model, True, 3 * MEMORY, level, slope, sigma=0.8, seed=0)  # the mean is 1.38 times the median
     for tokens in (200, 400, 800):
@@ -39,7 +39,7 @@ def test_it_predicts_the_mean_of_skewed_energies_by_length_whatever_their_unit(l
 
 
 @pytest.mark.parametrize(("slope", "bounded"), [(-2.0, 0.0), (4.0, 2.0)])
-def test_energy_is_taken_to_grow_with_length_but_not_faster_than_its_square(slope: float, bounded: float) -> None:
+def test_grad_sq_norm_is_taken_to_grow_with_length_but_not_faster_than_its_square(slope: float, bounded: float) -> None:
     model = GradNormModel()
     teach(model, True, 1000, 1.0, slope, sigma=0.1, seed=8)
     assert predicted(model, True, 800) / predicted(model, True, 400) == pytest.approx(2**bounded)
@@ -61,7 +61,7 @@ def test_one_rollout_of_a_class_does_not_outweigh_all_of_the_other_one() -> None
     assert 400 < predicted(model, False, 400) < 6 * 400
 
 
-def test_responses_with_no_energy_lower_the_mean_by_their_share_only() -> None:
+def test_responses_with_no_grad_sq_norm_lower_the_mean_by_their_share_only() -> None:
     model = GradNormModel()
     rng = np.random.default_rng(2)
     for i in range(2 * MEMORY):
@@ -70,14 +70,14 @@ def test_responses_with_no_energy_lower_the_mean_by_their_share_only() -> None:
     assert predicted(model, True, 400) == pytest.approx(0.9 * 2 * 400, rel=0.05)
 
 
-def test_the_line_follows_a_policy_whose_energies_fall() -> None:
+def test_the_line_follows_a_policy_whose_grad_sq_norms_fall() -> None:
     model = GradNormModel()
     teach(model, False, 2 * MEMORY, 1.0, 1.0, sigma=0.3, seed=3)
     teach(model, False, 6 * MEMORY, 0.1, 1.0, sigma=0.3, seed=4)
     assert predicted(model, False, 400) == pytest.approx(40, rel=0.1)
 
 
-def test_an_energy_counts_as_at_most_30_times_what_was_expected_and_at_least_a_thirtieth() -> None:
+def test_a_grad_sq_norm_counts_as_at_most_30_times_what_was_expected_and_at_least_a_thirtieth() -> None:
     model = GradNormModel()
     teach(model, True, MEMORY, 1.0, 1.0, sigma=0.1, seed=7)
     assert model.observe([(True, 400, 1e9)])[0] == pytest.approx(MAX_RATIO * 400, rel=0.05)
@@ -100,7 +100,7 @@ def test_predictions_are_positive_and_finite_whatever_is_observed(rollouts: list
             assert 0 < predicted(model, success, tokens) < np.inf
 
 
-def test_one_that_was_saved_goes_on_as_if_nothing_had_happened() -> None:
+def test_one_that_was_saved_continues_as_if_nothing_had_happened() -> None:
     model, loaded = GradNormModel(), GradNormModel()
     teach(model, True, 10, 1.0, 1.0, sigma=0.5, seed=5)
     teach(model, False, 10, 2.0, 1.0, sigma=0.5, seed=6)

@@ -43,7 +43,7 @@ def test_the_first_step_follows_the_likelihood_given_what_was_known(
 
 
 @pytest.mark.parametrize("truth", [(0.5, 0.8), (2.0, 5.0), (0.2, 0.2)])
-def test_it_finds_the_prior_though_visits_and_rollouts_go_where_the_outcomes_have_been_uncertain(
+def test_it_finds_the_prior_though_groups_and_rollouts_go_where_the_outcomes_have_been_uncertain(
     truth: tuple[float, float],
 ) -> None:
     rng = np.random.default_rng(0)
@@ -95,7 +95,7 @@ def test_it_stays_a_proper_prior_whatever_happens(a: float, b: float, visits: li
         assert MIN_STRENGTH <= prior.b <= MAX_STRENGTH
 
 
-def test_one_that_was_saved_goes_on_as_if_nothing_had_happened() -> None:
+def test_one_that_was_saved_continues_as_if_nothing_had_happened() -> None:
     prior, loaded = OnlinePrior(1.0, 2.0), OnlinePrior(1.0, 2.0)
     prior.observe(3, 5)
     loaded.load_state_dict(prior.state_dict())

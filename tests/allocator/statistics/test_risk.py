@@ -173,7 +173,7 @@ def test_no_other_rule_has_less_risk_for_its_price(a: float, b: float, threshold
     assert all(best <= cost_under(rule, a, b, threshold, share) + 1e-12 for rule in others)
 
 
-def test_with_nothing_accepted_it_goes_on_where_one_rollout_does_not_pay_but_several_do() -> None:
+def test_with_nothing_accepted_it_continues_where_one_rollout_does_not_pay_but_several_do() -> None:
     p, threshold, share = 0.3, 0.01, 0.45
     one_more = (1 - p) * share + p * (1 - share)
     assert one_more > share
@@ -205,7 +205,7 @@ def test_a_rule_near_another_differs_by_at_most_five_percent(rule: RiskRule) -> 
     assert near.near() == near
 
 
-def test_no_visit_ends_before_its_least_number_of_rollouts() -> None:
+def test_no_group_ends_before_its_least_number_of_rollouts() -> None:
     assert min(s + f for s, f in risk_rule(threshold=0.9, least=3).ends) == 3
 
 

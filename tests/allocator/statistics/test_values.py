@@ -44,12 +44,12 @@ def value(p: float, success: float, failure: float, signal: float = 0.0) -> floa
 
 
 @given(rates, st.integers(2, 20))
-def test_rloo_variance_is_exact_for_equal_energies_and_scores_of_mean_zero(p: float, n: int) -> None:
+def test_rloo_variance_is_exact_for_equal_grad_sq_norms_and_scores_of_mean_zero(p: float, n: int) -> None:
     assert value(p, 3.0, 3.0) / (n - 1) == pytest.approx(exact_rloo(p, n, 3.0, 3.0, 0.0), rel=1e-6)
 
 
 @given(rates, st.floats(0.2, 5))
-def test_rloo_variance_is_right_to_leading_order_for_unequal_energies(p: float, failure: float) -> None:
+def test_rloo_variance_is_right_to_leading_order_for_unequal_grad_sq_norms(p: float, failure: float) -> None:
     n = 400
     exact = exact_rloo(p, n, 1.0, failure, 0.0)
     second_order = p * (1 - p) * (p + (1 - p) * failure) / n**2

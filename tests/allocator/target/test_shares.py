@@ -77,7 +77,7 @@ def test_the_target_takes_fewer_rollouts_than_equal_groups_and_every_stop_has_it
         assert re.fullmatch(f"stopped after {len(group.members)} rollouts: {causes[group.stop]}", group.reason)
 
 
-def test_control_groups_do_not_spoil_the_budget_variance():
+def test_control_groups_do_not_distort_the_budget_variance():
     pool = Pool(budget=Variance(rollouts=8, relative=0.1), max_rollouts=256, shadow_uniform=0.2)
     assert pool.relative_variance(pool.groups(8)) == pytest.approx(0.1, rel=0.1)
     assert pool.allocator.variance == pytest.approx(pool.allocator.variance_target, rel=0.3)
@@ -118,7 +118,7 @@ def test_missing_verdicts_are_replaced_unless_a_prompt_has_no_others(missing):
     assert pool.allocator.quarantined == ["0"] * isinstance(missing, Failed)
 
 
-def test_a_saved_state_goes_on_under_another_target():
+def test_a_saved_state_continues_under_another_target():
     first, second = Pool(variance_target=2), Pool(variance_target=0.5)
     first.groups(6)
     first.allocator.ask(1, 6)

@@ -36,7 +36,7 @@ def measured(*, training=1.0, producers=1, overlap=True, **of_producer):
     stats = msgspec.structs.replace(STATS, wait_seconds=20 - training, pass_seconds=0.8 * training, computed_tokens=400)
     for batch in range(10):
         for number in range(producers):
-            meter.hear(f"p{number}", heartbeat(batch, **of_producer))
+            meter.observe_heartbeat(f"p{number}", heartbeat(batch, **of_producer))
         costs = meter.committed(stats, 200, 20.0 * batch)
     return costs
 
@@ -80,10 +80,12 @@ def test_an_engine_that_counts_no_prompt_tokens_has_the_configured_ratio():
 @pytest.mark.parametrize("seconds", [math.nan, math.inf, -1.0])
 def test_reports_that_cannot_be_true_are_ignored(seconds):
     meter = CostMeter(overlap=True, prompt_token_cost=0.1)
-    meter.hear("p", msgspec.structs.replace(heartbeat(0), engine=m.EngineTime(decode_seconds=seconds)))
+    meter.observe_heartbeat("p", msgspec.structs.replace(heartbeat(0), engine=m.EngineTime(decode_seconds=seconds)))
     for batch in range(4):
-        meter.hear("p", heartbeat(batch))
-        meter.hear("p", msgspec.structs.replace(heartbeat(batch), engine=m.EngineTime(decode_seconds=seconds)))
+        meter.observe_heartbeat("p", heartbeat(batch))
+        meter.observe_heartbeat(
+            "p", msgspec.structs.replace(heartbeat(batch), engine=m.EngineTime(decode_seconds=seconds))
+        )
         costs = meter.committed(STATS, 200, 20.0 * batch)
     assert costs.generated_token == pytest.approx(0.005)
 
@@ -96,9 +98,9 @@ def test_an_outage_of_the_reward_changes_no_cost(returns):
     for batch in range(9):
         beat, waited = heartbeat(batch), 60.0 * min(max(batch - 3, 0), 3)
         beat = replace(beat, verifier=replace(beat.verifier, seconds=beat.verifier.seconds + waited))
-        meter.hear(name, beat)
+        meter.observe_heartbeat(name, beat)
         if batch == 4:
-            meter.hear(name, m.Heartbeat(outage=m.RewardOutage(reason="connection refused")))
+            meter.observe_heartbeat(name, m.Heartbeat(outage=m.RewardOutage(reason="connection refused")))
         found.append(meter.committed(stats, 200, 20.0 * batch + waited))
         if batch == 4 and not returns:
             meter.forget(name)
@@ -120,7 +122,7 @@ def test_only_trained_rollouts_count_as_trained_tokens(trained_of_four):
         for number, order in enumerate(sorted(desk.training(peer), key=lambda order: order.prompt)):
             desk.tell(peer, rollout_of(order, reward=float(number % 4 == 0), tokens=200, version=step))
             fates["trained" if number % 4 < trained_of_four else "zero_signal"] += (order.work,)
-        desk.dispatcher.costs.hear(peer.key, heartbeat(step))
+        desk.dispatcher.costs.observe_heartbeat(peer.key, heartbeat(step))
         peer.version = step + 1
         result = replace(done(desk.dispatcher.batch(step), peer.version), fates=fates, stats=stats)
         desk.dispatcher.commit(result, 20.0 * step)
@@ -134,7 +136,7 @@ def train(desk, peer, batches):
         while desk.dispatcher.batch(step) is None:
             orders = desk.training(peer)
             desk.tell(peer, *(rollout_of(one, reward=float(one.work % 3 == 0), version=step) for one in orders))
-        desk.dispatcher.costs.hear(peer.key, heartbeat(step))
+        desk.dispatcher.costs.observe_heartbeat(peer.key, heartbeat(step))
         desk.dispatcher.commit(done(desk.dispatcher.batch(step), step + 1), 5.0 * step)
         peer.version = step + 1
 

@@ -93,7 +93,7 @@ def test_only_the_responses_seen_last_are_remembered() -> None:
     assert flaky.report()[0].disagreements == 1
 
 
-def test_the_healthy_prompt_not_heard_of_for_longest_is_forgotten_first() -> None:
+def test_the_healthy_prompt_not_seen_for_longest_is_forgotten_first() -> None:
     flaky = FlakyPrompts(0.5, prompts=2)
     flaky.observe("bad", 1, 1.0)
     flaky.observe("bad", 1, 0.0)

@@ -105,7 +105,7 @@ def test_a_sampled_image_token_is_a_token_like_others(qwen):
     np.testing.assert_allclose(ended.logprobs, expected.detach(), atol=2e-5)
 
 
-def test_images_are_encoded_anew_when_the_encoder_has_changed(qwen, tmp_path):
+def test_images_are_encoded_again_when_the_encoder_has_changed(qwen, tmp_path):
     engine, other = started(qwen), Seeing(save_family("Qwen3-VL", tmp_path, seed=1), qwen.store.folder)
     generate(engine, prompts := other.prompts())
     engine.load_weights(weights(other), 1)

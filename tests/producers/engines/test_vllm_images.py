@@ -162,7 +162,7 @@ def test_later_requests_have_the_new_encoder_also_if_the_cache_is_kept(vllm: Vll
         check(vllm.new, prompt, run(engine, requests_for([prompt], 4))[0])
 
 
-def test_a_frozen_encoder_outlasts_an_update_of_the_text_model(vllm: Vllm, engine: Engine, tmp_path: Path) -> None:
+def test_a_frozen_encoder_survives_an_update_of_the_text_model(vllm: Vllm, engine: Engine, tmp_path: Path) -> None:
     mixed = Seeing(vllm.old.path, vllm.old.store.folder)
     mixed.model.get_decoder().load_state_dict(vllm.new.model.get_decoder().state_dict())
     mixed.model.save_pretrained(tmp_path)

@@ -164,7 +164,7 @@ def test_a_replica_that_is_lost_costs_its_requests_and_no_more(
         assert sorted(completion.finish for completion in completions.values()) == ["abort"] * 4 + ["error"] * 4
         assert all(len(completion.tokens) and relay.url in completion.error for completion in lost)
         assert engine.generated_tokens == sum(len(completion.tokens) for completion in completions.values())
-        assert f"the server {relay.url} is not to be reached" in caplog.text
+        assert f"the server {relay.url} cannot be reached" in caplog.text
         assert "it is left out until it is well" in caplog.text
         engine.load_weights(model / "model.safetensors", 1)
         assert run(engine, requests_for(random_prompts(1)))[0].spans == ((1, 0, 12),)
@@ -244,7 +244,7 @@ def test_the_only_server_is_waited_for_and_taken_back_when_it_falls_silent_in_an
             patched.setattr(server_client, "ANSWER_S", 3.0)
             patched.setattr(replica.server, "_post", vanish_in_the_update)
             engine.load_weights(model / "model.safetensors", 1)  # which may take ten minutes if the server answers
-        assert f"the server {proxy.url} is not to be reached" in caplog.text
+        assert f"the server {proxy.url} cannot be reached" in caplog.text
         engine.step()  # the time in the update does not count as waiting for a server
         proxy.silent = False
         while not engine.wants_weights:
@@ -337,7 +337,7 @@ def test_a_server_that_stands_still_is_named(model: Path, monkeypatch: pytest.Mo
     engine = engine_for(model, served.url, progress_s=2)
     os.killpg(served.process.pid, signal.SIGSTOP)
     try:
-        with pytest.raises(ModelError, match=f"the server {served.url} is not to be reached: ReadTimeout"):
+        with pytest.raises(ModelError, match=f"the server {served.url} cannot be reached: ReadTimeout"):
             run(engine, requests_for(random_prompts(2)))
     finally:
         os.killpg(served.process.pid, signal.SIGCONT)
@@ -356,7 +356,7 @@ def test_a_server_without_the_routes_for_training_is_refused_with_what_it_lacks(
             engine_for(model, served.url)
         assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "vllm-servers"]
         served.kill()
-        with pytest.raises(ModelError, match=f"the server {served.url} is not to be reached"):
+        with pytest.raises(ModelError, match=f"the server {served.url} cannot be reached"):
             engine_for(model, served.url)
 
 
@@ -387,7 +387,7 @@ def test_the_doctor_generates_on_a_server_and_leaves_its_version_as_it_is(arithm
     assert b"of no run" in ask("weight_info")
 
 
-def test_a_run_goes_on_when_its_only_server_is_replaced_and_ends_with_a_sentence_when_it_stays_away(
+def test_a_run_continues_when_its_only_server_is_replaced_and_ends_with_a_sentence_when_it_stays_away(
     arithmetic: Served, tmp_path: Path
 ) -> None:
     proxy = Relay(arithmetic.url)

@@ -26,7 +26,7 @@ import psutil
 from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.forks.client import Started, fork_module, wait_for_imports
 from gvm_stream.forks.owner import MODULES, fork_server
-from gvm_stream.forks.request import VARIABLE, circumstances
+from gvm_stream.forks.request import VARIABLE, process_attributes
 from tests.support import ROOT
 from tests.support.process_tree import below
 
@@ -59,7 +59,7 @@ def _server(vllm: bool, inherited: str) -> str:
 def environment(*, vllm: bool = False) -> dict[str, str]:
     """Return all variables of a process whose runs use the shared server."""
     with _starting:
-        return _ENVIRONMENT | {VARIABLE: _server(vllm, circumstances())}
+        return _ENVIRONMENT | {VARIABLE: _server(vllm, process_attributes())}
 
 
 @contextmanager

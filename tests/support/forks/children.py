@@ -1,4 +1,4 @@
-"""A launcher that is a fork of the tests' server forks its ranks or its producer, which would import everything anew.
+"""A launcher that is a fork of the tests' server forks its ranks or its producer, which would import everything again.
 They are its children as before. A launcher in a new Python is not changed."""
 
 import atexit

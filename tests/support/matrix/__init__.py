@@ -1,1 +1,1 @@
-"""The life of a run, for every pair of settings: `rows.py` has the table, `life.py` what each row goes through."""
+"""A full run for every pair of settings: `rows.py` has the table, `full_run.py` what each row goes through."""

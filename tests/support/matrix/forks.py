@@ -1,4 +1,4 @@
-"""The programs of a life. `python -m tests.support.matrix.forks FOLDERS MODULE ...` hides the folders from one."""
+"""The programs of a full run. `python -m tests.support.matrix.forks FOLDERS MODULE ...` hides the folders from one."""
 
 from __future__ import annotations
 

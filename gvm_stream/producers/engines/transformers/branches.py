@@ -18,7 +18,7 @@ class Branch:
     request: Request
     """One that is or was among them, for its prompt and settings."""
     members: list[Request]
-    """Those that have not ended."""
+    """Unfinished requests."""
     versions: list[tuple[int, int]]
     """Tuples (policy version, index of the first response token sampled with it)."""
     root: DrawNode | None = None

@@ -21,7 +21,7 @@ SPARE_DRAWS = 64
 MIN_LOGPROB = -math.log(64)
 """Log-prob of a response prefix below which it is not cached, since hardly another rollout would reach it."""
 MAX_NODES = 16_384
-"""Number of prefixes at which the cache begins anew."""
+"""Number of prefixes at which the cache starts over."""
 PROMPT_TOKENS = 256
 """Number of tokens of a prompt that take as much memory as a node."""
 _NO_TOKENS, _NO_LOGPROBS = np.zeros(0, np.int32), np.zeros(0, np.float32)
@@ -37,7 +37,7 @@ class DrawNode:
     logprobs: Float32
     children: dict[int, DrawNode] = field(default_factory=dict)
     requests: int = 0
-    """Of a root: number of requests that have had its prompt."""
+    """Number of requests that have had the prompt of this node, if it is a root."""
     kept: Int32 | None = None
     """The tokens from which the draws were made, if requests want to know them."""
 

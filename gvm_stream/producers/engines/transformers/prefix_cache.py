@@ -38,7 +38,7 @@ class Cached:
 class Prefill(NamedTuple):
     tree: PrefixTree
     addresses: Int64
-    """Where each node of the tree is, or will be after it has been computed, [M]."""
+    """Address of each node of the tree, now or once it has been computed, [M]."""
     missing: Int64
     """The nodes to compute, ascending."""
     copies: tuple[Int64, Int64]
@@ -146,9 +146,9 @@ class PrefixCache:
         self._kept[shared[shared < self._capacity]] = False
         self._clock += 1
         self._used_at[needed[needed < self._capacity]] = self._clock
-        if (homeless := np.flatnonzero(wanted & (shared == _NOWHERE))).size:
+        if (unplaced := np.flatnonzero(wanted & (shared == _NOWHERE))).size:
             free = self._free(needed[needed < self._capacity])
-            nodes = homeless[np.argsort(tree.positions[homeless], kind="stable")][: len(free)]
+            nodes = unplaced[np.argsort(tree.positions[unplaced], kind="stable")][: len(free)]
             shared[nodes] = free[: len(nodes)]
             self._take(shared[nodes], kept=False)
         return shared

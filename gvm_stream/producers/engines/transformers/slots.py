@@ -155,8 +155,8 @@ class SlotRunner:
         """Follow the table, in which the rows `gone` have ended, of them `broken` with values that are not finite, and
         others have `moved` into their places."""
         slots = self._prefixes.slots
-        if spoilt := [row for row in gone if not slots.pop(row).finite or row in broken]:
-            self._cache.clear_rows(self._rows.index(spoilt))
+        if corrupt := [row for row in gone if not slots.pop(row).finite or row in broken]:
+            self._cache.clear_rows(self._rows.index(corrupt))
         slots |= {target: slots.pop(source) for source, target in moved.items()}
         if moved:
             sources, targets = self._rows.index(list(moved)), self._rows.index(list(moved.values()))
@@ -164,8 +164,8 @@ class SlotRunner:
                 table[targets] = table[sources]
             width = (self._rows.length[targets] - self._shared_lengths[targets, 0]).max()
             self._cache.copy_rows(sources, targets, int(width))
-            if spoilt := [source for source, target in moved.items() if not slots[target].finite]:
-                self._cache.clear_rows(self._rows.index(spoilt))
+            if corrupt := [source for source, target in moved.items() if not slots[target].finite]:
+                self._cache.clear_rows(self._rows.index(corrupt))
         self._shared_lengths, self._has_shared = self._shared_lengths[: len(slots)], self._has_shared[: len(slots)]
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""What vLLM must be told about a model in order to compute it as the learner does."""
+"""Model arguments with which vLLM computes a model as the learner does."""
 
 from __future__ import annotations
 

@@ -147,7 +147,7 @@ class VllmServer:
                     await answer.aread()
                     restarted = self._model and answer.status_code == httpx2.codes.NOT_FOUND
                     kind = Unreachable if restarted or answer.status_code in AWAY else ModelError
-                    raise kind(f"the server {self.url} refuses a generation: {_said(answer)}")
+                    raise kind(f"the server {self.url} refuses a generation: {_error_text(answer)}")
                 async for line in answer.aiter_lines():
                     if line.startswith("data: {"):
                         yield chunk_of(
@@ -230,7 +230,7 @@ class VllmServer:
         `ModelError` if it cannot run sequences of `longest` tokens, take adapters of `lora_rank`, or report this number
         of `logprobs`.
 
-        `exact_versions` says that running requests go on after an update without being computed again. A server that
+        `exact_versions` says that running requests continue after an update without being computed again. A server that
         schedules a step while the one before still runs would then give one token of each the wrong version.
         """
         model = (await self._ask("GET", "v1/models", None, ANSWER_S)).json()["data"][0]
@@ -303,7 +303,7 @@ class VllmServer:
         wait_s: float,
         headers: Mapping[str, str] = MappingProxyType({}),
     ) -> httpx2.Response:
-        with _reaching(self.url), self._until_hung_up():
+        with _reaching(self.url), self._until_disconnected():
             answer = await self._client.request(
                 method,
                 f"{self.url}/{route}",
@@ -321,12 +321,12 @@ class VllmServer:
             raise ModelError(f"the server {self.url} has no route {name}: start it with {variable}=1")
         if answer.status_code != httpx2.codes.OK:
             raise (Unreachable if answer.status_code in AWAY else ModelError)(
-                f"the server {self.url} answers {name} with {_said(answer)}"
+                f"the server {self.url} answers {name} with {_error_text(answer)}"
             )
         return answer
 
     @contextmanager
-    def _until_hung_up(self) -> Iterator[None]:
+    def _until_disconnected(self) -> Iterator[None]:
         with trio.CancelScope() as scope:
             self._open.add(scope)
             try:
@@ -334,10 +334,10 @@ class VllmServer:
             finally:
                 self._open.remove(scope)
         if scope.cancelled_caught:
-            raise Unreachable(f"the server {self.url} is not to be reached: it has stopped answering")
+            raise Unreachable(f"the server {self.url} cannot be reached: it has stopped answering")
 
 
-def _said(answer: httpx2.Response) -> str:
+def _error_text(answer: httpx2.Response) -> str:
     return f"status {answer.status_code}: {' '.join(answer.text.split())[:300] or answer.reason_phrase}"
 
 
@@ -346,7 +346,7 @@ def _reaching(url: str) -> Iterator[None]:
     try:
         yield
     except httpx2.HTTPError as error:
-        raise Unreachable(f"the server {url} is not to be reached: {str(error) or type(error).__name__}") from error
+        raise Unreachable(f"the server {url} cannot be reached: {str(error) or type(error).__name__}") from error
 
 
 def chunk_of(message: dict[str, Any], url: str, *, versioned: bool = True, kept: bool = False) -> StreamChunk:
@@ -357,7 +357,7 @@ def chunk_of(message: dict[str, Any], url: str, *, versioned: bool = True, kept:
     content = (choice["logprobs"] or {}).get("content") or []
     spans = (choice["weight_versions"] or []) if versioned else []
     if not all(str(span["version"]).isdigit() for span in spans):
-        raise Unreachable(f"the server {url} has been started again, and has no weights of this run")
+        raise Unreachable(f"the server {url} has been restarted, and has no weights of this run")
     tokens, logprobs = choice["token_ids"] or [], [entry["logprob"] for entry in content]
     sets: list[Int32] = []
     if kept:

@@ -63,7 +63,7 @@ GIVE_UP_S = 10.0
 RETRY_S = 10.0
 """Time in seconds until a server is tried again that answers, but could not be taken back."""
 CONNECTS = 2
-"""How often a connection that cannot be made is tried again."""
+"""Number of retries of a failed connection."""
 IDLE = EngineLoad(running=0, waiting=0, cache_used=0.0, preemptions=0)
 
 
@@ -90,7 +90,7 @@ class Replica:
             log.warning("%s; it is left out until it is well", error)
             self.lost_at = time.monotonic()
         self.lost = error
-        self.silent |= isinstance(error, Unreachable)  # until `_look` gets an answer
+        self.silent |= isinstance(error, Unreachable)  # until `_poll_load` gets an answer
 
 
 @dataclass(eq=False)
@@ -109,7 +109,7 @@ class Sent:
 
 
 @dataclass(frozen=True)
-class Came:
+class ChunkReceived:
     key: str
     chunk: StreamChunk
 
@@ -134,7 +134,7 @@ def http_client() -> httpx2.AsyncClient:
 class VllmServerEngine(QueuedEngine):
     """An engine whose `slots` are shared among all servers. Each request goes to the server with the fewest. Requests
     with the same prompt go to the same server as long as no other has fewer, so that they share the prefix. A request
-    that fails ends as `error`. A server that fails is left out. It may have been started again meanwhile, so when it
+    that fails ends as `error`. A server that fails is left out. It may have been restarted meanwhile, so when it
     answers, the engine asks for its weights again (`wants_weights`), and `load_weights` takes the server back. The
     engine fails if it has had no server for half of `stream.progress_s`.
 
@@ -175,7 +175,7 @@ class VllmServerEngine(QueuedEngine):
         self._started = self._preemptions = 0
         self._home: dict[bytes, Replica] = {}
         """Prompt -> the server that got its last request."""
-        self._news: queue.SimpleQueue[Came | RequestFailed | Exception] = queue.SimpleQueue()
+        self._news: queue.SimpleQueue[ChunkReceived | RequestFailed | Exception] = queue.SimpleQueue()
         self._pull_as, self._longest = pull_as, max_model_len(max_length, images)
         self._images, self._prompts = images, VllmPrompts(images)
         self._probe = self._prompts.of(images.tokens(PROBE)) if images else None
@@ -189,10 +189,10 @@ class VllmServerEngine(QueuedEngine):
                     self._start(replica)
                 except Unreachable as error:
                     replica.leave_out(error)
-            if not self._well:
+            if not self._healthy:
                 raise ModelError(str(self._replicas[0].lost))
             for replica in self._replicas:
-                self._spawn(self._look, replica)
+                self._spawn(self._poll_load, replica)
         except BaseException:
             self.close()
             raise
@@ -210,7 +210,7 @@ class VllmServerEngine(QueuedEngine):
 
     def step(self) -> list[Completion]:
         self._give_up()
-        if well := self._well:
+        if well := self._healthy:
             for request in self._admitted(self._sent):
                 self._send(request, well)
         if (self._sent or self._waiting) and not self._ended:
@@ -230,14 +230,14 @@ class VllmServerEngine(QueuedEngine):
 
     def advancing(self) -> set[int]:
         """Return the requests at servers that have computed since the last call, and those that wait for a slot."""
-        active = [replica for replica in self._well if replica.server.activity != replica.seen_activity]
+        active = [replica for replica in self._healthy if replica.server.activity != replica.seen_activity]
         for replica in active:
             replica.seen_activity = replica.server.activity
         ids = {id for id, sent in self._by_id.items() if sent.replica in active}
         return ids.union(self._waiting) if ids else ids
 
     def load(self) -> EngineLoad:
-        loads = [replica.load for replica in self._well] or [IDLE]
+        loads = [replica.load for replica in self._healthy] or [IDLE]
         running = min(len(self._sent), sum(load.running for load in loads))
         return EngineLoad(
             running=running,
@@ -250,7 +250,7 @@ class VllmServerEngine(QueuedEngine):
         """Load the weights into all servers at once, also into those that are to be taken back. Leave out those that
         cannot take them, unless all refuse them."""
         info = {} if self._pull_as else self._announcement(path, version)
-        well, self._salt = self._well, secrets.token_hex(8)
+        well, self._salt = self._healthy, secrets.token_hex(8)
         replicas = [*well, *filter(_may_return, self._replicas)]
         for replica in replicas[len(well) :]:
             self._end_requests_of(replica)
@@ -278,7 +278,7 @@ class VllmServerEngine(QueuedEngine):
         self.version, self._updated = version, True
 
     def _update(self, info: dict[str, object], version: int, replica: Replica) -> ModelError | WeightsError | None:
-        """Return what went wrong: a `WeightsError` if the server goes on with the weights that it had."""
+        """Return what went wrong: a `WeightsError` if the server continues with the weights that it had."""
         try:
             if replica.lost:
                 self._start(replica)
@@ -312,7 +312,7 @@ class VllmServerEngine(QueuedEngine):
     def score(self, tokens: Int32) -> Float32:
         """Return the servers' log-probs of the tokens. There is no row for a server that is left out."""
         rows, prompt = [np.empty((0, len(tokens) - 1), np.float32)], self._prompts.of(tokens)
-        for replica in self._well:
+        for replica in self._healthy:
             try:
                 rows.append(self._call(replica.server.score, prompt))
             except ModelError as error:
@@ -350,7 +350,7 @@ class VllmServerEngine(QueuedEngine):
             replica.pull = NcclWeights(self._stream, name, workers=workers, shapes=self._shapes, call=call).pull
 
     @property
-    def _well(self) -> list[Replica]:
+    def _healthy(self) -> list[Replica]:
         return [replica for replica in self._replicas if not replica.lost]
 
     def _send(self, request: Request, replicas: Sequence[Replica]) -> None:
@@ -378,7 +378,7 @@ class VllmServerEngine(QueuedEngine):
                 self._end_requests_of(replica)
         last = max(self._replicas, key=lambda replica: replica.lost_at)
         patience = self._stream.progress_s / 2
-        if not (self._well or self.wants_weights) and now - last.lost_at > patience:
+        if not (self._healthy or self.wants_weights) and now - last.lost_at > patience:
             raise ModelError(f"{last.lost}; there has been no server for {patience:g} s") from last.lost
 
     def _end_requests_of(self, replica: Replica) -> None:
@@ -460,7 +460,7 @@ class VllmServerEngine(QueuedEngine):
                     sent.key, sent.request, self._end_tokens, salt, seed, prompt=sent.prompt, logprobs=logprobs
                 )
                 async for chunk in chunks:
-                    self._news.put(Came(sent.key, chunk))
+                    self._news.put(ChunkReceived(sent.key, chunk))
                     if chunk.finish:
                         return
                 raise Unreachable(f"the server {server.url} broke off a generation")
@@ -473,7 +473,7 @@ class VllmServerEngine(QueuedEngine):
         server = sent.replica.server
         with trio.move_on_after(ABORT_S):
             while sent.key in self._sent:
-                with suppress(ModelError):  # `_look` finds out whether the server is lost
+                with suppress(ModelError):  # `_poll_load` finds out whether the server is lost
                     await server.abort([sent.key])
                 await trio.sleep(ABORT_AGAIN_S)
             return
@@ -481,7 +481,7 @@ class VllmServerEngine(QueuedEngine):
         error = ModelError(f"the server {server.url} has not ended it {ABORT_S:g} s after its abort")
         self._news.put(RequestFailed(sent.key, error))
 
-    async def _look(self, replica: Replica) -> None:
+    async def _poll_load(self, replica: Replica) -> None:
         """Ask a server for its load again and again."""
         while True:
             try:

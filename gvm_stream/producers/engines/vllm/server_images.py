@@ -1,4 +1,4 @@
-"""What a vLLM server needs for images: its settings, and the `features` of a request.
+"""Image support of a vLLM server: its settings, and the `features` of a request.
 
 A server of vLLM 0.32 gets the pixels once for a group and a policy version. They go with every rollout to vLLM 0.35,
 and to a server with data parallelism, several API processes or no processor cache. One request finds this out, which a

@@ -1,4 +1,4 @@
-"""The cheap form of a life: the learner and the transformers engine in this process, without the stream."""
+"""The cheap form of a full run: the learner and the transformers engine in this process, without the stream."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from gvm_stream.producers.self_test import self_test
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.wire.images import run_images
 from tests.support import training as small
-from tests.support.matrix.life import AGREEMENT, assert_readable
+from tests.support.matrix.full_run import AGREEMENT, assert_readable
 from tests.support.matrix.rows import Row, write_config
 from tests.support.scripted_feed import Killed, ScriptedFeed
 
@@ -33,7 +33,7 @@ STEPS = 4
 
 def distinct(rows: list[Row]) -> list[Row]:
     """Return few rows that have every feature, every family with each type and with and without LoRA, and every pair of
-    the learner's other settings. Engines, ranks, policies and rewards have no part in a short life."""
+    the learner's other settings. Engines, ranks, policies and rewards have no part in a short run."""
 
     def covered(row: Row) -> set:
         settings = [(key, getattr(row, key)) for key in ("dtype", "weights", "teacher", "optimizer", "average")]
@@ -77,7 +77,7 @@ def train(config: Config, **script) -> ScriptedFeed:
     return feed
 
 
-def live_shortly(row: Row, folder: Path, config: Config) -> Path:
+def train_resume_reload(row: Row, folder: Path, config: Config) -> Path:
     """Return the last checkpoint."""
     preflight(config)
     before = train(config, dies_at=3)

@@ -1,4 +1,4 @@
-"""One life of a run: doctor, training, a kill of all processes, a resume, and every checkpoint read back."""
+"""A full run: doctor, training, a kill of all processes, a resume, and every checkpoint read back."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _transformers = threading.Lock()
 """Making a model changes the default type and the seed of all threads."""
 
 
-def live(row: Row, folder: Path) -> None:
+def full_run(row: Row, folder: Path) -> None:
     with _transformers:
         file = write_config(row, folder)
     run = folder / "run"
