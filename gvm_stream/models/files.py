@@ -94,7 +94,7 @@ def is_adapter(source: str) -> bool:
 
 def base_of(source: str, *, download: bool = True) -> str:
     """Return the source of the whole model: `source` itself, or the base model of an adapter. Raise ModelError if that
-    is not to be found."""
+    cannot be found."""
     adapter = read_settings(source, ADAPTER, download=download)
     if not adapter:
         return source

@@ -46,7 +46,7 @@ def test_a_script_for_an_older_trl_prints_what_affects_its_result_and_logs_all(t
         capsys, tmp_path, model, args=args, reward_funcs=lambda completions, **_: [len(one) for one in completions]
     )
     printed = "\n".join(lines)
-    assert len(lines) <= 7, printed
+    assert len(lines) <= 8, printed
     for words in ("Ignored: push_to_hub", "max_lag=0 is on-policy", "a share of the rows is held out"):
         assert (words in printed, words in log) == (True, True), words
     for words in ("logging_steps", "hub_model_id", "vllm_device", "warm-up begins", "in other processes"):

@@ -134,6 +134,7 @@ def test_the_time_left_leaves_out_the_start_up_after_a_resume() -> None:
     for step, seconds in ((1, 1.0006), (2, 10), (3, 3)):
         if step == 2:
             stage.restart()
+            stage.wait(1)
         assert left(stage.broker.status(stage.now)) == ""
         stage.now += seconds
         stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)

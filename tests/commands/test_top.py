@@ -197,10 +197,10 @@ def test_s_goes_through_the_orders_of_the_processes() -> None:
 def test_help_covers_the_view_until_a_key_is_pressed() -> None:
     view = view_of()
     view.press("?")
-    assert any("hold the picture" in line for line in drawn(view))
+    assert any("resume the view" in line for line in drawn(view))
     assert len(drawn(view)) <= 24
     view.press("x")
-    assert not any("hold the picture" in line for line in drawn(view))
+    assert not any("resume the view" in line for line in drawn(view))
     assert not view.quit
 
 
@@ -291,7 +291,7 @@ async def test_the_screen_is_live_answers_keys_follows_the_window_and_is_given_b
             await screen.until("batch 34 of 120")
             await screen.until("batch 35 of 120")
             screen.type("?")
-            await screen.until("hold the picture")
+            await screen.until("resume the view")
             screen.type("x")
             await screen.until("order: trouble first")
             screen.type("s")
