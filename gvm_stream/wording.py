@@ -1,4 +1,4 @@
-"""How a message names what a user has given, or should give: as options of a command, or as arguments in Python."""
+"""Wording of messages about a user's settings: as options of a command, or as arguments in Python."""
 
 from __future__ import annotations
 
@@ -7,6 +7,12 @@ import shlex
 from pathlib import Path
 
 from gvm_stream.files import INPUTS
+
+
+class Detail(str):
+    """A notice without effect on the result. `train` writes it to its log only."""
+
+    __slots__ = ()
 
 
 class Wording:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import gvm_stream
-from gvm_stream import private_names
-from gvm_stream.private_names import IN_PLACE, NAMES, find, require_overridden
+from gvm_stream.dependencies import private_names
+from gvm_stream.dependencies.private_names import IN_PLACE, NAMES, find, require_overridden
 
 PACKAGE = Path(gvm_stream.__path__[0])
 DOCUMENTED = {"_replace", "_asdict", "_exit"}
@@ -74,7 +74,7 @@ def unlisted(sources):
 
 def test_no_module_uses_a_private_name_that_is_not_listed():
     sources = {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py")}
-    sources = {file: text for file, text in sources.items() if not file.startswith(("private_names", "compat"))}
+    sources = {file: text for file, text in sources.items() if not file.startswith(("dependencies/private", "compat"))}
     assert unlisted(sources) == []
 
 
@@ -85,7 +85,7 @@ def test_a_private_name_is_found(line):
     assert len(unlisted({"file.py": line})) == 1
 
 
-def test_a_name_that_is_gone_is_said_with_the_release_of_its_package():
+def test_a_name_that_is_gone_is_reported_with_the_release_of_its_package():
     with pytest.raises(ImportError, match=r"^torch \d\S+ has no torch.utils._pytree.gone, which gvm-stream needs"):
         find("torch.utils._pytree:gone")
 

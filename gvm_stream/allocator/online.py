@@ -50,7 +50,7 @@ from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.selection.quarantine import GENERAL_FAULT
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.types import ClosedGroup, Disposition, Expired, Outcome, PromptId, Scored, WorkItem
-from gvm_stream.rewards import RewardScale
+from gvm_stream.reward_signal import RewardScale
 
 STATE_FORMAT = 4
 
@@ -531,7 +531,7 @@ class OnlineAllocator:
             prompt: Id of the prompt.
 
         Returns:
-            The numbers of (successes, failures). They start anew when the prompt is retired or its acceptance rate
+            The numbers of (successes, failures). They start over when the prompt is retired or its acceptance rate
             changes at once.
 
         Raises:

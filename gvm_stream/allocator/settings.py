@@ -22,7 +22,7 @@ from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Pol
 from gvm_stream.allocator.selection.retirement import Retirement
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.target.conflicts import target_conflicts
-from gvm_stream.rewards import SUCCESS_REWARD
+from gvm_stream.reward_signal import SUCCESS_REWARD
 
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
 
@@ -196,7 +196,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def capabilities(self) -> Capabilities:
-        """What the policy does, in the design that these settings choose."""
+        """Capabilities of the policy, in the design that these settings choose."""
         return self.capabilities_of(self.make_policy())
 
     def capabilities_of(self, policy: Policy) -> Capabilities:

@@ -15,7 +15,8 @@ import msgspec
 from gvm_stream.api.findings import Findings, shown
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
 from gvm_stream.config.recipes import RECIPES
-from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
+from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
+from gvm_stream.wording import Detail
 
 SHARED = frozenset(
     {
@@ -39,7 +40,7 @@ ON_ANYWAY = (
 """Ignored fields for which False asks for something that a run does not do. For the others it needs no note."""
 NO_CLIPPING = 1e30
 STD_EPSILON = 1e-4
-"""What TRL adds to the standard deviation of a group's rewards."""
+"""Epsilon that TRL adds to the standard deviation of a group's rewards."""
 PLAIN_ADAMW = ("adamw", "adamw_torch", "adamw_torch_fused", "adamw_hf", "adamw_apex_fused")
 ADAMW_8BIT = ("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit", "adamw_torch_8bit")
 
@@ -96,7 +97,7 @@ class GrpoTranslation:
         self._recipe = RECIPES[name].keys if isinstance(name, str) and name in RECIPES else {}
         self._keys: dict[str, object] = {}
         self.fields: dict[str, str] = {}
-        """For each key that follows from given fields, their names."""
+        """Names of the given fields from which each key follows."""
         self._mini_batches = 1
         """Number of optimiser steps in a batch, by which TRL's intervals are divided."""
         self._total: int | None = None
@@ -135,7 +136,7 @@ class GrpoTranslation:
                     self._findings.refuse(f"{name} = {shown(value)} is not supported: {reason}")
             elif name in IGNORED:
                 if value is not None and (value is not False or name in ON_ANYWAY):
-                    self._findings.ignore(name, IGNORED[name])
+                    self._findings.ignore(name, IGNORED[name], detail=name not in AFFECT_RESULT)
             elif name not in types:
                 self._findings.refuse(f"{name} = {shown(value)} is not a field of GRPOConfig that is known here")
             elif (value is not None and (name, value) != ("lr_scheduler_kwargs", "")) or name in (
@@ -268,7 +269,7 @@ class GrpoTranslation:
         elif a.optim in ADAMW_8BIT:
             self._findings.earlier["learner.optimizer"] = "adamw"
             if "paged" in a.optim:
-                self._findings.notes.append(f'optim = "{a.optim}" gives a new run 8-bit AdamW without paging.')
+                self._findings.notes.append(Detail(f'optim = "{a.optim}" gives a new run 8-bit AdamW without paging.'))
             return "adamw_8bit"
         if a.optim not in PLAIN_ADAMW:
             self._findings.notes.append(f'optim = "{a.optim}" becomes AdamW with its state in float32{reason}.')

@@ -27,8 +27,8 @@ from gvm_stream.config import Config
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import left_out
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.logs import set_version
 from gvm_stream.metrics import Metrics
+from gvm_stream.processes.logs import set_version
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.report import RunReport
 
@@ -86,7 +86,7 @@ class Broker:
         self.wanted: int | None = None
         """Batch that the learner waits for; None if it waits for none."""
         self.checkpoints: tuple[int, ...] = ()
-        """For each complete checkpoint of the learner, the number of batches trained on before it."""
+        """Number of batches trained on before each complete checkpoint of the learner."""
         self._reporting: dict[bytes, Peer] = {}
         """Producers whose reports have not been processed or not been answered yet, by identity."""
         self.refused = 0
@@ -96,20 +96,21 @@ class Broker:
         """Number of producers that would be connected if none had died."""
         self.spool_bytes = self.spool_waiting = 0
         """Size of the spool in bytes and number of turns that wait to be written; `broker.writer` sets both."""
-        self._seconds_before = self.dispatcher.state.seconds
+        self.seconds_before = self.dispatcher.state.seconds
+        """Duration of the run before this allocator process was started."""
         self._started_at = self._ticked_at = self._repeated_at = self.progress_at = now
         self.connected_s = self.verifying_s = 0.0
         """Sum of the time that producers were connected, and of the part in which they only waited for verdicts, since
         this allocator process was started."""
         self.stopping: m.Stop | None = None
         self._stopped_at = 0.0
-        self._farewell_s = 0.0
+        self._linger_s = 0.0
         """Shortest time between a stop and the end of the allocator."""
         self.unaccounted_tokens = 0
         self.waiting = WaitClock()
         self._await_owners(now)
         if self.dispatcher.state.ended:  # a peer that has not been told of the end says hello within this time
-            self._farewell_s = config.stream.silence_s
+            self._linger_s = config.stream.silence_s
             self._end(now)
 
     # --- messages, time and broken connections ---
@@ -159,7 +160,7 @@ class Broker:
                 log.warning("%s is taken for dead: %s", peer.label, why)
                 self.lost[peer.role] += 1
             if peer.role == "learner" and self.stopping and self.stopping.final:  # it may not have saved the best model
-                self._farewell_s = now - self._stopped_at + LEARNER_RESTART_S
+                self._linger_s = now - self._stopped_at + LEARNER_RESTART_S
             self._leave(peer, why, now)
         for peer in self.peers.of("producer"):
             stalled = self.dispatcher.stalled(peer, now)
@@ -168,9 +169,9 @@ class Broker:
             if stalled:
                 self.progress_at = now  # the next attempts get their time
                 self._send(peer.identity, m.Cancel(works=tuple(s.rollout_id for s in stalled), reason="no progress"))
-            astray = peer.astray(now, stream.silence_s)
-            self.dispatcher.expire(peer, astray, "the order was lost", self.seconds(now), interrupted=True)
-            peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in astray)
+            lost = peer.lost_leases(now, stream.silence_s)
+            self.dispatcher.expire(peer, lost, "the order was lost", self.seconds(now), interrupted=True)
+            peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in lost)
         if now - self._repeated_at > stream.silence_s:
             self._repeat(now)
         if not self.stopping and now - self.progress_at > stream.progress_s:
@@ -194,7 +195,7 @@ class Broker:
             if owed := sorted({rollout_id for rollout_id, _ in peer.owed} - peer.leases.keys()):
                 self._send(peer.identity, m.Cancel(works=tuple(owed), reason="it is no longer yours"))
         if self.stopping:
-            self._tell_all(self.stopping)
+            self._broadcast(self.stopping)
 
     def unreachable(self, identity: bytes, now: float) -> None:
         """Note that a message could not be sent because the peer's connection is gone. If the peer comes back, it has
@@ -248,7 +249,7 @@ class Broker:
                 self.dispatcher.lose(lost)
             if next_step < committed:
                 log.info(
-                    "learner %s goes on after batch %d and trains again up to %d", hello.name, next_step, committed
+                    "learner %s continues after batch %d and trains again up to %d", hello.name, next_step, committed
                 )
         if hello.role != "observer":
             self.lost[hello.role] += replaced is not None and replaced.identity != identity
@@ -281,7 +282,7 @@ class Broker:
         self._leave(peer, f"left: {goodbye.reason}", now)
         self.expected_producers -= peer.role == "producer" and not goodbye.failed
         if goodbye.failed:
-            reason = f"{peer.label} cannot go on: {goodbye.reason}"
+            reason = f"{peer.label} cannot continue: {goodbye.reason}"
             self.fail(reason, now)
             if peer.role == "learner":  # also in a run that is stopping, whose last checkpoint is missing then
                 self.failure = self.failure or reason
@@ -300,7 +301,7 @@ class Broker:
             self._watch_outage(peer, message.outage, now)
             if message.version is not None and message.slots is not None:
                 peer.slots, peer.version = max(0, message.slots), message.version
-        self.dispatcher.costs.hear(peer.key, message)
+        self.dispatcher.costs.observe_heartbeat(peer.key, message)
         found = message.comparing and not self.dispatcher.state.comparing and peer.role == "producer"
         if found and (problem := self.dispatcher.judge_groups(message.comparing)):
             self.fail(problem, now)
@@ -308,7 +309,7 @@ class Broker:
             self._cancel_abandoned()
         working = peer.role == "learner" and not message.waiting_for
         starting = peer.role != "observer" and message.busy
-        if peer.hear(message.running, now, set(message.advancing)) or working or starting or peer.outage:
+        if peer.renew_leases(message.running, now, set(message.advancing)) or working or starting or peer.outage:
             self.progress_at = now
 
     def _watch_outage(self, peer: Peer, outage: m.RewardOutage | None, now: float) -> None:
@@ -442,7 +443,7 @@ class Broker:
             self.dispatcher.end()
             self._end(now)
             return
-        self._cancel_what_is_over()
+        self._cancel_closed_groups()
         dispatcher.estimate_length(self.seconds(now))
         for peer, order in dispatcher.dispatch(self._ready_producers(), now):
             self._send(peer.identity, order)
@@ -480,7 +481,7 @@ class Broker:
             if abandoned:
                 self._send(peer.identity, m.Cancel(works=tuple(abandoned), reason="its evaluation begins again"))
 
-    def _cancel_what_is_over(self) -> None:
+    def _cancel_closed_groups(self) -> None:
         """Tell producers to cancel the rollouts whose group has closed."""
         over, self.dispatcher.cancel = self.dispatcher.cancel, set()
         if not over:
@@ -518,9 +519,9 @@ class Broker:
         stop = m.Stop(reason=reason, final=final, evaluated=state.record.best() if settled else None)
         self.stopping, self._stopped_at = stop, now
         self._repeated_at = now
-        self._tell_all(stop)
+        self._broadcast(stop)
 
-    def _tell_all(self, stop: m.Stop) -> None:
+    def _broadcast(self, stop: m.Stop) -> None:
         for role in ("producer", "learner"):
             for peer in self.peers.of(role):
                 self._send(peer.identity, stop)
@@ -530,7 +531,7 @@ class Broker:
         if not self.stopping:
             return False
         waited, here = now - self._stopped_at, {peer.role for peer in self.peers.all()}
-        if waited < self._farewell_s:
+        if waited < self._linger_s:
             return False
         producers = "producer" in here and waited <= STOP_GRACE_S
         learner = "learner" in here and waited <= self.config.stream.progress_s
@@ -550,7 +551,7 @@ class Broker:
 
     def seconds(self, now: float) -> float:
         """Return the time since the run began, including earlier allocator processes of the same run."""
-        return self._seconds_before + now - self._started_at
+        return self.seconds_before + now - self._started_at
 
     def waits(self, now: float) -> tuple[m.Wait, ...]:
         """Return what the run and its processes wait for."""

@@ -46,9 +46,9 @@ from gvm_stream.broker.run_state import Effects
 from gvm_stream.broker.skipped_batches import LEARNED, skipped_problem
 from gvm_stream.broker.spool import Changes, Saved
 from gvm_stream.broker.tally import Tally, count_stale, show_evaluation
+from gvm_stream.checks.groups import group_problem, in_words
 from gvm_stream.compat.replay import needs_snapshot
 from gvm_stream.config import BUDGETS, Config
-from gvm_stream.config.checks.groups import group_problem, in_words
 from gvm_stream.data.prompts import PromptSet, set_of
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
@@ -146,7 +146,7 @@ class Dispatcher:
 
     def judge_groups(self, comparing: tuple[str, ...]) -> str:
         """Hand out whole groups from now on, if these parts of the reward need them. Return why the configuration rules
-        that out, or an empty text."""
+        that out, or an empty string."""
         problem = group_problem(self._config, self.state.comparing or comparing)
         if comparing and not (problem or self.state.comparing):
             log.info("%s, so each group is judged as a whole", in_words(comparing))
@@ -266,7 +266,7 @@ class Dispatcher:
 
     def stuck(self) -> str:
         """Return why the run has failed if the last batches have hardly any verdicts, or if `learner.max_skipped` in a
-        row had no gradient, unless that is because the model has learned what it can; else an empty text."""
+        row had no gradient, unless that is because the model has learned what it can; else an empty string."""
         record, step = self.state.record, self.state.allocator.committed_steps
         if self._skipped < self._config.learner.max_skipped or self.state.last:
             return self._missing.problem(step)
@@ -319,7 +319,7 @@ class Dispatcher:
             self._changes.oldest_checkpoint_step = oldest
 
     def end(self) -> None:
-        """Note that nothing is left to do. An allocator that is killed during the goodbyes and started again then does
+        """Note that nothing is left to do. An allocator that is killed during the goodbyes and restarted then does
         not wait for processes that have already ended."""
         self._apply(RunEnded())
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config.shared import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL_KEYS
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.shared_config import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL_KEYS
 
 
 def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) -> None:
     """Raise StreamError with the reason if a process may not join. `shared_config` has the allocator's values of what
-    must be the same in all processes (`config.shared.shared_config_of`).
+    must be the same in all processes (`wire.shared_config.shared_config_of`).
 
     An allocator need not have the model on its machine. What it does not know of the model's content is taken from the
     first process that joins, and added to `shared_config`. So is a `model.dtype` of `auto`, from the first learner, or
@@ -21,7 +21,7 @@ def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) ->
     """
     if hello.protocol != PROTOCOL:
         raise StreamError(
-            f"it speaks protocol {hello.protocol}, the allocator {PROTOCOL}: use the same gvm-stream everywhere"
+            f"it uses protocol {hello.protocol}, the allocator {PROTOCOL}: use the same gvm-stream everywhere"
         )
     if identity != identity_of(hello.role, hello.name, hello.epoch):
         raise StreamError("its hello is not of the process that its socket belongs to")
@@ -82,5 +82,5 @@ def first_batch(hello: Hello, state: RunState) -> int:
     raise StreamError(
         f"the learner has checkpoints after batches {sorted(hello.checkpoints)}, the allocator stands after "
         f"{committed} "
-        f"and can give batches from {oldest_checkpoint_step} on again: none of the checkpoints goes with that"
+        f"and can give batches from {oldest_checkpoint_step} on again: none of the checkpoints matches that"
     )

@@ -12,7 +12,6 @@ from typing import Protocol
 import msgspec
 import trio
 
-from gvm_stream.attempts import report_working
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.comparability import code_checksum
 from gvm_stream.broker.completions.tracking import CompletionTables
@@ -23,24 +22,25 @@ from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import MemorySpool, Spool
 from gvm_stream.broker.sqlite_spool import SqliteSpool
 from gvm_stream.broker.tuning import tune
+from gvm_stream.checks.before_start import check_user_classes
 from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import check_user_classes
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.origins import Origins
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import describe, load_prompt_set, samples_heldout, save_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, StreamError
 from gvm_stream.files import write_atomically
 from gvm_stream.forks.client import fork_module
-from gvm_stream.logs import PROGRESS_S
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
-from gvm_stream.process import run_process, set_on_signal
-from gvm_stream.program import module_command
-from gvm_stream.system import PARENT
+from gvm_stream.processes.attempts import report_working
+from gvm_stream.processes.event_loop import run_process, set_on_signal
+from gvm_stream.processes.logs import PROGRESS_S
+from gvm_stream.processes.program import module_command
+from gvm_stream.processes.system import PARENT
 from gvm_stream.wire.messages import Status
+from gvm_stream.wire.shared_config import shared_config_of
 from gvm_stream.wire.zap import listening
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
@@ -179,7 +179,7 @@ async def track_batches(broker: Broker, metrics: Metrics, track: Log, tables: Co
 
 async def keep_samples(broker: Broker, folder: Path) -> None:
     """Once per heartbeat, and at the end, write the new samples of rollouts to the run directory. If that fails, the
-    run goes on without them."""
+    run continues without them."""
     if not broker.config.run.rollouts_mib:
         return
     try:

@@ -1,6 +1,6 @@
 """The configuration of a run: one frozen struct per section, in which every key has its default, bounds and meaning.
 
-Each section has a module of its name. `config/file.py` reads files, and `config/checks/` compares keys with each other.
+Each section has a module of its name. `config/file.py` reads files, and `config/validation.py` finds conflicts.
 `derived` returns numbers that follow from a configuration. This package imports nothing heavy.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import msgspec
 
 from gvm_stream.config.allocation import AllocationSection as AllocationSection
-from gvm_stream.config.checks.on_load import check_config
 from gvm_stream.config.data import DataSection as DataSection
 from gvm_stream.config.data import HeldoutSet as HeldoutSet
 from gvm_stream.config.data import ReasoningGymSection as ReasoningGymSection
@@ -31,6 +30,7 @@ from gvm_stream.config.sampling import Sampling as Sampling
 from gvm_stream.config.sampling import SamplingSection as SamplingSection
 from gvm_stream.config.section import Section as Section
 from gvm_stream.config.stream import StreamSection as StreamSection
+from gvm_stream.config.validation import check_config
 from gvm_stream.config.verifier import CodeSection as CodeSection
 from gvm_stream.config.verifier import HttpSection as HttpSection
 from gvm_stream.config.verifier import MathSection as MathSection
@@ -125,12 +125,12 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
         alone = a.coefficient == "reinforce" and single
         if (advantage == "raft") != (a.coefficient in ("raft", "reinforce")) and advantage != "allocated" and not alone:
             raise ValueError(
-                f'learner.advantage = "{advantage}" does not go with allocation.coefficient = "{a.coefficient}": the '
-                "numbers of rollouts are planned for the estimator in use"
+                f'learner.advantage = "{advantage}" is incompatible with allocation.coefficient = "{a.coefficient}": '
+                "the numbers of rollouts are planned for the estimator in use"
             )
 
     def check_policy(self, max_cost: int | None) -> None:
-        """Raise ValueError if the allocation policy does not go with the other keys."""
+        """Raise ValueError if the allocation policy is incompatible with the other keys."""
         from gvm_stream.config.allocator_settings import allocator_settings  # imports numpy
 
         a, advantage = self.allocation, self.learner.advantage

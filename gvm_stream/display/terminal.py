@@ -1,5 +1,5 @@
-"""What `status`, `top` and the progress display of `run` share: the console that they print to, and text and table
-functions. The functions take a `Status` or plain values and do no input or output."""
+"""Console and formatting functions for `status`, `top` and the progress display of `run`. The functions take a `Status`
+or plain values and do no input or output."""
 
 from __future__ import annotations
 
@@ -199,6 +199,19 @@ def line(status: Status, rates: Rates, width: float = math.inf) -> str:
     while len(text := "  ".join(part for _, part in ranked if part)) > width and len(ranked) > 1:
         ranked.remove(max(ranked))
     return text
+
+
+class ProgressLines:
+    """Progress lines for a log, without those that repeat the previous one apart from the time."""
+
+    def __init__(self) -> None:
+        self._previous = ""
+
+    def next(self, status: Status, rates: Rates) -> str:
+        """Return the line, or an empty string for a repetition."""
+        text = line(status, rates)
+        previous, self._previous = self._previous, text.lstrip().removeprefix(duration(status.seconds))
+        return "" if previous == self._previous else text
 
 
 def _waiting(status: Status) -> str:

@@ -1,6 +1,6 @@
 """A renderer for models that the library `renderers` does not know: it goes by their chat template.
 
-The library's own fallback renders the whole conversation anew for every turn, which may change tokens that the model
+The library's own fallback renders the whole conversation again for every turn, which may change tokens that the model
 has sampled, and it knows no tools. This one keeps the tokens and adds the new messages only, and it understands calls
 that are written as <tool_call>{"name": ..., "arguments": {...}}</tool_call>.
 """
@@ -18,9 +18,9 @@ from renderers.base import ParsedResponse, ParsedToolCall, RenderedTokens, ToolC
 from renderers.configs import DefaultRendererConfig
 from renderers.default import DefaultRenderer
 
+from gvm_stream.dependencies.private_names import with_decoded_tool_arguments
 from gvm_stream.models.tokens import MARK as MARK
 from gvm_stream.models.tokens import end_of_turn, framing_tokens
-from gvm_stream.private_names import with_decoded_tool_arguments
 
 END_TOKENS = "end_token_ids"
 """Setting of the renderer with the end tokens that the files of the model name."""

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 from gvm_stream.forks.import_path import python_path, start_up_hook
 from gvm_stream.forks.request import SOCKET, VARIABLE, off, why_off
-from gvm_stream.program import module_command
+from gvm_stream.processes.program import module_command
 
 MODULES = (
     *("gvm_stream.cli", "gvm_stream.runner.launch", "gvm_stream.runner.preflight", "gvm_stream.data.prepare"),
@@ -22,10 +22,10 @@ MODULES = (
     *("gvm_stream.producers.self_test", "gvm_stream.producers.engines.transformers.engine"),
     "transformers.models.auto.tokenization_auto",
 )
-"""What the processes of a run import. Code of the user is never among it, so every process reads that anew."""
+"""Modules that the processes of a run import. Code of the user is never among it, so every process reads that again."""
 WITH_PROCESSORS = MODULES + ("transformers.tokenization_mistral_common",) * bool(find_spec("mistral_common"))
-"""With what a processor of images imports where vLLM is installed. That includes OpenCV, which changes variables; a
-server without it would not fit a caller that has loaded a processor meanwhile."""
+"""`MODULES` and the imports of an image processor where vLLM is installed. That includes OpenCV, which changes
+variables; a server without it would not fit a caller that has loaded a processor meanwhile."""
 COMMAND_BYTES = 2048
 """Length of a fork's command line that `ps` can show."""
 

@@ -30,11 +30,11 @@ import numpy as np
 from gvm_stream.allocator import BatchAllocator
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import FIXED, down_sample
+from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
-from gvm_stream.private_names import require_overridden
 
 check("verl", "0.9", "0.9")
 
@@ -146,7 +146,7 @@ def weighted(compute: Callable[..., KVBatchMeta], estimator: str, batch: KVBatch
 
 
 class Manager(AgentLoopManagerTQ):
-    """Says how many rollouts each prompt of a training batch gets. verl creates it, beside a `Sampler`.
+    """Sets the number of rollouts of each prompt of a training batch. verl creates it, beside a `Sampler`.
 
     Example:
 
@@ -163,7 +163,7 @@ class Manager(AgentLoopManagerTQ):
         **options: Further keyword arguments of verl's manager.
 
     Raises:
-        ValueError: For an option of verl that cannot go with the allocator.
+        ValueError: For an option of verl that is incompatible with the allocator.
     """
 
     def __init__(self, config: Any, *args: Any, **options: Any) -> None:

@@ -32,6 +32,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 from transformers import GenerationConfig, PreTrainedModel
 
+from gvm_stream.dependencies.private_names import leaves, map_leaves
 from gvm_stream.errors import ModelError, StreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.learner.distributed import gather_weights, weights_of
@@ -40,7 +41,6 @@ from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.description import Files, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of
-from gvm_stream.private_names import leaves, map_leaves
 from gvm_stream.weights.adapter_file import is_adapter_file
 from gvm_stream.weights.files import checksum, checksum_like, let_read
 from gvm_stream.weights.tensor_file import TensorStream
@@ -117,7 +117,7 @@ class Saver:
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._writing: Future[None] | None = None
 
-    def rehearse(self, trainer_state: dict[str, Any], saves: int, other_bytes: int = 0) -> None:
+    def check_saving(self, trainer_state: dict[str, Any], saves: int, other_bytes: int = 0) -> None:
         """Raise `ModelError` now if something would stop the `saves` checkpoints that are to come. All files but the
         large ones are written once; for those there must be room, in a folder that all ranks see. The rest of the
         run directory is to grow by `other_bytes`."""
@@ -298,7 +298,7 @@ def set_aside(checkpoints: Iterable[Checkpoint]) -> None:
         folder = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
         shutil.rmtree(folder, ignore_errors=True)
         checkpoint.path.rename(folder)
-        log.warning("the run goes on from before checkpoint %s: it is now %s", checkpoint.path, folder.name)
+        log.warning("the run continues from before checkpoint %s: it is now %s", checkpoint.path, folder.name)
 
 
 def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) -> None:

@@ -20,11 +20,8 @@ from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.attempts import report_working
 from gvm_stream.config import Config, EvalSection
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.diagnosis import DIVERGED, has_diverged
-from gvm_stream.disk_needs import bytes_to_come
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.checkpoint import (
@@ -43,23 +40,26 @@ from gvm_stream.learner.model_card import trained_files
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import StepResult, Trainer
-from gvm_stream.logs import Throttle, set_version
-from gvm_stream.memory_needs import copy_bytes
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
-from gvm_stream.system import available_memory, keep_freed_memory, return_freed_memory
+from gvm_stream.processes.attempts import report_working
+from gvm_stream.processes.logs import Throttle, set_version
+from gvm_stream.processes.system import available_memory, keep_freed_memory, return_freed_memory
+from gvm_stream.sizing.disk_needs import bytes_to_come
+from gvm_stream.sizing.memory_needs import copy_bytes
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching
 from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats, TrainGroup
+from gvm_stream.wire.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 
 KEPT_BYTES = 2000 << 20
-"""Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations anew."""
+"""Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations again."""
 
 
 def main(config: Config, *, resume: bool) -> None:
@@ -160,14 +160,14 @@ def _checkpoints(root: Path, *, resume: bool) -> list[Checkpoint]:
 
 
 def history(checkpoints: Sequence[Checkpoint], start: int, committed: int) -> list[Checkpoint]:
-    """Return the checkpoints, newest first, of the run that goes on from batch `start`.
+    """Return the checkpoints, newest first, of the run that continues from batch `start`.
 
     Raise ModelError if there is none of that batch, or if an allocator that has lost its state would begin the run
     again. The learner is at most one batch ahead of the `committed` ones.
     """
     behind = [c for c in checkpoints if c.step <= start]
     if start and (not behind or behind[0].step != start):
-        raise ModelError(f"the allocator goes on from batch {start}, for which there is no checkpoint")
+        raise ModelError(f"the allocator continues from batch {start}, for which there is no checkpoint")
     if checkpoints and not behind and checkpoints[-1].step > committed + 1:
         raise ModelError(
             f"the allocator knows of {committed} batches, and the oldest checkpoint was saved after "
@@ -232,7 +232,7 @@ class Learner:
         counts = sum(n for n, _ in sizes), sum(n for n, trained in sizes if trained)
         self._copy_bytes = copy_bytes(config, *counts)
         self._copies = True
-        """True if weights and checkpoints are written from copies in main memory, while training goes on."""
+        """True if weights and checkpoints are written from copies in main memory, while training continues."""
         self._saver = Saver(
             root / "checkpoints",
             model,
@@ -270,7 +270,7 @@ class Learner:
             log.info("continuing from %s", checkpoint.path)
         every = config.learner.checkpoint_every
         saves = math.ceil(self._steps / every) - self._step // every if self._step < self._steps else 0
-        self._saver.rehearse(self._trainer.state_dict(), saves, bytes_to_come(config, *counts, self._steps))
+        self._saver.check_saving(self._trainer.state_dict(), saves, bytes_to_come(config, *counts, self._steps))
         if self._step < committed:
             log.info("batches %d to %d are trained on again", self._step, committed - 1)
 

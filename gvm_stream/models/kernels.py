@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 from transformers import PreTrainedModel
 
+from gvm_stream.dependencies.private_names import attention_kernel
 from gvm_stream.errors import ConfigError
 from gvm_stream.models.loading import decoder_layers, first_line
-from gvm_stream.private_names import attention_kernel
 
 
 def set_attention(model: PreTrainedModel, name: str) -> None:
@@ -39,6 +39,6 @@ def compile_layers(model: PreTrainedModel) -> None:
     ConfigError if the model has no such layers."""
     layers = decoder_layers(model)
     if not layers:
-        raise ConfigError(f"learner.compile = true is of no use to {type(model).__name__}: it has no decoder layers")
+        raise ConfigError(f"learner.compile = true has no effect with {type(model).__name__}: it has no decoder layers")
     for layer in layers:
         layer.compile(dynamic=True)

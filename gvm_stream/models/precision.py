@@ -1,4 +1,4 @@
-"""How much bfloat16 rounds, and the fastest way in which a CPU multiplies matrices of either type."""
+"""Rounding error of bfloat16, and the fastest matrix multiplication on a CPU for either type."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.hooks import RemovableHandle
 from transformers import PreTrainedModel
 
+from gvm_stream.dependencies.private_names import dispatch_mode, has_native_bfloat16
 from gvm_stream.models import switches
-from gvm_stream.private_names import dispatch_mode, has_native_bfloat16
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22

@@ -16,14 +16,14 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config, VerifierSection
-from gvm_stream.config.shared import shared_config_of
 from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.models.files import ADAPTER, is_adapter, read_settings
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
-from gvm_stream.process import meanwhile, run_process, set_on_signal
+from gvm_stream.processes.event_loop import meanwhile, run_process, set_on_signal
+from gvm_stream.processes.system import keep_freed_memory
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.engines.base import Engine, own_engine
 from gvm_stream.producers.extra_requests import run_extra_requests
@@ -33,7 +33,6 @@ from gvm_stream.producers.quantized_base import holding_base, quantized_base
 from gvm_stream.producers.relay import Relay
 from gvm_stream.producers.session import Session
 from gvm_stream.producers.tools import run_episodes
-from gvm_stream.system import keep_freed_memory
 from gvm_stream.verify.pool import VerifierPool
 from gvm_stream.weights.adapter_file import as_file
 from gvm_stream.weights.host_cache import check_root
@@ -41,11 +40,12 @@ from gvm_stream.weights.source import weights_source
 from gvm_stream.wire.images import fetching_images, run_images, stop_fetching
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.messages import Goodbye
+from gvm_stream.wire.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 
 KEPT_BYTES = 256 << 20
-"""Amount of freed memory that an engine on a CPU keeps, since every step allocates logits and activations anew."""
+"""Amount of freed memory that an engine on a CPU keeps, since every step allocates logits and activations again."""
 
 
 def main(config: Config, name: str = "") -> None:
@@ -165,7 +165,7 @@ def _prepare(config: Config, name: str) -> tuple[Callable[[], Engine], Callable[
     torch.set_num_threads(config.producer.threads)
     tokenizer = load_tokenizer(config.model.source, chat_template=config.data.chat_template)
     end_tokens = end_token_ids(tokenizer, config.model.source)
-    return _maker(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
+    return _engine_factory(config, end_tokens, name), response_decoder(tokenizer, end_tokens)
 
 
 def _count_fetched(metrics: Metrics, form: str, size: int) -> None:
@@ -179,7 +179,7 @@ def _prepare_early(
     return head_start.take(config, make), decode
 
 
-def _maker(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
+def _engine_factory(config: Config, end_tokens: tuple[int, ...], name: str) -> Callable[[], Engine]:
     from gvm_stream.producers.self_test import min_length
 
     path, producer, images = config.model.source, config.producer, run_images(config)

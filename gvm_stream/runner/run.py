@@ -7,7 +7,7 @@ import logging
 import shutil
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -21,18 +21,18 @@ from gvm_stream.broker.resuming import (
     check_resume,
     fixed_changes,
     nothing_left,
-    passed_over,
     read_config,
+    recovery_advice,
     require_same_run,
-    way_on,
+    unfinished_notice,
 )
+from gvm_stream.checks.before_start import runs_programs
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.config.checks.before_start import runs_programs
 from gvm_stream.config.file import Resolved, written
 from gvm_stream.config.judges import api_key
 from gvm_stream.config.origins import Origins
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
-from gvm_stream.errors import ConfigError, DataError, StreamError
+from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 
 class Start(NamedTuple):
-    """What the checks before a run have found."""
+    """Results of the checks before a run."""
 
     changes: list[str]
     """The keys that change on a resume."""
@@ -70,7 +70,7 @@ def run(
     origins: Origins | None = None,
 ) -> int:
     """Run all processes in `run.dir`, or continue the run in `resume`. Return the exit status: 0 if the run finished,
-    130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot go on as `config` says; nothing has
+    130 if it was interrupted. Raise GvmStreamError if it failed, or if it cannot continue as `config` says; nothing has
     changed in `resume` then. A second signal ends this process, or only the run if it is `embedded` in a program."""
     if resume and (done := already_done(config, resume)):
         sys.stdout.write(f"{done}\n")
@@ -82,12 +82,12 @@ def run(
 
 
 def _unfinished_run(config: Config) -> str:
-    """Return a notice about the newest unfinished run that could go on with `config`, or an empty text."""
+    """Return a notice about the newest unfinished run that could continue with `config`, or an empty string."""
     for folder in reversed(numbered_folders(Path(config.run.dir))):
         before = read_config(folder / "config.json")
         same = before and before.run.recipe == config.run.recipe and not fixed_changes(before, config)
         with suppress(StreamError, OSError):
-            if same and (notice := passed_over(folder, f"`{COMMAND_LINE.resume(folder)}`")):
+            if same and (notice := unfinished_notice(folder, f"`{COMMAND_LINE.resume(folder)}`")):
                 return notice
     return ""
 
@@ -97,7 +97,7 @@ def _fork_server(config: Config) -> AbstractContextManager[str]:
 
 
 def already_done(config: Config, folder: Path) -> str:
-    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty text.
+    """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty string.
     Raise ConfigError if `config` is that of another run."""
     require_access(folder, write=True)
     require_same_run(config, folder)
@@ -136,8 +136,9 @@ def supervise(
     extra: ExtraOutput = NO_EXTRA,
     wording: Wording = COMMAND_LINE,
     origins: Origins | None = None,
+    notes: Sequence[str] = (),
 ) -> int:
-    """Do the work of `run`, after `check_run`."""
+    """Do the work of `run`, after `check_run`. The `notes` of a call are appended to its log."""
     changes, placements = start
     folder = resume or free_folder(Path(config.run.dir))
     existed = folder.exists()
@@ -147,6 +148,8 @@ def supervise(
     write_atomically(settings, written(config))
     if origins:
         Resolved(config, origins).record(folder)
+    if notes:
+        _append_notes(folder / "logs" / "train.log", notes)
     with (
         _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
@@ -170,13 +173,13 @@ def supervise(
     if supervisor.cannot_start:
         raise StreamError(supervisor.cannot_start)
     if supervisor.exit_status or supervisor.problem:
-        problem = supervisor.problem or supervisor.allocator.last_words()
+        problem = supervisor.problem or supervisor.allocator.last_error()
         error = DataError if supervisor.exit_status == DataError.exit_status else StreamError
         refused = error is DataError  # the same configuration would be refused again
         if refused and not resume and not (folder / SPOOL).exists():
             _clear(folder, whole=not existed)
         begun = config.stream.spool and (folder / SPOOL).parent.exists() and not refused
-        raise error(f"{problem}; {way_on(config, folder, wording)}" if begun else problem)
+        raise error(f"{problem}; {recovery_advice(config, folder, wording)}" if begun else problem)
     report = json.loads(report_path.read_text())
     from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
 
@@ -191,6 +194,15 @@ def supervise(
             "sampled and trained on in their place"
         )
     return 0 if report["outcome"] == "finished" else 130
+
+
+def _append_notes(path: Path, notes: Sequence[str]) -> None:
+    try:
+        path.parent.mkdir(exist_ok=True)
+        with path.open("a", encoding="utf-8") as file:
+            file.writelines(f"{plain(note)}\n" for note in notes)
+    except OSError as error:
+        log.warning("%s cannot be written: %s", path, error.strerror)
 
 
 def _clear(folder: Path, *, whole: bool) -> None:

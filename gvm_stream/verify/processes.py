@@ -20,7 +20,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from gvm_stream.config import VerifierSection
 from gvm_stream.errors import ConfigError, StreamError
-from gvm_stream.program import module_command
+from gvm_stream.processes.program import module_command
 from gvm_stream.verify.code.protection import require_sandbox
 from gvm_stream.verify.frames import READY, frame, split_frames
 from gvm_stream.verify.parts.messages import Greeting, PartCall, PartResult, Service
@@ -126,7 +126,7 @@ class Template:
 
     async def prepare(self, kinds: Set[str]) -> bool:
         """Prepare later workers for these kinds of verifiers. Return True if earlier workers lack one of them."""
-        if "code" in kinds - self._kinds:  # here a weaker sandbox is heard of; the workers' output is discarded
+        if "code" in kinds - self._kinds:  # a weaker sandbox is reported here; the workers' output is discarded
             self._isolate = await anyio.to_thread.run_sync(require_sandbox)
         new = kinds - self._kinds
         self._kinds |= new

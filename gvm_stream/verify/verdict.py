@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from gvm_stream.rewards import is_success
+from gvm_stream.reward_signal import is_success
 from gvm_stream.verify.faults import Fault, fault_of_error
 
 _LIBRARY = re.compile(r"/gvm_stream/|/lib/python3|^<frozen")
@@ -89,10 +89,10 @@ class VerdictUnscorable(msgspec.Struct, frozen=True, tag="unscorable"):
     """The verdict if the verifier failed or could not read the gold answer. It says nothing about the response."""
 
     reason: str
-    """What went wrong, in words."""
+    """Error message."""
     cause: Cause = "other"
     fault: Fault = ""
-    """What the failure says about a server behind the reward."""
+    """Kind of server fault behind the failure, if any."""
 
 
 Verdict = VerdictScored | VerdictUnscorable

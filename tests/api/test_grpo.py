@@ -21,7 +21,7 @@ from gvm_stream.api.calls import CALL
 from gvm_stream.api.model_objects import origin_of
 from gvm_stream.api.trl_notes import NOTES, differences
 from gvm_stream.broker.resuming import SPOOL
-from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.checks.unused import unused_keys
 from gvm_stream.config.dotted_keys import defaults, nested
 from gvm_stream.config.file import parse_config
 from gvm_stream.config.trl_fields import IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
@@ -96,7 +96,7 @@ BATCHES = [
     {"gradient_accumulation_steps": 4, "steps_per_generation": 2, "num_train_epochs": 1.5},
 ]
 ASK_TRAINER = f"""
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 import inspect, json, datasets, trl
@@ -217,10 +217,10 @@ def test_a_list_function_gets_whole_groups_beside_a_built_in_verifier(translated
 )
 def test_a_call_says_if_other_tokens_are_kept_than_in_transformers(translated, fields, said):
     config, _ = translated(beta=0.0, **fields)
-    assert (NOTES["sampler"] in differences(config, GrpoArguments(**fields))) == said
+    assert (NOTES["sampler"] in " ".join(differences(config, GrpoArguments(**fields)))) == said
 
 
-def test_the_run_of_an_earlier_release_goes_on_with_the_keys_that_it_began_with(tmp_path):
+def test_the_run_of_an_earlier_release_continues_with_the_keys_that_it_began_with(tmp_path):
     module = sys.modules[gvm_stream.train.__module__]
 
     def own_run(optim):
@@ -346,7 +346,7 @@ def test_a_model_object_is_copied_only_if_the_script_has_changed_it(tmp_path):
 
 @pytest.mark.stream
 @forks.quick_start()
-def test_the_arguments_of_a_trainer_train_the_model_object_and_go_on_with_it(tmp_path):
+def test_the_arguments_of_a_trainer_train_the_model_object_and_continue_with_it(tmp_path):
     model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL), AutoTokenizer.from_pretrained(MODEL)
     tokens = tokenizer("1+1=", return_tensors="pt")["input_ids"]
     before = model(tokens).logits

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from gvm_stream.broker.joining import check_hello, first_batch
 from gvm_stream.broker.run_state import RunState
-from gvm_stream.config.shared import OPEN_DTYPE
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.shared_config import OPEN_DTYPE
 from tests.support.scripted_peers import config
 
 AGREED = {"sampling.temperature": "1.0", "model.path": "model"}
@@ -29,7 +29,7 @@ def check(hello: Hello, identity: bytes = b"") -> None:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"protocol": PROTOCOL + 1}, f"it speaks protocol {PROTOCOL + 1}, the allocator {PROTOCOL}"),
+        ({"protocol": PROTOCOL + 1}, f"it uses protocol {PROTOCOL + 1}, the allocator {PROTOCOL}"),
         ({"agreed": {**AGREED, "model.path": "b"}}, "model.path = b, the allocator's has model: they must be the same"),
         ({"agreed": {}}, "sampling.temperature = nothing, the allocator's has 1.0"),
     ],
@@ -77,7 +77,7 @@ def test_a_learner_without_a_fitting_checkpoint_is_refused(covered: int, checkpo
 
 
 @pytest.mark.parametrize("step", [3, 4, 5, 6])
-def test_a_learner_that_lives_goes_on_where_it_is(step: int) -> None:
+def test_a_surviving_learner_continues_where_it_is(step: int) -> None:
     assert first(settled=5, covered=3, step=step, checkpoints=(3,)) == step
 
 
@@ -91,7 +91,7 @@ steps = st.integers(0, 9)
 
 
 @given(settled=steps, covered=steps, checkpoints=st.lists(steps, max_size=4), step=st.none() | steps)
-def test_no_learner_is_handed_what_is_gone_or_skips_what_is_settled(
+def test_no_learner_is_handed_what_is_gone_or_skips_what_is_committed(
     settled: int, covered: int, checkpoints: list[int], step: int | None
 ) -> None:
     try:

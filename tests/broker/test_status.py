@@ -36,7 +36,7 @@ def test_what_the_run_waits_for_is_added_up_by_reason() -> None:
     assert waited(stage)["loading"] == 1, "two that load are waited for once"
 
 
-def test_every_visit_that_ends_says_how() -> None:
+def test_every_group_that_ends_says_how() -> None:
     stage, _, _ = ready(config(steps=2), p=4)
     stage.play()
     stage.broker.tick(stage.now)
@@ -86,7 +86,7 @@ def test_a_few_missing_verdicts_are_counted_and_do_no_harm() -> None:
     assert record.hopeless() == ""
 
 
-def test_a_run_that_could_not_score_goes_on_once_its_verifier_is_repaired() -> None:
+def test_a_run_that_could_not_score_continues_once_its_verifier_is_repaired() -> None:
     stage, _, (producer,) = ready(config(steps=2), p=4)
     stage.deliver()
     while producer.orders:
@@ -127,6 +127,19 @@ def test_the_time_left_goes_by_the_pace_and_not_by_the_start() -> None:
         stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
     first, second = stage.broker.dispatcher.state.record.steps
     assert left(stage.broker.status(stage.now)) == f"about {8 * (second.seconds - first.seconds):.0f} s left"
+
+
+def test_the_time_left_leaves_out_the_start_up_after_a_resume() -> None:
+    stage, _, _ = ready(config(steps=10), p=4)
+    for step, seconds in ((1, 1.0006), (2, 10), (3, 3)):
+        if step == 2:
+            stage.restart()
+            stage.wait(1)
+        assert left(stage.broker.status(stage.now)) == ""
+        stage.now += seconds
+        stage.play(lambda step=step: stage.broker.status(stage.now).step >= step)
+    _, second, third = stage.broker.dispatcher.state.record.steps
+    assert stage.broker.status(stage.now).pace_s == third.seconds - second.seconds
 
 
 @pytest.mark.parametrize(("advantage", "wrong"), [("grpo", False), ("raft", True)])

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.broker.recovery import initial_state, recover
-from gvm_stream.config.checks.groups import group_problem
+from gvm_stream.checks.groups import group_problem
 from gvm_stream.config.file import parse_config
 from tests.support.desk import Desk, producer
 from tests.support.scripted_peers import prompt_set, rollout_of
@@ -67,7 +67,7 @@ def test_a_run_that_changes_to_groups_says_that_its_first_rewards_mean_nothing()
 def test_a_response_that_waits_for_its_group_has_not_stalled():
     desk, peer = desk_with_groups(), producer(slots=10)
     ids = [order.rollout_id for order in desk.orders(peer)]
-    peer.hear({ids[0]: 3}, 1000.0)
+    peer.renew_leases({ids[0]: 3}, 1000.0)
     assert [lease.rollout_id for lease in desk.dispatcher.stalled(peer, 1001.0)] == ids[5:]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gvm_stream.config.checks.unused import unused_keys
+from gvm_stream.checks.unused import unused_keys
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError
@@ -32,8 +32,8 @@ def model(tmp_path_factory):
         ("data.chat_template", TEMPLATE.replace("tool_call>", "call>"), "writes a call as '<call>.*does not read"),
         ("data.chat_template", TEMPLATE.replace("{{ m.content }}{% else", "{% else"), 'the role "tool"'),
         ("environment.renderer", {"name": "qwen3"}, "environment.renderer = .* does not fit"),
-        ("data.format", "raw", 'data.format = "raw" does not go with environment.tools'),
-        ("environment.id", "e", 'environment.id = "e" does not go with'),
+        ("data.format", "raw", 'data.format = "raw" is incompatible with environment.tools'),
+        ("environment.id", "e", 'environment.id = "e" is incompatible with'),
         ("environment.timeout_s", 1e6, "must be below stream.progress_s"),
         ("learner.advantage", "remax", "extra answers.*environment.tools"),
         ("learner.advantage", "otb", "whole responses.*environment.tools"),

@@ -18,7 +18,7 @@ from gvm_stream.forks import preload
 from gvm_stream.forks.client import ForkedProcess, fork_module, start_module, wait_for_imports
 from gvm_stream.forks.owner import fork_server
 from gvm_stream.forks.request import OFF, VARIABLE, CannotFork, why_off
-from gvm_stream.logs import NOT_FORKED
+from gvm_stream.processes.logs import NOT_FORKED
 from tests.support.stream_processes import TIMEOUT_S, gone_within
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems have no fork server")
@@ -92,7 +92,7 @@ def test_exit_statuses_and_signals_are_reported(server, tmp_path):
         assert process.wait() == -number
 
 
-def test_other_variables_or_circumstances_get_a_new_python(server, tmp_path):
+def test_other_variables_or_process_attributes_get_a_new_python(server, tmp_path):
     for name in ("OMP_NUM_THREADS", "MALLOC_ARENA_MAX", "PYTHONHASHSEED", "UNHEARD_OF"):
         output(server, tmp_path, "", not_forked=name, **{name: "13"})
     before = os.umask(0o057)
@@ -126,7 +126,7 @@ def test_nothing_is_forked_once_the_cuda_driver_is_initialised(answer, monkeypat
         preload.require_forkable()
 
 
-def test_the_server_outlasts_sigterm_and_takes_its_forks_along_if_it_is_killed(server, tmp_path):
+def test_the_server_survives_sigterm_and_takes_its_forks_along_if_it_is_killed(server, tmp_path):
     process = start(server, tmp_path, PAUSE)
     parent = psutil.Process(process.pid).parent()
     parent.terminate()
@@ -166,7 +166,7 @@ def test_a_running_server_is_used_again_unless_it_lacks_variables(server, tmp_pa
 
 
 @pytest.mark.parametrize("reason", ["variable", "macos", "sitecustomize"])
-def test_there_is_no_server_where_every_python_must_start_anew(reason, tmp_path, monkeypatch):
+def test_there_is_no_server_where_every_python_must_start_again(reason, tmp_path, monkeypatch):
     if reason == "variable":
         monkeypatch.setenv(VARIABLE, OFF)
     elif reason == "macos":
@@ -190,7 +190,7 @@ def test_a_file_on_the_import_path_that_a_fork_would_not_read_gets_a_new_python(
 
 def test_the_reason_for_a_new_python_is_in_its_log_or_in_that_of_the_caller(server, tmp_path, caplog):
     code, reason = (
-        "from gvm_stream import logs; logs.set_up_logging('p', 'producer')",
+        "from gvm_stream.processes import logs; logs.set_up_logging('p', 'producer')",
         "environment variables have changed since the fork server began: X",
     )
     assert f"p I this process is not forked: {reason}" in output(server, tmp_path, code, not_forked=reason, X="1")

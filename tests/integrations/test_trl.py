@@ -11,7 +11,7 @@ from tests.support import forks
 from tests.support.effort import effort
 
 SCRIPT = """
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 import gc
@@ -48,7 +48,7 @@ def python(code: str) -> str:
     return forks.output("-c", SCRIPT + code)
 
 
-def test_it_trains_on_the_allocators_advantages_and_goes_on_from_a_checkpoint(tmp_path: Path) -> None:
+def test_it_trains_on_the_allocators_advantages_and_continues_from_a_checkpoint(tmp_path: Path) -> None:
     out = python(f"""
 seen = []
 def reward(completions, prompts, answer, **_):

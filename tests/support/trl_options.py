@@ -14,7 +14,7 @@ import pytest
 
 from examples.trl_grpo import TASK, questions
 from gvm_stream.allocator import Rollouts, Settings
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from tests.support.host_rewards import SHAPES
 
 hide_unmatched()
@@ -140,7 +140,7 @@ def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
     with pytest.raises(ValueError, match="is damaged"):
         build(**options).train("out/checkpoint-2")
     state.unlink()
-    with pytest.warns(UserWarning, match="the allocator begins anew"):
+    with pytest.warns(UserWarning, match="the allocator starts over"):
         build(**options).train("out/checkpoint-2")
 
 

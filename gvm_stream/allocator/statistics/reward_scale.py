@@ -12,7 +12,7 @@ from statistics import median
 
 import msgspec
 
-from gvm_stream.rewards import GroupRewards, RewardScale
+from gvm_stream.reward_signal import GroupRewards, RewardScale
 
 TOLERANCE = 0.01
 """Share of the gap up to which rewards count as equal."""
@@ -26,7 +26,7 @@ FLOOR_QUANTILE = 0.05
 
 
 class RecentRewards(msgspec.Struct):
-    """What the scales need of the groups so far."""
+    """Statistics of recent groups, from which the reward scales are estimated."""
 
     gaps: list[float | None] = []
     levels: list[tuple[bool, float]] = []

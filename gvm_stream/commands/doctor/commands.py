@@ -37,8 +37,8 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 
 def checks(config: Config | None) -> Mapping[str, Check]:
     """Return all checks by name. Without a configuration, these are only the checks of the machine."""
+    from gvm_stream.checks.before_start import models_of, runs_programs
     from gvm_stream.commands.doctor import content, engines, machine, memory, network, reward, trial
-    from gvm_stream.config.checks.before_start import models_of, runs_programs
     from gvm_stream.config.verifier import used_kinds
 
     devices = (config.learner.device, config.producer.device) if config else ()
@@ -115,8 +115,8 @@ def _extras(config: Config) -> list[str]:
 def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
     import msgspec
 
+    from gvm_stream.checks.before_start import check_settings
     from gvm_stream.commands.verify.commands import escape_foreign_characters
-    from gvm_stream.config.checks.before_start import check_settings
     from gvm_stream.config.file import load_config
 
     escape_foreign_characters()
@@ -141,9 +141,9 @@ def _doctor(options: argparse.Namespace, overrides: list[str]) -> int:
 
 def _finding(check: Check) -> Finding:
     """Run a check. In a broken installation any import or call may fail, which is then what the check has found."""
-    from gvm_stream.attempts import failure_of
     from gvm_stream.commands.doctor.finding import Finding
-    from gvm_stream.installed import TESTED_ADVICE
+    from gvm_stream.dependencies.installed import TESTED_ADVICE
+    from gvm_stream.processes.attempts import failure_of
 
     try:
         return check()

@@ -7,10 +7,10 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
+from gvm_stream.checks.groups import MIN_GROUP, group_problem, in_words
 from gvm_stream.commands.doctor.content import first_prompt
 from gvm_stream.commands.doctor.finding import Finding
 from gvm_stream.config import Config
-from gvm_stream.config.checks.groups import MIN_GROUP, group_problem, in_words
 from gvm_stream.data.groups import grouped_parts
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.images.store import ImageStore
@@ -41,7 +41,7 @@ def _reward(config: Config, store: ImageStore) -> Finding:
         )
         comparing = grouped_parts(config, [prompt])
         if problem := group_problem(config, comparing):
-            return Finding("fail", problem, "docs/rewards.md says what goes with whole groups")
+            return Finding("fail", problem, "docs/rewards.md lists the settings for whole groups")
         with BlockingVerifier(replace(settings, workers=1)) as verifier:
             size = max(MIN_GROUP, round(config.allocation.rollouts_per_prompt))
             group = [item] + [replace(item, response="I do not know.")] * (size - 1)

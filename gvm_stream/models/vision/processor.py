@@ -14,11 +14,11 @@ import numpy as np
 import numpy.typing as npt
 from cachetools import LRUCache, cached
 
+from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.images.ids import PROBE
 from gvm_stream.models.files import base_of, split_revision
 from gvm_stream.sample import Int32
-from gvm_stream.unmatched import hide_unmatched
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -32,7 +32,7 @@ PIXEL_BYTES, FEATURE_BYTES = 128 << 20, 256 << 20
 
 class ProcessedImage(NamedTuple):
     tokens: Int32
-    """What the processor writes for the image token of a chat template, with the image's id for its image tokens."""
+    """The processor's expansion of a chat template's image token, with the image's id for its image tokens."""
     inputs: dict[str, npt.NDArray[Any]]
     """Arguments of the vision encoder, such as `pixel_values`, for a batch with this one image."""
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import BFLOAT16, Gpu
-from gvm_stream.memory_needs import (
+from gvm_stream.runner.gpus.timing import training_seconds
+from gvm_stream.sizing.memory_needs import (
     USABLE,
     VLLM_SHARE,
     Shape,
@@ -22,11 +23,10 @@ from gvm_stream.memory_needs import (
     main_memory_bytes,
     reward_model_bytes,
 )
-from gvm_stream.runner.gpus.timing import training_seconds
 
 MIN_SLOTS, CACHE_SHARE = 16, 0.5
-"""A chosen cache of vLLM holds at least so many rollouts, at this share of the longest length. Producers ask for no
-more than it holds."""
+"""Minimum number of rollouts in a chosen cache of vLLM, and their length as a share of the maximum. Producers ask for
+no more than it holds."""
 OFFLOADING_SHARE = 0.85
 """Share of the main memory that a chosen offloading may fill, for the whole run."""
 OWN_MEMORY = ("kv_cache_memory_bytes", "cpu_offload_gb", "quantization")

@@ -11,14 +11,14 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
+from gvm_stream.checks.before_start import needs_bfloat16_on_vllm
+from gvm_stream.checks.engine import adapter_problem
 from gvm_stream.config import Config
-from gvm_stream.config.checks.before_start import needs_bfloat16_on_vllm
-from gvm_stream.config.checks.engine import adapter_problem
 from gvm_stream.gpu_info import BFLOAT16, Gpu
-from gvm_stream.memory_needs import PREFILL_OPTION, Shape, engine_devices
 from gvm_stream.runner.gpus.assignment import MIN_SLOTS, DoesNotFit, has_local_engines
 from gvm_stream.runner.gpus.free_memory import assign_free
 from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, training_seconds
+from gvm_stream.sizing.memory_needs import PREFILL_OPTION, Shape, engine_devices
 
 Keys = dict[str, Any]
 LORA_RANK, QUANTIZATION = 16, "nf4-double"
@@ -45,7 +45,7 @@ def fit(config: Config, shape: Shape, gpus: Sequence[Gpu], memory: int, fixed: C
             tried.sort(key=lambda pair: _preference(pair[0], pair[1], shape, gpus[0], shared=shared))
             for keys, candidate in tried:
                 if _fits(candidate, shape, gpus, memory):
-                    return _news(config, remedy | keys)
+                    return _changed_keys(config, remedy | keys)
     return None
 
 
@@ -80,7 +80,7 @@ def changed(config: Config, keys: Keys) -> Config:
     return config
 
 
-def _news(config: Config, keys: Keys) -> Keys:
+def _changed_keys(config: Config, keys: Keys) -> Keys:
     return {key: value for key, value in keys.items() if key == PREFILL or attrgetter(key)(config) != value}
 
 
@@ -101,7 +101,7 @@ def _remedies(config: Config, gpus: Sequence[Gpu], fixed: Container[str]) -> Ite
     lora, seen = {"learner.lora_rank": config.learner.lora_rank or LORA_RANK}, []
     for bits, dtype, adapter in product(_fewer_bits(config), types, ({}, lora)):
         for engine, saving in product(_engines(changed(config, bits | dtype | adapter)), savings):
-            keys = _news(config, bits | dtype | adapter | engine | saving)
+            keys = _changed_keys(config, bits | dtype | adapter | engine | saving)
             if "producer.engine" in keys and config.producer.device == "cpu":  # which vLLM disregards
                 keys["producer.device"] = "cuda"
             if keys not in seen and not any(key in fixed for key in keys):

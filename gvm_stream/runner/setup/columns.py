@@ -28,6 +28,7 @@ from gvm_stream.runner.setup.code import are_tests
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.images import decide_images
 from gvm_stream.verify.reward_function import needs_gold
+from gvm_stream.wording import Detail
 
 ROWS = 1000
 """Size of the random sample of rows from which columns and verifier are chosen."""
@@ -47,7 +48,7 @@ CONTEXTS = ("context", "passage", "article", "paragraph", "story", "body", "prem
 """Usual names of a column that is read before the question."""
 OPTION_LISTS = (*CHOICES, "endings", "answer_choices")
 OPTION_NAMES = ("", "option_", "option", "choice_", "choice", "answer_", "answer", "ending", "sol", "op")
-"""What stands before the letter or number in the names of columns with one option each."""
+"""Prefixes of the letter or number in the names of columns with one option each."""
 NO_LETTERS = frozenset({"numeric", "gsm8k", "code"})
 """Verifiers for which no letter is a gold answer."""
 
@@ -151,7 +152,7 @@ def _decide_template(draft: Draft, rows: Sequence[Row], question: str, others: S
     template = "\n\n".join(f"{{{{{column}}}}}" for column in parts)
     data = draft.config().data
     if data.choice_columns and data.format == "raw" and all(isinstance(cell(row, question), str) for row in rows):
-        draft.decide("data.prompt_template", template + "\n\n{{choices}}\nAnswer:", "the model goes on with a letter")
+        draft.decide("data.prompt_template", template + "\n\n{{choices}}\nAnswer:", "the model continues with a letter")
     elif len(parts) > 1:
         draft.decide("data.prompt_template", template, "a problem stands in several columns")
     return bool(draft.given("data.prompt_template"))
@@ -213,8 +214,10 @@ def note_unused_columns(
     if categories and allocator_settings(config.allocation, max_tokens=None, steps=config.run.steps).learns:
         used |= {*categories}
         draft.notes.append(
-            f"Columns from which the allocator learns which prompts are hard: {listed(categories)}. "
-            "data.label_columns names others."
+            Detail(
+                f"Columns from which the allocator learns which prompts are hard: {listed(categories)}. "
+                "data.label_columns names others."
+            )
         )
     if unused := [column for column in _filled_columns(rows) if not _is_within(column, used)]:
         advice = "data.prompt_template can show those that do not give the answer away"

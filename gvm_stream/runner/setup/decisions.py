@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gvm_stream.checks.before_start import check_template, needs_bfloat16_on_vllm
+from gvm_stream.checks.engine import kept_message_mib
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
-from gvm_stream.config.checks.before_start import check_template, needs_bfloat16_on_vllm
-from gvm_stream.config.checks.engine import kept_message_mib
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.overrides import AnyOverrides
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
@@ -28,11 +28,11 @@ from gvm_stream.data.row_sample import RowSample
 from gvm_stream.data.rows.prompt import read_prompt
 from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.data.store import describe_bad_rows
+from gvm_stream.dependencies.installed import vllm_release
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.gpu_info import visible_gpus
-from gvm_stream.installed import vllm_release
-from gvm_stream.memory_needs import shape_of
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
+from gvm_stream.processes.system import usable_cpus
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.setup.adapters import decide_quantized, decide_updates
 from gvm_stream.runner.setup.answers import (
@@ -53,7 +53,7 @@ from gvm_stream.runner.setup.images import decide_by_keys, note_images
 from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
 from gvm_stream.runner.setup.training import decide_recipe, decide_training
 from gvm_stream.runner.setup.workload import estimate_workload
-from gvm_stream.system import usable_cpus
+from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.reward_function import function_forms
 from gvm_stream.wording import Wording
@@ -92,7 +92,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     draft = Draft(str(out), overrides)
     draft.decide("run.dir", f"runs/{Path(data).stem}", "below the folder in which the run is started")
     if not any(draft.given(f"run.{budget}") for budget in BUDGETS):
-        draft.decide("run.steps", 100, "batches; a run that has ended goes on with --resume and more steps")
+        draft.decide("run.steps", 100, "batches; a run that has ended continues with --resume and more steps")
     source = with_revision(model, str(draft.given("model.revision")))
     tokenizer = load_tokenizer(source, chat_template=str(draft.given("data.chat_template")))
     size = shape_of(source).parameters
@@ -180,7 +180,7 @@ def _may_need_groups(verifier: VerifierSection) -> bool:
 def _format(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
     if tokenizer.chat_template:
         return "chat", "the model has a chat template"
-    return "raw", "the model has no chat template, so it goes on with the text of the prompt"
+    return "raw", "the model has no chat template, so it continues with the text of the prompt"
 
 
 def _sample(config: Config) -> list[RawRow]:
@@ -246,7 +246,7 @@ def _decide_verifier(
     answers = [prompt.answer for prompt in prompts]
     form = form_for(config.verifier, answers) if given else form_of(answers, config.data.train, draft.wording)
     form = with_room(form, [prompt.text for prompt in prompts])
-    if not given and form.kind == "choice" and not _most(OPTIONS.search(prompt.text) for prompt in prompts):
+    if not given and form.kind == "choice" and not _majority(OPTIONS.search(prompt.text) for prompt in prompts):
         raise ConfigError(
             f"{draft.wording.data(config.data.train)}: the answers are option letters, but most prompts show no "
             f"options; name their columns with {draft.wording.setting('data.choice_columns')}, or say with "
@@ -271,7 +271,7 @@ def _decide_verifier(
     return form
 
 
-def _most(found: Iterable[object]) -> bool:
+def _majority(found: Iterable[object]) -> bool:
     votes = [bool(one) for one in found]
     return 2 * sum(votes) >= len(votes)
 

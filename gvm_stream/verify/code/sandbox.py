@@ -13,7 +13,7 @@ from typing import Self
 import msgspec
 
 from gvm_stream.config import CodeSection
-from gvm_stream.system import memory_file
+from gvm_stream.processes.system import memory_file
 from gvm_stream.verify.code.jail_process import GRACE_S, JAIL, JailProcess, content, failure
 from gvm_stream.verify.code.jail_process import SHOWN as SHOWN
 from gvm_stream.verify.code.jail_process import SandboxError as SandboxError
@@ -29,7 +29,7 @@ _COMMON = re.compile(
 
 class ProgramExit(msgspec.Struct, frozen=True):
     failure: str
-    """What went wrong, in words, or an empty string if the program ended with status 0 within its limits."""
+    """Error message, or an empty string if the program ended with status 0 within its limits."""
     stdout: bytes
 
 
