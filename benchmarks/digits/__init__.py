@@ -1,1 +1,0 @@
-"""SmolVLM-256M-Instruct learns to read handwritten digits."""
