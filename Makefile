@@ -80,8 +80,8 @@ test-notebook: $(READY)
 
 # Runs of thousands of batches in virtual time, and many short ones, with faults and without a model: 20 minutes.
 test-simulation: $(READY)
-	$(BIN)/python -m benchmarks.simulation --seeds 18 --batches 3000
-	$(BIN)/python -m benchmarks.simulation --first 18 --seeds 1000 --batches 20
+	$(BIN)/python -m benchmarks.faults.simulation --seeds 18 --batches 3000
+	$(BIN)/python -m benchmarks.faults.simulation --first 18 --seeds 1000 --batches 20
 
 # The whole life of a run for every pair of settings; writes the tables of docs/compatibility.md. Half an hour.
 test-matrix: $(WITH_VLLM)
@@ -89,8 +89,8 @@ test-matrix: $(WITH_VLLM)
 
 # A thousand generated calls, each compared with TRL's GRPOTrainer.
 against-trl: $(READY)
-	$(BIN)/python -m benchmarks.against_trl --cases 1000
-	$(BIN)/python -m benchmarks.against_trl --environments --cases 50
+	$(BIN)/python -m benchmarks.quality.against_trl --cases 1000
+	$(BIN)/python -m benchmarks.quality.against_trl --environments --cases 50
 
 # The files of ops/slurm under Debian's SLURM, which this installs. It needs root; five minutes.
 test-slurm: $(READY)

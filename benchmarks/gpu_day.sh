@@ -66,7 +66,7 @@ step() { # NAME COMMAND...
     ((status == 0)) || { failed=1 && tail -n 5 "$folder/$name.log"; }
 }
 
-free_port() { "$python" -c 'from benchmarks.report import free_address; print(free_address().rpartition(":")[2])'; }
+free_port() { "$python" -c 'from benchmarks.common.report import free_address; print(free_address().rpartition(":")[2])'; }
 
 gvm=("$python" -m gvm_stream)
 short+=(--plain --run.steps=4 --run.restarts=0 --learner.checkpoint_every=2 --eval.prompts=16 --eval.every_steps=0)
@@ -94,17 +94,17 @@ with_server() {
     return "$status"
 }
 
-step readme "$python" -m benchmarks.readme_call "$config" "$folder/readme"
+step readme "$python" -m benchmarks.gpu.readme_call "$config" "$folder/readme"
 if [[ $device != cpu && -f $folder/readme/inputs/run.toml ]]; then # fitted to this card, which the example may not be
     config=$folder/readme/inputs/run.toml
     producer[1]=$config
 fi
 step doctor "${gvm[@]}" doctor "$config" --json
 for size in "${sizes[@]}"; do
-    step "learner-$size" "$python" -m benchmarks.gpu_learner --json --size "$size" "${learner[@]}"
+    step "learner-$size" "$python" -m benchmarks.gpu.learner --json --size "$size" "${learner[@]}"
 done
-step producer "$python" -m benchmarks.producer --json "${producer[@]}"
-step weights "$python" -m benchmarks.gpu_nccl --json "${weights[@]}"
+step producer "$python" -m benchmarks.gpu.producer --json "${producer[@]}"
+step weights "$python" -m benchmarks.gpu.weights --json "${weights[@]}"
 step training "${gvm[@]}" run "$config" --run.dir="$folder/training" "${training[@]}"
 
 step lora "${gvm[@]}" run "$config" --run.dir="$folder/lora" "${short[@]}" "${lora[@]}" --producer.weights=file
@@ -133,5 +133,5 @@ if ((gpus > 1)); then
     step nccl "${nccl[@]}" "${gvm[@]}" run "$config" --run.dir="$folder/nccl" "${short[@]}" --producer.engine=vllm \
         --run.producers=$((gpus == 2 ? 1 : 2)) --producer.weights=nccl --stream.nccl_address="tcp://127.0.0.1:$(free_port)"
 fi
-"$python" -m benchmarks.gpu_day "$folder" || failed=1
+"$python" -m benchmarks.gpu.summary "$folder" || failed=1
 exit "$failed"

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from benchmarks.passes import count
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.passes import PassPlanner
 from gvm_stream.learner.trainer import Trainer
+from tests.support.pass_counts import count
 from tests.support.samples import sample
 from tests.support.training import good_and_bad, make_config, make_model, train
 

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed as dist
 
-from benchmarks.ranks import trials
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.ranks import _attempt
@@ -18,6 +17,7 @@ from gvm_stream.runner.launch import ranks_to_start
 from tests.support import forks
 from tests.support.effort import effort
 from tests.support.gate import Gate
+from tests.support.rank_kills import trials
 from tests.support.stream_processes import (
     CONFIG,
     TIMEOUT_S,

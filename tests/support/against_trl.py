@@ -1,16 +1,16 @@
-"""The quick part of `benchmarks.against_trl`. It runs in a process of its own, since TRL changes warnings and seeds."""
+"""The quick part of `make against-trl`. It runs in a process of its own, since TRL changes warnings and seeds."""
 
 import gc
 
 import pytest
 
-from benchmarks.against_trl.compare import compare
-from benchmarks.against_trl.environments import EnvironmentScript
-from benchmarks.against_trl.objects import save_models
-from benchmarks.against_trl.scripts import Script
 from gvm_stream.api import grpo, model_objects, trl_notes
 from gvm_stream.data import groups
 from tests.support.effort import effort
+from tests.support.trl_comparison.compare import compare
+from tests.support.trl_comparison.environments import EnvironmentScript
+from tests.support.trl_comparison.objects import save_models
+from tests.support.trl_comparison.scripts import Script
 
 gc.freeze()  # the trainer asks for many collections
 pytestmark = pytest.mark.filterwarnings("ignore")

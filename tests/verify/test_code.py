@@ -11,7 +11,6 @@ import anyio
 import pytest
 from msgspec import structs
 
-from benchmarks.code_tests import measure
 from gvm_stream.config import CodeSection, VerifierSection
 from gvm_stream.verify.code import Sandbox, extract_program, isolation_works, readable_gold, verify_code
 from gvm_stream.verify.code.compare import same_output
@@ -195,10 +194,6 @@ def cases(*pairs: tuple[object, object]) -> str:
 def test_starting_the_sandbox_is_not_charged_to_the_program() -> None:
     gold = cases(*((n, 2 * n) for n in range(200)))
     assert failure("import numpy, typing\nprint(2 * int(input()))", gold, CodeSection(wall_s=60.0)) == ""
-
-
-def test_the_benchmark_of_tiny_tests_runs() -> None:
-    assert measure(tests=2, rounds=1)["ratio"] > 0
 
 
 @isolated

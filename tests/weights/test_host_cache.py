@@ -14,7 +14,6 @@ import torch
 import trio
 from msgspec.structs import replace
 
-from benchmarks import weights as benchmark
 from gvm_stream.commands.doctor.machine import weights_cache
 from gvm_stream.config import StreamSection
 from gvm_stream.config.file import load_config
@@ -30,6 +29,7 @@ from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.weights.source import CachedSource
 from gvm_stream.weights.transfer_times import TransferTimes
 from gvm_stream.wire.messages import WeightsInfo
+from tests.support import weight_traffic
 from tests.support.families import save_family
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.stream_processes import CONFIG, descendants, free_address, kill
@@ -232,7 +232,7 @@ async def test_a_host_without_the_base_model_gets_the_merged_weights(host, tmp_p
 
 def test_receivers_on_several_hosts_cost_the_learner_a_part_of_one_model():
     given = ["model.dtype=bfloat16", "learner.lr=1e-6", "learner.advantage=raft", "allocation.coefficient=raft"]
-    first, *updates = benchmark.measure(
+    first, *updates = weight_traffic.measure(
         CONFIG, [*given, "run.steps=2", "allocation.prompts_per_step=4"], host_count=2, receivers=2
     )
     assert first["transfers"] == {"whole": 2}

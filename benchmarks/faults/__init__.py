@@ -1,0 +1,1 @@
+"""Does it notice and survive faults?"""

@@ -1,0 +1,1 @@
+"""Does it work on GPUs? These are the parts of benchmarks/gpu_day.sh."""

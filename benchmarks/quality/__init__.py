@@ -1,0 +1,1 @@
+"""Does it learn, and are its gradients right?"""

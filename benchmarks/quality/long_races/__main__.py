@@ -1,0 +1,93 @@
+"""Make the runs of a queue that have no result yet.
+
+    python -m benchmarks.long_races FOLDER KEEP QUEUE
+
+Each line of the file QUEUE is `TASK SEED TOKENS RECIPE [KEY=JSON ...]`. The file is read again after each run. The
+folder KEEP gets the warmed-up models and `results.jsonl`. Several of these commands can share it, and one that is
+killed loses only its current run. `python -m benchmarks.long_races.table KEEP/results.jsonl` shows the results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from benchmarks.common.report import say
+from benchmarks.quality.long_races.heldout import accuracies
+from benchmarks.quality.long_races.measure import measure
+from benchmarks.quality.long_races.supervised import fine_tune, with_small_vocabulary
+from benchmarks.quality.long_races.tasks import TASKS, Splits
+from benchmarks.quality.long_races.trial import Trial
+
+VOCABULARY_ROWS = 1500
+CEILING = {"steps": 600, "lr": 3e-4}
+"""Default keys of the arm `supervised`, which trains on the solutions. The arm `start` does not train."""
+
+
+def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
+    with FileLock(keep / f"{task}.lock"):
+        if not (keep / task).exists():
+            texts = [row[key] for row in splits.warm_up[:VOCABULARY_ROWS] for key in ("prompt", "solution")]
+            parts = with_small_vocabulary(TASKS[task].model, texts)
+            fine_tune(*parts, splits.warm_up, *TASKS[task].warm_up)
+            for part in parts:
+                part.save_pretrained(keep / f"{task}.new")
+            (keep / f"{task}.new").rename(keep / task)
+    return keep / task
+
+
+def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
+    task = TASKS[trial.task]
+    splits, spent = task.splits(folder), {}
+    model = warmed_up(task.read.__name__, splits, own.parent) if task.warm_up else Path(task.model)
+    if trial.recipe == "supervised":
+        parts = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
+        fine_tune(*parts, splits.train, *(CEILING | trial.own_keys).values())
+        for part in parts:
+            part.save_pretrained(model := own / "model")
+    elif trial.recipe != "start":
+        (own / "rows.json").write_text(json.dumps(splits.train))
+        spent, model = measure(trial, model, own), own / "model"
+    return spent | accuracies(task, getattr(splits, trial.split), model)
+
+
+def run_once(trial: Trial, folder: Path, keep: Path) -> None:
+    """Append the result of a trial, unless there is one or another process is making it."""
+    own = keep / hashlib.sha256(str(trial).encode()).hexdigest()[:12]
+    with suppress(Timeout), FileLock(f"{own}.lock", timeout=0), (keep / "results.jsonl").open("a+") as results:
+        results.seek(0)
+        if any(json.loads(line)["trial"] == str(trial) for line in results):
+            return
+        shutil.rmtree(own, ignore_errors=True)
+        own.mkdir()
+        try:
+            results.write(json.dumps({"trial": str(trial)} | result_of(trial, folder, own)) + "\n")
+        except subprocess.CalledProcessError:
+            say(f"{trial} has failed; see {own / 'log'}")
+        for large in ("model", "run/checkpoints", "run/weights"):
+            shutil.rmtree(own / large, ignore_errors=True)
+
+
+def main() -> None:
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name in ("folder", "keep", "queue"):
+        arguments.add_argument(name, type=Path)
+    options, seen = arguments.parse_args(), set()
+    options.keep.mkdir(parents=True, exist_ok=True)
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    while lines := [line for line in options.queue.read_text().splitlines() if line.strip() and line not in seen]:
+        seen.add(lines[0])
+        run_once(Trial.parse(lines[0]), options.folder, options.keep)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,98 @@
+"""How well long responses use the GPUs: Qwen3-8B on H100, simulated with the real broker. Nothing runs on a GPU.
+
+    python -m benchmarks.speed.long_responses FOLDER [--parts NAME ...] [--seed 0]
+
+FOLDER has reasoners_lengths.jsonl.gz. Each run prints a line of JSON. The parts:
+
+  schedules   `init` against a schedule like prime-rl's, and with a variance target
+  sizes       `init` on 1, 8 and 64 GPUs, with lengths from the traces
+  ablations   what each choice gives
+  processes   real processes with scripted engines
+  vllm        real processes with vLLM on the CPU
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.speed.long_responses import schedules as s
+from benchmarks.speed.long_responses.lengths import TRACE, Lengths
+from benchmarks.speed.long_responses.processes import with_scripted_engines, with_vllm
+from benchmarks.speed.long_responses.simulation import Run, simulate
+
+Runs = Iterator[tuple[str, Run]]
+CASES = ((16384, "uniform"), (16384, "4000"), (8192, "6000"))
+SMALL_BATCH = {16384: 64, 8192: 96}
+"""Prompts of a batch, by the limit of the responses."""
+
+
+def chosen(folder: str, gpus: int, cap: int, source: str, *given: str) -> Run:
+    return s.chosen(gpus, Lengths(cap, source, folder, unit=cap // 128), *given)
+
+
+def schedules(folder: str) -> Runs:
+    for case in CASES:
+        yield "init", (run := chosen(folder, 8, *case))
+        yield "like prime-rl", s.like_prime_rl(run)
+        yield "like prime-rl, small batch", s.like_prime_rl(s.with_keys(run, {s.BATCH: SMALL_BATCH[run.lengths.cap]}))
+        yield "init, fast updates", s.fast_updates(run)
+        yield "variance target", chosen(folder, 8, *case, f"{s.TARGET}=1.0")
+
+
+def sizes(folder: str) -> Runs:
+    for gpus in (1, 8, 64):
+        for cap, source in ((1024, "phi"), (4096, "nemotron"), (16384, "nemotron"), (32768, "phi")):
+            yield "init", (run := replace(chosen(folder, gpus, cap, source), batches=14 if gpus > 8 else 28))
+            if gpus <= 8 and cap <= 4096:
+                yield "init, fast updates", s.fast_updates(run)
+
+
+def ablations(folder: str) -> Runs:
+    yield "init", (run := chosen(folder, 8, 16384, "phi"))
+    for keys in ({s.CARRY_OVER: False}, {s.LAG: 1}, {s.BATCH: 64}, {s.BATCH: 256, s.LAG: 6}, {s.SLOTS: 32}):
+        yield str(keys), s.with_keys(run, keys)
+    yield "the learner waits for evaluations", s.with_keys(run, {"run.target_accuracy": 1.0})
+    yield "variance target", (target := chosen(folder, 8, 16384, "phi", f"{s.TARGET}=1.0"))
+    yield "variance target in one round", s.with_keys(target, {"allocation.design": "planned"})
+    draws = s.with_keys(run, {s.BATCH: 64, "allocation.options.min_signal_groups": 100})
+    yield "further draws", draws
+    yield "further draws without carry_over", s.with_keys(draws, {s.CARRY_OVER: False})
+
+
+def show(part: str, name: str, figures: dict[str, float], run: Run | None = None) -> None:
+    line: dict[str, object] = {"part": part, "name": name}
+    if run:
+        line |= {"cap": run.lengths.cap, "lengths": run.lengths.source, "lag": run.keys[s.LAG]}
+        line["gpus"] = "1" if run.shared else f"{run.ranks}+{run.engines}"
+    print(json.dumps(line | {key: round(value, 3) for key, value in figures.items()}), flush=True)
+
+
+def main() -> None:
+    simulated = {part.__name__: part for part in (schedules, sizes, ablations)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path, metavar="FOLDER")
+    parser.add_argument("--parts", nargs="+", choices=(parts := [*simulated, "processes", "vllm"]), default=parts)
+    parser.add_argument("--seed", type=int, default=0, help="of the simulated parts")
+    options = parser.parse_args()
+    if not (options.folder / TRACE).is_file():
+        parser.error(f"FOLDER = {options.folder}: expected a folder with {TRACE}")
+    logging.disable()
+    folder = str(options.folder.absolute())
+    for part in options.parts:
+        if part in simulated:
+            for name, run in simulated[part](folder):
+                show(part, name, simulate(replace(run, seed=options.seed))._asdict(), run)
+        elif part == "vllm":
+            show(part, "vllm", with_vllm(folder))
+        else:
+            run = replace(s.chosen(8, Lengths(16384, "phi", folder, unit=512)), warm_up=6, batches=14)
+            show(part, "init", with_scripted_engines(run), run)
+
+
+if __name__ == "__main__":
+    main()

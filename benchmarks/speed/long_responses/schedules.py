@@ -1,0 +1,53 @@
+"""Runs of Qwen3-8B on H100: with the settings that `init` chooses, and with those that they are compared with."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+from itertools import count
+from operator import attrgetter
+
+import msgspec
+
+from benchmarks.speed.long_responses.engine import Hardware
+from benchmarks.speed.long_responses.lengths import Lengths
+from benchmarks.speed.long_responses.simulation import HELD_OUT, PROMPTS, Run
+from gvm_stream.memory_needs import USABLE, Shape, learner_memory
+from gvm_stream.runner.gpus.rates import EngineRates, LearnerRates
+from gvm_stream.runner.gpus.timing import cache_tokens, shares_gpus
+from tests.support.described_cards import drafted, machine
+
+QWEN3_8B = Shape(8_190_735_360, 36, 4096, 12_288, 2048, 151_936, False, 32, quantizable=6_945_767_424)
+PUBLISH_S, LOAD_S, EVALUATE_EVERY = 16.0, 5.0, 14
+BATCH, LAG, CARRY_OVER = "allocation.prompts_per_step", "allocation.max_lag", "allocation.carry_over"
+TARGET, SLOTS, KV_POLICY = "allocation.variance_target", "producer.slots", "producer.kv_policy"
+
+
+@cache
+def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
+    with machine("80 GB", gpus, QWEN3_8B) as cards:
+        config = drafted(cards, "vllm", f"sampling.max_tokens={lengths.cap}", *given, prompts=PROMPTS).config()
+    on, shared = (config, QWEN3_8B, cards[0]), shares_gpus(config, gpus)
+    hardware = Hardware(
+        *EngineRates.of(*on), *LearnerRates.of(*on), cache_tokens(*on, shared=shared), PUBLISH_S, LOAD_S
+    )
+    names = "run.recipe", BATCH, LAG, CARRY_OVER, SLOTS, KV_POLICY, *(one.partition("=")[0] for one in given)
+    keys = {name: attrgetter(name)(config) for name in names}
+    keys |= {"eval.every_steps": EVALUATE_EVERY, "eval.prompts": HELD_OUT, "eval.samples": 1}
+    least = next(n for n in count(1) if learner_memory(config, QWEN3_8B, n).total <= USABLE * cards[0].memory)
+    return Run(keys, hardware, lengths, config.learner.ranks or 1, config.run.producers, shared, least)
+
+
+def with_keys(run: Run, keys: dict[str, object]) -> Run:
+    return replace(run, keys=run.keys | keys)
+
+
+def fast_updates(run: Run) -> Run:
+    """Return the run with a kept cache, and with updates of a second, as from GPU to GPU without a file."""
+    hardware = msgspec.structs.replace(run.hardware, publish_s=0.1, load_s=1.0)
+    return replace(with_keys(run, {KV_POLICY: "keep"}), hardware=hardware)
+
+
+def like_prime_rl(run: Run) -> Run:
+    keys = {LAG: 8, CARRY_OVER: False, SLOTS: 128}
+    return replace(fast_updates(with_keys(run, keys)), ranks=3, engines=5, exact_evaluations=False)

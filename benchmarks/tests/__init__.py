@@ -1,0 +1,1 @@
+"""Tests of the benchmarks. They are here because tests/ does not import benchmarks/."""

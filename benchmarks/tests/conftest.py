@@ -1,0 +1,3 @@
+"""Sets up the environment of tests/, also when only this folder is run."""
+
+import tests.conftest  # noqa: F401
