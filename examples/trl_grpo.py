@@ -54,7 +54,7 @@ def train(
     way: str, seed: int, tokens: int, heldout: int, prompts: str | Path = "train_more.jsonl", lr: float = 3e-4
 ) -> tuple[float, float]:
     """Return the held-out accuracy before and after training on this many generated tokens."""
-    from gvm_stream.unmatched import hide_unmatched
+    from gvm_stream.dependencies.unmatched import hide_unmatched
 
     hide_unmatched()  # vLLM for CPUs installs a torchvision that does not fit
     import torch

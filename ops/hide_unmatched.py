@@ -2,7 +2,7 @@
 
     python ops/hide_unmatched.py [SITE_PACKAGES]
 
-They stay installed, because vLLM needs parts of torchvision for multimodal models (`gvm_stream.unmatched`). A package
+They stay installed, because vLLM needs parts of torchvision for multimodal models (`gvm_stream.dependencies.unmatched`). A package
 is hidden only until it or torch is replaced by another version.
 """
 
@@ -13,7 +13,7 @@ from importlib.metadata import distribution
 from pathlib import Path
 from sysconfig import get_path
 
-from gvm_stream.unmatched import unmatched_packages
+from gvm_stream.dependencies.unmatched import unmatched_packages
 
 
 def still_installed(name: str) -> str:

@@ -128,5 +128,5 @@ def test_tests_mirror_the_package_and_share_code_through_support_only():
 
 
 def test_nothing_advises_to_install_the_package_by_its_name():
-    files = [*SOURCES, *(ROOT / "examples").glob("*.*"), *(ROOT / "benchmarks").glob("*.*")]
+    files = [*SOURCES, *(ROOT / "examples").glob("*.*"), *(ROOT / "benchmarks").rglob("*.py")]
     assert [path for path in files if re.search(r"""install ["']?gvm-stream|gvm-stream\[""", path.read_text())] == []

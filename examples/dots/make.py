@@ -14,7 +14,7 @@ from base64 import b64encode
 from io import BytesIO
 from pathlib import Path
 
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 hide_unmatched()
 

@@ -15,7 +15,7 @@ from openai import AsyncOpenAI
 import gvm_stream
 from examples.sqlite_agent.agent import answer
 from examples.sqlite_agent.task import rows, write_database
-from gvm_stream.unmatched import hide_unmatched
+from gvm_stream.dependencies.unmatched import hide_unmatched
 
 KEYS = {
     "run.steps": 6,

@@ -45,7 +45,7 @@ NOTES = {
     "results": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
     "cut_calls": Detail("The tool calls of a turn that is cut off may be read otherwise, and are not made."),
 }
-"""`python -m benchmarks.against_trl` fails on a difference that no note of the call covers."""
+"""`python -m benchmarks.quality.against_trl` fails on a difference that no note of the call covers."""
 OF_SAMPLER = (
     *("suppress_tokens", "begin_suppress_tokens", "bad_words_ids", "sequence_bias", "no_repeat_ngram_size", "min_p"),
     *("min_length", "min_new_tokens", "forced_eos_token_id", "stop_strings", "epsilon_cutoff", "eta_cutoff"),

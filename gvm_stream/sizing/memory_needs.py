@@ -205,7 +205,7 @@ def encoding_bytes(config: Config, shape: Shape, tokens: int, *, trained: bool =
 
 def learner_memory(config: Config, shape: Shape, ranks: int = 1, *, reduce_once: bool | None = None) -> LearnerMemory:
     """Return the memory of each of `ranks` with full passes, or with the longest row if that is more. `reduce_once`
-    stands in for `learner.reduce_gradients`. `benchmarks/memory.py` compares the result with torch's tracker."""
+    stands in for `learner.reduce_gradients`. `benchmarks/resources/memory.py` compares it with torch's tracker."""
     learner, size = config.learner, DTYPE_BYTES[config.model.dtype]
     sharded, lora = ranks > 1 or learner.offload_state, bool(learner.lora_rank)
     head = shape.vocabulary * shape.hidden

@@ -244,7 +244,7 @@ class CategoryReport(TypedDict):
     prompt_share: float
     """Its share of the training prompts."""
     rollout_share: float | None
-    """Its share of the scored training rollouts. A run that 14a68be or earlier began counts from when it is resumed."""
+    """Its share of the scored training rollouts. An older run that did not record it counts from when it is resumed."""
     accuracy: float | None
     """Its held-out accuracy in the last complete evaluation; null if that had none of its prompts."""
     standard_error: float | None

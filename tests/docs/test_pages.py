@@ -130,7 +130,7 @@ def programs(text: str, page: Path) -> Iterator[str]:
             spec = find_spec(module)
             if spec and spec.submodule_search_locations is not None:
                 spec = find_spec(f"{module}.__main__")
-            if not spec and module != "benchmarks.NAME":
+            if not spec:
                 yield line
     yield from re.findall(r"pip install ['\"]?gvm-stream.*", text)  # the package is on no index
 

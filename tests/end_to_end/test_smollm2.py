@@ -44,7 +44,7 @@ def test_smollm2_is_asked_in_its_own_template_once() -> None:
 
 
 def test_in_bfloat16_a_correct_vllm_passes_and_every_fault_is_found() -> None:
-    command = [sys.executable, "-m", "benchmarks.self_test", "--json", "--seeds=3", "--faulty-seeds=1"]
+    command = [sys.executable, "-m", "benchmarks.faults.self_test", "--json", "--seeds=3", "--faulty-seeds=1"]
     found = json.loads(subprocess.run(command, cwd=ROOT, check=True, capture_output=True).stdout.splitlines()[-1])
     for alarms in (found["self_test"], found["canary"]):
         assert alarms.pop("none") == 0

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed as dist
 
-from benchmarks.ranks import trials
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.learner.ranks import _attempt
@@ -18,6 +17,7 @@ from gvm_stream.runner.launch import ranks_to_start
 from tests.support import forks
 from tests.support.effort import effort
 from tests.support.gate import Gate
+from tests.support.rank_kills import trials
 from tests.support.stream_processes import (
     CONFIG,
     TIMEOUT_S,
@@ -56,7 +56,7 @@ def test_run_starts_the_ranks_and_outlives_a_rank_and_their_launcher(tmp_path):
         run.send_signal(signal.SIGINT)
         assert run.wait(TIMEOUT_S) == 130
         assert gone_within(everyone, TIMEOUT_S) == []
-    assert (tmp_path / "out").read_text().count("learner ended (killed by signal 9) and is started again") == 2
+    assert (tmp_path / "out").read_text().count("learner ended (killed by signal 9) and is restarted") == 2
     assert report(tmp_path)["ledger_conserved"]
 
 
@@ -72,7 +72,7 @@ def test_a_producer_is_started_again_as_often_as_it_is_told(tmp_path):
         for _ in range(2):
             kill(gate.hold(gate.version + 2))
         assert producer.wait(TIMEOUT_S) == 128 + signal.SIGKILL
-    assert (tmp_path / "producer").read_text().count("is started again") == 1
+    assert (tmp_path / "producer").read_text().count("is restarted") == 1
 
 
 def test_an_error_of_the_ranks_is_not_tried_again_and_their_arguments_stay_text(tmp_path):

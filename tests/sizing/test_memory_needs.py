@@ -38,7 +38,7 @@ def test_estimates_are_within_a_tenth_of_the_tracker_for_long_rows_lora_ranks_an
         "7b, QLoRA",
     ]
     cases = json.loads(
-        forks.output("-m", "benchmarks.memory", "--json", "--layers=3", *effort(usual, []), timeout=800)
+        forks.output("-m", "benchmarks.resources.memory", "--json", "--layers=3", *effort(usual, []), timeout=800)
     )["cases"]
     assert len(cases) >= effort(4, 13)
     for name, phases in cases.items():

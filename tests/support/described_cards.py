@@ -12,11 +12,11 @@ from unittest.mock import patch
 
 from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import Gpu
-from gvm_stream.memory_needs import Shape
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.setup import gpu_settings
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.training import decide_training
+from gvm_stream.sizing.memory_needs import Shape
 from tests.support import ROOT
 
 CARDS = {
@@ -56,7 +56,7 @@ def machine(name, count, size, gib=0):
         for module in (placement, gpu_settings):
             known = {"shape_of": lambda path: QWEN.get(size, size), "total_memory": lambda: (gib or each * count) << 30}
             stack.enter_context(patch.multiple(module, **known))
-        stack.enter_context(patch("gvm_stream.config.checks.engine.find_spec"))  # as with the extra `vllm`
+        stack.enter_context(patch("gvm_stream.checks.engine.find_spec"))  # as with the extra `vllm`
         yield [gpu._replace(number=str(number)) for number in range(count)]
 
 

@@ -20,7 +20,7 @@ MERGING_SPEED = 1e9
 """Assumed bytes a second at which merged weights go from GPU to GPU through their file."""
 CPU_TOKENS = {"transformers": 4000, "vllm": 110}
 """Assumed number of generated tokens in which an adapter loses the time of a merged update on a CPU. Both times
-grow with the size of the model; `benchmarks/engine_costs.py` measures them."""
+grow with the size of the model; `benchmarks/speed/engine_costs.py` measures them."""
 
 
 def decide_quantized(draft: Draft) -> None:

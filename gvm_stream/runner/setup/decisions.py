@@ -226,7 +226,7 @@ def decide_machine(draft: Draft, size: int, gpus: int) -> None:
 
 
 def _prefer_shared_prefixes(draft: Draft, source: str) -> None:
-    """Take the transformers engine in the place of vLLM where it is faster on a CPU (`benchmarks/engines.py`)."""
+    """Take the transformers engine in the place of vLLM where it is faster on a CPU."""
     from gvm_stream.models.loading import load_skeleton
     from gvm_stream.models.sharing import sharing_problem
     from gvm_stream.producers.engines.transformers.slots import attends_to_all

@@ -1,0 +1,64 @@
+"""A line of the queue, and the keys of its run."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+from benchmarks.quality.long_races.tasks import TASKS
+from gvm_stream.config.recipes import recipe_keys
+from gvm_stream.config.resolve import with_options
+
+FIRST_PROOF_SEED = 100
+"""Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
+ORACLE = "benchmarks.quality.long_races.oracle:Oracle"
+COMMON = {
+    "producer.engine": "transformers",
+    "learner.kl_coefficient": 0.0,
+    "learner.schedule": "linear",
+    "learner.warmup_steps": 10,
+    "eval.prompts": 1,
+    "eval.samples": 1,
+    "eval.greedy": False,
+    "eval.every_steps": 0,
+    "metrics.port": 0,
+}
+
+
+class Trial(NamedTuple):
+    task: str
+    seed: int
+    tokens: int
+    """Budget in generated tokens, within which the rate decays."""
+    arm: str
+    """A recipe or `oracle`, followed by KEY=JSON for each key that differs from it."""
+
+    @classmethod
+    def parse(cls, line: str) -> Trial:
+        task, seed, tokens, *arm = line.split()
+        return cls(task, int(seed), int(tokens), " ".join(arm))
+
+    def __str__(self) -> str:
+        return f"{self.task} {self.seed} {self.tokens} {self.arm}"
+
+    @property
+    def split(self) -> str:
+        return "tuning" if self.seed < FIRST_PROOF_SEED else "proof"
+
+    @property
+    def recipe(self) -> str:
+        return self.arm.split()[0]
+
+    @property
+    def own_keys(self) -> dict[str, Any]:
+        return {key: json.loads(value) for key, value in (word.split("=", 1) for word in self.arm.split()[1:])}
+
+    def config(self, model: str, folder: str) -> dict[str, Any]:
+        task = TASKS[self.task]
+        run = {"run.recipe": self.recipe, "run.seed": self.seed, "run.max_generated_tokens": self.tokens}
+        keys = COMMON | run | task.keys | {"sampling.max_tokens": task.max_tokens} | self.own_keys
+        if self.recipe != "oracle":
+            return keys
+        keys = {"allocation.prompts_per_step": 32} | keys | {"run.recipe": "recommended"}
+        places = {"allocation.options.model": model, "allocation.options.folder": folder}
+        return with_options(recipe_keys(keys)) | keys | places | {"allocation.policy": ORACLE, "run.recipe": ""}
