@@ -40,7 +40,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         Meta(
             description="Hyper-parameters of the advantage. raft: failed, the strength with which failed rollouts are "
             "pushed down; grpo: mixed_only, to train only on groups with a success and a failure; "
-            "allocated: failed; posterior: failed, threshold; order_stat: size, top; opob and otb: cap; "
+            "allocated: failed; posterior: failed, threshold, graded, replay; order_stat: size, top; "
+            "opob and otb: cap; "
             "dypo: share, beta; poise: decay, penalty; "
             "brpo: budgets, prior (linear, uniform, base), samples, text, answer_tokens."
         ),

@@ -39,15 +39,14 @@ _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
 RECIPES = {
     "recommended": Recipe(
-        "prompts and group sizes chosen by measured costs, with the estimated pass rate as the baseline",
+        "groups of two on selected prompts, the estimated pass rate as the baseline, and replay of rare successes",
         {
             "allocation.policy": "elimination",
-            "allocation.options": {"focus": 1.0, "cost_power": 0.5, "max_ratio": 4.0, "choose_size": True},
-            "allocation.cost": "seconds",
+            "allocation.options": {"max_ratio": 4.0},
             "allocation.coefficient": "rloo",
-            "allocation.rollouts_per_prompt": 4,
+            "allocation.rollouts_per_prompt": 2,
             "learner.advantage": "posterior",
-            "learner.advantage_options": {"failed": 0.5, "threshold": 0.05, "graded": True},
+            "learner.advantage_options": {"failed": 0.5, "threshold": 0.05, "graded": True, "replay": 0.25},
             "learner.loss": "pg",
             "learner.aggregate": "token_mean",
             "learner.mini_batches": 2,
@@ -153,10 +152,8 @@ BELONGS_TO = {
 """Keys of a recipe that hold only with the recipe's own value of another key."""
 OVERLONG_PARTS = 5
 """DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
-MIN_SIGNAL_PROBABILITY = 0.05
-"""In `recommended`, a prompt is solved or hopeless if fewer of its groups would have both outcomes."""
-SIGNAL_PARTS = 4
-"""In `recommended`, a batch needs a group with signal for every so many of `allocation.prompts_per_step`."""
+LARGER_GROUP = 4
+"""Mean group size of `recommended` where a group is its own baseline, or where sizes are to differ."""
 
 
 def check_recipe(name: object, place: str) -> None:
@@ -189,8 +186,8 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
         del keys["learner.advantage_options"]
     if name == "recommended":
-        keys["allocation.options"] = _fitting(keys["allocation.options"], given) | _by_size(keys, given)
         keys |= _fitting_learner(keys, given)
+        keys |= _fitting_groups(keys, given)
     keys = under_target(keys, given)
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
@@ -202,38 +199,31 @@ def option_keys() -> dict[str, str]:
     return {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
 
 
-def _fitting(options: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of `elimination` without those that the given keys rule out, and with rounds that leave
-    room for a second one."""
+def _fitting_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return larger groups where the given keys need them, and rounds that leave room for a second one."""
     own = found if isinstance(found := given.get("allocation.options"), dict) else {}
-    target = given.get(TARGET)
-    free = _has_planned_groups(given) and given.get("allocation.budget", "rollouts") == "rollouts" and not target
-    fits = dict.fromkeys(("focus", "cost_power"), not own.get("unbiased"))
-    fits["choose_size"] = free and "allocation.rollouts_per_prompt" not in given
+    target, posterior = given.get(TARGET), given.get("learner.advantage", keys["learner.advantage"]) == "posterior"
+    varying = target or own.get("choose_size") or given.get("allocation.budget", "rollouts") != "rollouts"
+    if posterior and not varying and _has_planned_groups(given) and given.get("allocation.min_rollouts", 2) in (1, 2):
+        return {}
     sized = target or given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
     rounds = {"round_size": 2} if given.get("allocation.design") == "sequential" and not sized else {}
-    return {name: value for name, value in options.items() if fits.get(name, True) or name in own} | rounds
-
-
-def _by_size(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of `elimination` that follow from the sizes of group and batch."""
-    group = given.get("allocation.rollouts_per_prompt", keys["allocation.rollouts_per_prompt"])
-    prompts = given.get("allocation.prompts_per_step", AllocationSection().prompts_per_step)
-    if not (isinstance(group, int | float) and group >= 1 and isinstance(prompts, int)):
-        return {}
-    return {"margin": MIN_SIGNAL_PROBABILITY / group, "min_signal_groups": prompts // SIGNAL_PARTS}
+    return {"allocation.rollouts_per_prompt": LARGER_GROUP, "allocation.options": keys["allocation.options"] | rounds}
 
 
 def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the advantage `allocated` in place of `posterior`, unless whole groups of a planned size are compared.
-    A factor `failed` of the user's own applies to all rewards."""
+    A factor `failed` of the user's own applies to all rewards. Other losses and methods get no replay."""
     planned = _has_planned_groups(given) and given.get("allocation.policy", "uniform") in ("elimination", "uniform")
     fitting = "posterior" if planned and not given.get("allocation.keep") else "allocated"
     options, own = dict(keys["learner.advantage_options"]), given.get("learner.advantage_options")
     own_factor = isinstance(own, dict) and own.get("failed", 1) not in (1, options["failed"])
     if own_factor or given.get("allocation.coefficient", "rloo") != "rloo":
         del options["graded"]
-    if given.get("learner.advantage", fitting) != "allocated":
+    allocated = given.get("learner.advantage", fitting) == "allocated"
+    if allocated or given.get("learner.loss", "pg") != "pg" or given.get("run.methods"):
+        del options["replay"]
+    if not allocated:
         return {"learner.advantage_options": options}
     del options["threshold"]
     return {"learner.advantage": "allocated", "learner.advantage_options": options}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.estimators.base import Advantage
 from gvm_stream.estimators.losses import Loss
 
@@ -11,4 +12,13 @@ def check_pair(advantage_name: str, advantage: Advantage, loss_name: str, loss: 
         raise ValueError(
             f'learner.loss = "{loss_name}" compares whole responses, but learner.advantage = "{advantage_name}" gives '
             "each token an advantage of its own"
+        )
+    if (
+        isinstance(advantage, PosteriorBaseline)
+        and advantage.replay
+        and (loss.peers or loss.needs_lesson or loss.taught)
+    ):
+        raise ValueError(
+            f'learner.advantage_options.replay = {advantage.replay:g} must be 0 with learner.loss = "{loss_name}", '
+            "which needs a response's group or a teacher's scores"
         )

@@ -10,6 +10,7 @@ from statistics import fmean
 from typing import Any
 
 import gvm_stream
+from benchmarks.common import with_trl
 from benchmarks.common.cpu_time import cpu_seconds
 from benchmarks.common.report import free_address
 from benchmarks.common.sources import Row
@@ -23,7 +24,7 @@ def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, 
     rows = [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
     before = cpu_seconds(os.getpid())
     with (own / "log").open("w", buffering=1) as log, redirect_stdout(log), redirect_stderr(log):
-        figures = _with_stream(trial, model, rows, own)
+        figures = (_with_trl if trial.recipe == "trl" else _with_stream)(trial, model, rows, own)
     return {"seconds": round(cpu_seconds(os.getpid()) - before)} | figures
 
 
@@ -41,3 +42,11 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[
         "gain": (report["allocation"]["gain_over_uniform"] or {}).get("gain"),
         **{name: round(value, 2) for name, value in (means | {"epochs": report["epochs"]}).items()},
     }
+
+
+def _with_trl(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
+    """The keys are fields of `GRPOConfig`, and `max_steps` takes the place of the budget."""
+    task, fields = TASKS[trial.task], trial.own_keys | {"seed": trial.seed}
+    allocation = fields.pop("allocation", None)
+    spent = with_trl.train(model, rows, task.reward, task.max_tokens, own / "model", fields, allocation)
+    return {"tokens": spent.tokens, "batches": spent.steps}

@@ -28,10 +28,13 @@ class Oracle(Elimination, frozen=True, kw_only=True):
     """Holds `rows.json`, the training rows, and the run directory `run`."""
     every: int = 50
     """Number of batches after which the rates are computed anew."""
+    lean: float = 0.0
+    """Exponent of a further factor 1 - p on a prompt's value. It leans towards hard prompts that can be solved."""
 
     def chances(self, view: PromptStats) -> Floats:
         rates = _pass_rates(self.model, self.folder, view.step // self.every).of(view.prompts)
-        return super().chances(replace(view, posterior=Posterior.exactly(rates), groups=view.groups + self.min_visits))
+        known = replace(view, posterior=Posterior.exactly(rates), groups=view.groups + self.min_visits)
+        return super().chances(replace(known, weight=view.weight * (1 - rates) ** self.lean))
 
 
 class PassRates:

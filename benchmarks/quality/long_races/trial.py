@@ -31,7 +31,7 @@ class Trial(NamedTuple):
     tokens: int
     """Budget in generated tokens, within which the rate decays."""
     arm: str
-    """A recipe or `oracle`, followed by KEY=JSON for each key that differs from it."""
+    """A recipe, `oracle`, `trl`, `start` or `supervised`, followed by KEY=JSON for each key that differs from it."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
@@ -59,6 +59,6 @@ class Trial(NamedTuple):
         keys = COMMON | run | task.keys | {"sampling.max_tokens": task.max_tokens} | self.own_keys
         if self.recipe != "oracle":
             return keys
-        keys = {"allocation.prompts_per_step": 32} | keys | {"run.recipe": "recommended"}
+        keys = keys | {"run.recipe": "recommended"}
         places = {"allocation.options.model": model, "allocation.options.folder": folder}
         return with_options(recipe_keys(keys)) | keys | places | {"allocation.policy": ORACLE, "run.recipe": ""}

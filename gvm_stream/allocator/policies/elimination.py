@@ -52,8 +52,6 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     cost_power: float = 1.5
     """Exponent of the expected response length c in that value. With 0, prompts with short responses are not
     preferred."""
-    difficulty_power: int = 0
-    """Exponent of a further factor 1 - p inside that expectation. It leans towards hard prompts that can be solved."""
     quantile: float = 0.95
     """Prompts whose value is above this quantile of the active prompts have q = 1, so that training does not narrow
     down on a few."""
@@ -82,7 +80,6 @@ class Elimination(Neyman, frozen=True, kw_only=True):
         ranges = {
             "focus": (0, 16),
             "cost_power": (0, 4),
-            "difficulty_power": (0, 8),
             "quantile": (0, 1),
             "margin": (0, 0.5),
             "min_visits": (0, 1000),
@@ -94,7 +91,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
                 raise ValueError(f"{name} = {value} must be from {low} to {high}")
         if self.max_ratio and not 1 < self.max_ratio < math.inf:
             raise ValueError(f"max_ratio = {self.max_ratio} must be a finite number above 1, or 0 for no bound")
-        for name in ("focus", "cost_power", "difficulty_power", "probe") if self.unbiased else ():
+        for name in ("focus", "cost_power", "probe") if self.unbiased else ():
             if (value := getattr(self, name)) != getattr(Elimination(), name):
                 raise ValueError(f"{name} = {value} has no effect with unbiased = true, where the variance decides")
 
@@ -130,8 +127,6 @@ class Elimination(Neyman, frozen=True, kw_only=True):
             grad_sq_norm = view.grad_sq_norm_success / view.cost
             grad_sq_norm = np.minimum(grad_sq_norm, np.median(grad_sq_norm[active]))
             value = view.weight * view.reward_variance() * grad_sq_norm / cost**self.cost_power
-            if self.difficulty_power:
-                value *= view.posterior.moment(1, 1 + self.difficulty_power) / view.posterior.moment(1, 1)
             power, min_share = self.focus, self.probe
         relative = np.minimum(value / np.quantile(value[active], self.quantile), 1)
         chances = np.where(active, np.maximum(relative**power, min_share), min_share)

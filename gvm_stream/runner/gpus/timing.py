@@ -45,8 +45,9 @@ class _Lengths(NamedTuple):
 def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int, *, response: float = 0.0) -> float:
     """`response` is the mean length of responses, if it is known."""
     learner, rates, frozen = config.learner, LearnerRates.of(config, shape, gpu), frozen_models(config)
+    replayed = learner.advantage_options.get("replay", 0) if learner.advantage == "posterior" else 0
     trains_on_all = frozen or learner.advantage == "posterior"
-    rollouts = step_budget(config.allocation) * (1 if trains_on_all else SIGNAL_SHARE) / ranks
+    rollouts = step_budget(config.allocation) * ((1 if trains_on_all else SIGNAL_SHARE) + replayed) / ranks
     lengths = _Lengths.of(config, response)
     tokens = rollouts * sum(lengths)
     computing = (

@@ -70,7 +70,7 @@ class LocalPool(VerifierPool):
 
 def configured(call: dict[str, Any]) -> Config:
     def stop(config: Config, *_: object, notes: Sequence[str], **__: object) -> None:
-        print(*notes, sep="\n")  # as in logs/train.log
+        print(*notes, sep="\n")  # noqa: T201 (as in logs/train.log)
         raise Started(config)
 
     try:
