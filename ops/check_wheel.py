@@ -140,7 +140,8 @@ def main(uv: str, kind: str, *arguments: str) -> int:
             bounds = lower_bounds(OLDEST[kind]) if kind in OLDEST else ()
             subprocess.run([*install, f"{wheel}[{','.join(extras)}]", *TOOLS, *bounds], cwd=folder, check=True)
         variables = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
-        show = f"import sys, gvm_stream.dependencies.installed as i; print('== {kind}:', sys.version.split()[0], i.versions({SHOWN}))"
+        show = "import sys, gvm_stream.dependencies.installed as i; "
+        show += f"print('== {kind}:', sys.version.split()[0], i.versions({SHOWN}))"
         subprocess.run([python, "-c", show], cwd=work, env=variables, check=True)
         pytest = [python, "-m", "pytest", "--quiet", "-n2", "--dist=worksteal", "-m", "not vllm and not matrix"]
         tests = arguments or TESTS.get(kind, (*FAMILIES, "-k", SHORT))

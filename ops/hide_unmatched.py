@@ -2,8 +2,8 @@
 
     python ops/hide_unmatched.py [SITE_PACKAGES]
 
-They stay installed, because vLLM needs parts of torchvision for multimodal models (`gvm_stream.dependencies.unmatched`). A package
-is hidden only until it or torch is replaced by another version.
+They stay installed, because vLLM needs parts of torchvision for multimodal models
+(`gvm_stream.dependencies.unmatched`). A package is hidden only until it or torch is replaced by another version.
 """
 
 from __future__ import annotations

@@ -21,9 +21,10 @@ from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested, values_of
 from gvm_stream.config.file import load_config, parse_config, resolve_config, written
+from gvm_stream.config.former_recipe import former_keys, has_former_recipe
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
-from gvm_stream.config.resolve import follow, with_options
+from gvm_stream.config.resolve import Keys, follow, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
 from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
@@ -98,8 +99,17 @@ def _keeping_method(
     except GvmStreamError:  # the changes are needed to continue at all
         return config
     given = {key: after[key] for key in _method(dotted(nested(keys)))}
+    if has_former_recipe(flat := with_options(stored), read_origins(inputs.folder.parent, flat)):
+        before, after = _with_former(before, last, flat), _with_former(after, keys, values | follow(old, before, after))
     values = {key: value for key, value in values.items() if key not in after} | follow(old, before, after) | given
     return parse_config(nested(values), "the keys of the run and the call", with_recipe=False)
+
+
+def _with_former(method: Keys, keys: Mapping[str, object], values: Keys) -> Keys:
+    """Return the `method` of a call with these `keys` under the former recipe, in a run with these `values`."""
+    given = with_options(dotted(nested(keys)))
+    former = former_keys({key: values[key] for key in ("run.recipe", "allocation.prompts_per_step")} | given)
+    return method | {key: value for key, value in former.items() if key not in given}
 
 
 def _method(values: Mapping[str, object]) -> dict[str, object]:

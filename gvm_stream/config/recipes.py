@@ -194,9 +194,12 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def option_keys() -> dict[str, str]:
-    """Return the dotted key of each option that a recipe sets, by the option's name."""
+    """Return the dotted key of each option that a recipe sets or `elimination` has, by the option's name."""
+    from gvm_stream.allocator.policies.elimination import Elimination  # imports numpy
+
     keys = (item for recipe in RECIPES for item in recipe_keys({"run.recipe": recipe}).items())
-    return {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
+    of_recipes = {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
+    return {name: f"allocation.options.{name}" for name in Elimination.__struct_fields__} | of_recipes
 
 
 def _fitting_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -204,7 +207,7 @@ def _fitting_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[s
     own = found if isinstance(found := given.get("allocation.options"), dict) else {}
     target, posterior = given.get(TARGET), given.get("learner.advantage", keys["learner.advantage"]) == "posterior"
     varying = target or own.get("choose_size") or given.get("allocation.budget", "rollouts") != "rollouts"
-    if posterior and not varying and _has_planned_groups(given) and given.get("allocation.min_rollouts", 2) in (1, 2):
+    if posterior and not varying and has_planned_groups(given) and given.get("allocation.min_rollouts", 2) in (1, 2):
         return {}
     sized = target or given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
     rounds = {"round_size": 2} if given.get("allocation.design") == "sequential" and not sized else {}
@@ -214,7 +217,7 @@ def _fitting_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[s
 def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the advantage `allocated` in place of `posterior`, unless whole groups of a planned size are compared.
     A factor `failed` of the user's own applies to all rewards. Other losses and methods get no replay."""
-    planned = _has_planned_groups(given) and given.get("allocation.policy", "uniform") in ("elimination", "uniform")
+    planned = has_planned_groups(given) and given.get("allocation.policy", "uniform") in ("elimination", "uniform")
     fitting = "posterior" if planned and not given.get("allocation.keep") else "allocated"
     options, own = dict(keys["learner.advantage_options"]), given.get("learner.advantage_options")
     own_factor = isinstance(own, dict) and own.get("failed", 1) not in (1, options["failed"])
@@ -229,6 +232,6 @@ def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[
     return {"learner.advantage": "allocated", "learner.advantage_options": options}
 
 
-def _has_planned_groups(given: Mapping[str, Any]) -> bool:
+def has_planned_groups(given: Mapping[str, Any]) -> bool:
     planned = given.get("allocation.design", "auto") in ("auto", "planned")
     return planned and given.get("allocation.coefficient", "rloo") == "rloo"

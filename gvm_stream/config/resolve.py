@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested
+from gvm_stream.config.former_recipe import former_keys, has_former_recipe
 from gvm_stream.config.origins import KeyOrigin, Origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.recipes import BELONGS_TO, recipe_keys
@@ -30,13 +31,13 @@ def with_options(values: Mapping[str, Any]) -> Keys:
     return found
 
 
-def resolve(given: Keys) -> Keys:
-    """Return all keys of a new run."""
-    return with_options({**defaults(), **implied_keys(dotted(nested(given)))}) | given
+def _implied(given: Keys, *, former: bool) -> Keys:
+    """Return the value that each key has unless it is given, in a new run or in one with the `former` recipe."""
+    return with_options({**defaults(), **implied_keys(dotted(nested(given)))}) | (former_keys(given) if former else {})
 
 
 def origins_of(given: Keys, origin: KeyOrigin) -> Origins:
-    """Return where the keys of `resolve` come from, if the given ones have this origin."""
+    """Return where the keys of a new run come from, if the given ones have this origin."""
     tables = dotted(nested(given))
     layers = {
         KeyOrigin.DEFAULT: with_options(defaults()),
@@ -56,7 +57,8 @@ def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[
     replaced = {table for table, owner in BELONGS_TO.items() if typed.get(owner) not in (None, stored.get(owner))}
     raw = overrides.apply(nested({key: value for key, value in last.items() if _table(key) not in replaced}))
     given = with_options(dotted(raw))
-    values = follow(stored, resolve(last), resolve(given))
+    former = has_former_recipe(stored, recorded)
+    values = follow(stored, _implied(last, former=former) | last, _implied(given, former=former) | given)
     kept = {key: origins[key] for key, value in stored.items() if values.get(key) == value and key not in typed}
     left_open = {key: value for key, value in values.items() if key not in given}
     return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE) | kept
@@ -83,8 +85,8 @@ def stored_origins(stored: Keys, recorded: Origins) -> Origins:
     given = {key: value for key, value in stored.items() if key in recorded and recorded[key].is_given}
     unknown = {key: value for key, value in stored.items() if key not in recorded}
     given |= {key: unknown[key] for key in ("run.recipe",) if unknown.get(key)}
-    for _ in range(2):  # the first round finds the inputs, and the second leaves out what follows from them
-        implied = with_options({**defaults(), **implied_keys(dotted(nested(given)))})
+    for _ in range(3):  # the first round finds the inputs, and the others leave out what follows from them
+        implied = _implied(given, former=has_former_recipe(stored, recorded))
         given = {key: value for key, value in given.items() if key in recorded}
         given |= {key: value for key, value in unknown.items() if key not in implied or implied[key] != value}
     return dict.fromkeys(stored, KeyOrigin.DEFAULT) | origins_of(given, KeyOrigin.STORED) | recorded

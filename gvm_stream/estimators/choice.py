@@ -13,12 +13,9 @@ def check_pair(advantage_name: str, advantage: Advantage, loss_name: str, loss: 
             f'learner.loss = "{loss_name}" compares whole responses, but learner.advantage = "{advantage_name}" gives '
             "each token an advantage of its own"
         )
-    if (
-        isinstance(advantage, PosteriorBaseline)
-        and advantage.replay
-        and (loss.peers or loss.needs_lesson or loss.taught)
-    ):
+    replay = advantage.replay if isinstance(advantage, PosteriorBaseline) else 0
+    if replay and (loss.peers or loss.needs_lesson or loss.taught):
         raise ValueError(
-            f'learner.advantage_options.replay = {advantage.replay:g} must be 0 with learner.loss = "{loss_name}", '
+            f'learner.advantage_options.replay = {replay:g} must be 0 with learner.loss = "{loss_name}", '
             "which needs a response's group or a teacher's scores"
         )

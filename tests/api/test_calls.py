@@ -119,6 +119,7 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
     [
         ({"eval.temperature": 0.7}, {"eval.greedy": False}),
         ({"learner.lr": 1e-6}, {}),
+        ({"allocation.rollouts_per_prompt": 8}, {"allocation.options": {"focus": 1}, "allocation.prompts_per_step": 8}),
         ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}, "learner.lr": 1.4e-4}),
         ({"learner.mini_batches": 16}, {"learner.lr": 7e-5}),
     ],
@@ -129,6 +130,8 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
     inputs = InputFiles(tmp_path)
     stored = values_of(new_config(first, inputs, [])) | {
         "allocation.options": {"focus": 1.0, "choose_size": True},
+        "allocation.rollouts_per_prompt": 4,
+        "allocation.prompts_per_step": 16,
         "learner.advantage": "allocated",
         "learner.advantage_options": {"failed": 0.0},
         "learner.lr": 3e-5,

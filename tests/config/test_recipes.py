@@ -36,8 +36,6 @@ def stored(config: Config, folder: Path) -> Path:
 def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
     config = with_recipe(name)
     keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
-    if name == "recommended":
-        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.0125, "min_signal_groups": 16}
     assert {key: values_of(config)[key] for key in keys} == keys
     without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
     assert not list(unused_keys(without_name))
@@ -100,21 +98,30 @@ def test_an_explicit_key_wins_and_the_recipe_follows_it(name: str, override: str
 
 
 @pytest.mark.parametrize(
-    ("override", "changed"),
+    ("override", "group", "replay"),
     [
-        ("rollouts_per_prompt=10", {"choose_size": None, "margin": 0.005}),
-        ("prompts_per_step=40", {"min_signal_groups": 10}),
-        ("prompts_per_step=3", {"min_signal_groups": 0}),
-        ("design=sequential", {"choose_size": None, "round_size": 2}),
-        ("budget=variance", {"choose_size": None}),
-        ("options.unbiased=true", {"unbiased": True, "focus": None, "cost_power": None}),
+        ("allocation.policy=uniform", 2, 0.25),
+        ("allocation.options.unbiased=true", 2, 0.25),
+        ("allocation.rollouts_per_prompt=10", 10, 0.25),
+        ("allocation.min_rollouts=3", 4, 0.25),
+        ("allocation.options.choose_size=true", 4, 0.25),
+        ("allocation.budget=variance", 4, 0.25),
+        ("allocation.design=sequential", 4, None),
+        ("allocation.variance_target=1", 4, None),
+        ("allocation.keep=3", 4, None),
+        ("learner.advantage=grpo", 4, None),
+        ("learner.loss=gvpo", 2, None),
     ],
 )
-def test_the_options_of_the_recommended_recipe_follow_the_other_keys(override: str, changed: dict) -> None:
-    config = with_recipe("recommended", f"allocation.{override}")
-    before, after = with_recipe("recommended").allocation.options, config.allocation.options
-    assert {name: after.get(name) for name in before | after if before.get(name) != after.get(name)} == changed
+def test_group_size_and_replay_of_the_recommended_recipe_follow_the_other_keys(override, group, replay):
+    config = with_recipe("recommended", override)
+    assert (config.allocation.rollouts_per_prompt, config.learner.advantage_options.get("replay")) == (group, replay)
     assert not list(unused_keys(config))
+
+
+def test_replay_is_refused_with_a_loss_that_compares_a_group():
+    with pytest.raises(ConfigError, match=r'replay = 0.5 must be 0 with learner.loss = "gvpo"'):
+        with_recipe("recommended", "learner.loss=gvpo", "learner.advantage_options.replay=0.5")
 
 
 @pytest.mark.parametrize(("name", "hint"), [("RAFT++", 'did you mean "raft_pp"?'), ("x", "there are recommended, ")])

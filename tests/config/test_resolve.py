@@ -65,6 +65,7 @@ def test_a_change_on_a_resume_gives_what_it_gives_at_the_start(file, recipe, rec
 def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(file):
     stored = values_of(load_config(file, {"run.recipe": "recommended"})) | {
         "allocation.options": {"focus": 2.0, "choose_size": True},
+        "allocation.rollouts_per_prompt": 4,
         "learner.advantage_options": {"failed": 0.5, "threshold": 0.05},
         "learner.mini_batches": 8,
     }
@@ -75,19 +76,43 @@ def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(fi
     assert values_of(load_config(file.with_name("config.json"), changes)) == stored | changes | following
 
 
+@pytest.mark.parametrize(
+    ("change", "following"),
+    [
+        ({}, {}),
+        ({"prompts_per_step": 8}, {"min_signal_groups": 2}),
+        ({"rollouts_per_prompt": 10}, {"choose_size": None, "margin": 0.005}),
+        ({"design": "sequential"}, {"choose_size": None, "round_size": 2}),
+        ({"options.unbiased": True}, {"unbiased": True, "focus": None, "cost_power": None}),
+    ],
+)
+def test_a_run_that_chose_its_group_sizes_keeps_its_recipe_through_two_resumes(file, change, following):
+    old = {"focus": 1.0, "cost_power": 0.5, "max_ratio": 4.0, "choose_size": True}
+    old |= {"margin": 0.0125, "min_signal_groups": 8}
+    values = values_of(load_config(file, {"run.recipe": "recommended"}))
+    values |= {"allocation.options": old, "allocation.rollouts_per_prompt": 4, "allocation.cost": "seconds"}
+    values["learner.advantage_options"] = {"failed": 0.5, "threshold": 0.05}
+    (stored := file.with_name("config.json")).write_text(json.dumps(nested(values)))
+    store(resolve_config(stored, {"learner.lr": 1e-5}), file.parent)
+    config = load_config(stored, {f"allocation.{key}": value for key, value in change.items()})
+    assert config.allocation.options == {name: value for name, value in (old | following).items() if value}
+    assert config.allocation.rollouts_per_prompt == change.get("rollouts_per_prompt", 4)
+    assert (config.allocation.cost, config.learner.advantage_options.get("replay")) == ("seconds", None)
+
+
 def test_origins_survive_resumes_and_an_edited_key_counts_as_given(file):
     stored = store(resolve_config(file, {"run.recipe": "recommended", "run.epochs": 1}), file.parent)
     store(resolve_config(stored, {"learner.lr": 1e-5}), file.parent)
-    stored.write_text(stored.read_text().replace('"min_signal_groups": 8', '"min_signal_groups": 3'))
+    stored.write_text(stored.read_text().replace('"max_ratio": 4.0', '"max_ratio": 3'))
     config, origins = resolve_config(stored, {"allocation.prompts_per_step": 8})
-    assert config.allocation.options["min_signal_groups"] == 3
+    assert config.allocation.options["max_ratio"] == 3
     expected = {
         "run.seed": "default",
         "run.steps": "other keys",
         "model.path": "file",
         "model.dtype": "machine",
         "learner.lr": "command line",
-        "allocation.options.margin": "recipe",
-        "allocation.options.min_signal_groups": "stored run",
+        "learner.advantage_options.replay": "recipe",
+        "allocation.options.max_ratio": "stored run",
     }
     assert {key: origins[key] for key in expected} == expected

@@ -1,4 +1,4 @@
-"""Draw the README's learning curves: the mean over seeds, with 95 % intervals.
+"""Draw the README's chart: the final accuracy at each budget, with 95 % intervals over seeds.
 
 python -m benchmarks.quality.long_races.chart benchmarks/results/long_races.jsonl docs/images/long_races.svg
 """
@@ -8,36 +8,32 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-import numpy as np
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
-from benchmarks.quality.long_races.results import ACCURACY, TOKENS, Runs, published
+from benchmarks.quality.long_races.results import Published, mean, published
 from gvm_stream.commands.compare.intervals import mean_interval
 
 STYLE = {"svg.hashsalt": "chart", "svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False}
-PANELS = {"sums": ("column arithmetic", "dapo"), "calls": ("function calls", "grpo")}
-"""The title and the baseline of each task."""
+PANELS = "arithmetic", "spans", "roles"
+LINES = {"recommended": ("recommended", "C0o"), "uniform": ("with uniform groups", "C1s"), "grpo": ("tuned GRPO", "k^")}
 
 
-def draw(tasks: dict[str, dict[str, Runs]]) -> Figure:
-    figure = Figure(figsize=(8, 2.9), layout="constrained")
-    for axes, (task, (title, baseline)) in zip(figure.subplots(1, len(PANELS)), PANELS.items(), strict=True):
-        (start,) = tasks[task]["start"].values()
-        for name, label, line in (
-            ("recommended", "recommended", "C0-"),
-            ("uniform", "the same with uniform groups", "C1--"),
-            (baseline, f"tuned {baseline.upper()}", "k:"),
-        ):
-            curves = np.array([[[0, 0, start["accuracy"]], *run["curve"]] for run in tasks[task][name].values()])
-            tokens, mean = curves[..., TOKENS].mean(0) / 1000, curves[..., ACCURACY].mean(0)
-            margin = np.array([mean_interval(point)["half_width"] or 0 for point in curves[..., ACCURACY].T.tolist()])
-            (drawn,) = axes.plot(tokens, mean, line, label=label)
-            axes.fill_between(tokens, mean - margin, mean + margin, color=drawn.get_color(), alpha=0.12, linewidth=0)
-        axes.set(xlabel="thousand generated tokens", ylabel="held-out accuracy")
-        axes.set_title(f"Pythia-14M on {title}", loc="left", fontsize=11)
-        axes.legend(loc="lower right", frameon=False, fontsize=9)
+def draw(tasks: Published) -> Figure:
+    figure = Figure(figsize=(8.5, 3), layout="constrained")
+    for axes, task in zip(figure.subplots(1, len(PANELS)), PANELS, strict=True):
+        axes.axhline(mean(tasks[task]["start"][0], "greedy"), color="0.5", linestyle=":", label="before training")
+        for name, (label, style) in LINES.items():
+            budgets = tasks[task][name]
+            found = [mean_interval([run["greedy"] for run in runs.values()]) for runs in budgets]
+            accuracies, margins = ([one[key] or 0 for one in found] for key in ("mean", "half_width"))
+            tokens = [mean(runs, "tokens") / 1000 for runs in budgets]
+            axes.errorbar(tokens, accuracies, margins, fmt=f"{style}-", capsize=3, elinewidth=1, label=label)
+        axes.set(xlabel="thousand generated tokens", xlim=(0, 1.1 * tokens[-1]))
+        axes.set_title(task, loc="left", fontsize=11)
         axes.grid(axis="y", color="0.92")
+    figure.axes[0].set_ylabel("greedy held-out accuracy")
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
     return figure
 
 

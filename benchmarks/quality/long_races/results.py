@@ -1,100 +1,90 @@
-"""The results of a queue, and comparisons of two arms with 95 % intervals over seeds."""
+"""The results of a queue, and comparisons of two arms with 95 % intervals over their common seeds."""
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from itertools import pairwise
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from benchmarks.quality.long_races.published import ARMS
 from benchmarks.quality.long_races.trial import Trial
-from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval
+from gvm_stream.commands.compare.intervals import mean_interval
 
 Runs = dict[int, dict[str, Any]]
-"""The results of an arm, by seed."""
-TOKENS, SECONDS, ACCURACY = range(3)
-"""Columns of a learning curve."""
+"""The results of an arm at one budget, by seed."""
+Published = dict[str, dict[str, list[Runs]]]
+"""By task and name of the arm, the runs at each of its budgets."""
+GRID = 1000
 
 
-def read(results: Path) -> dict[tuple[str, str, str], Runs]:
-    """Return the runs by task, split and arm."""
-    arms: dict[tuple[str, str, str], Runs] = defaultdict(dict)
+def read(results: Path) -> dict[tuple[str, str, int, str], Runs]:
+    """Return the runs by task, split, budget and arm."""
+    arms: dict[tuple[str, str, int, str], Runs] = defaultdict(dict)
     for run in map(json.loads, results.read_text().splitlines()):
         trial = Trial.parse(run["trial"])
-        arms[trial.task, trial.split, trial.arm][trial.seed] = run
+        arms[trial.task, trial.split, trial.tokens, trial.arm][trial.seed] = run
     return dict(sorted(arms.items()))
 
 
-def published(results: Path) -> dict[str, dict[str, Runs]]:
-    """Return the runs of the published arms, by task and name. Arms without a run are left out."""
-    found = read(results)
-    return {
-        task: {name: runs for name, arm in named.items() if (runs := found.get((task, "proof", arm.keys)))}
-        for task, named in ARMS.items()
-    }
+def published(results: Path) -> Published:
+    """Arms and budgets without a run are left out."""
+    found, tasks = read(results), Published()
+    for task, arms in ARMS.items():
+        for name, arm in arms.items():
+            if runs := [one for tokens in arm.budgets if (one := found.get((task, "proof", tokens, arm.keys)))]:
+                tasks.setdefault(task, {})[name] = runs
+    return tasks
 
 
-def interval(values: list[float]) -> str:
+def mean(runs: Runs, key: str) -> float:
+    return fmean(run.get(key, 0) for run in runs.values())
+
+
+def interval(values: Sequence[float], sign: str = "") -> str:
     found = mean_interval(values)
-    return f"{found['mean']:.3f}" + (f" ± {found['half_width']:.3f}" if len(values) > 1 else "")
+    return f"{found['mean']:{sign}.3f}" + (f" ± {found['half_width']:.3f}" if len(values) > 1 else "")
 
 
-def needed(curve: list[list[float]], column: int, target: float) -> float | None:
-    """Return the interpolated cost at which a curve first reaches an accuracy, or None if it never does."""
-    if curve[0][ACCURACY] >= target:
-        return curve[0][column]
-    for low, high in pairwise(curve):
-        if high[ACCURACY] >= target:
-            share = (target - low[ACCURACY]) / (high[ACCURACY] - low[ACCURACY])
-            return low[column] + share * (high[column] - low[column])
-    return None
+def lead(arm: Runs, baseline: Runs) -> str:
+    return interval([arm[seed]["greedy"] - baseline[seed]["greedy"] for seed in arm.keys() & baseline.keys()], "+")
 
 
-def lead_at_equal_cost(pairs: list[tuple[dict[str, Any], dict[str, Any]]], column: int) -> str | None:
-    """Return the first runs' lead in accuracy where the cheaper run of each pair ends, by interpolation. It is None if
-    that is before a run's first evaluation."""
-    leads = []
-    for pair in pairs:
-        curves = [np.array(run["curve"]) for run in pair]
-        cost = min(curve[-1, column] for curve in curves)
-        if any(cost < curve[0, column] for curve in curves):
-            return None
-        own, other = (float(np.interp(cost, curve[:, column], curve[:, ACCURACY])) for curve in curves)
-        leads.append(own - other)
-    return interval(leads)
+def differing_kinds(arm: Runs, baseline: Runs) -> dict[str, float]:
+    """Return the lead in each category whose interval excludes 0."""
+    pairs = [(arm[seed]["kinds"], baseline[seed]["kinds"]) for seed in arm.keys() & baseline.keys()]
+    leads = {kind: mean_interval([own[kind] - other[kind] for own, other in pairs]) for kind in pairs[0][0]}
+    return {kind: one["mean"] for kind, one in leads.items() if pairs[1:] and abs(one["mean"]) > one["half_width"]}
 
 
-def compare(arm: Runs, baseline: Runs) -> dict[str, Any]:
-    """Return the savings and differences over the common seeds. Both sides stop counting when they first reach the
-    baseline's mean final accuracy. A run that misses it counts with all that it took. One that is `early` has it
-    at its first evaluation, which gives only an upper bound of its cost."""
-    pairs = [(arm[seed], baseline[seed]) for seed in arm.keys() & baseline.keys()]
-    target = fmean(other["accuracy"] for _, other in pairs)
+class Saving(NamedTuple):
+    """The baseline's cost over the arm's, for the same accuracy. None stands for less than `limit`."""
 
-    def saving(column: int) -> object:
-        own, other = (
-            [needed(run["curve"], column, target) or run["curve"][-1][column] for run in side]
-            for side in zip(*pairs, strict=True)
-        )
-        return ratio_interval(other, own, paired=True)
+    times: float | None
+    low: float | None
+    high: float | None
+    limit: float
+    """The ratio at the arm's largest budget."""
 
-    return {
-        "seeds": len(pairs),
-        "missed": sum(needed(own["curve"], TOKENS, target) is None for own, _ in pairs),
-        "early": sum(run["curve"][0][ACCURACY] >= target for pair in pairs for run in pair),
-        "tokens": saving(TOKENS),
-        "seconds": saving(SECONDS),
-        "accuracy_at_equal_tokens": lead_at_equal_cost(pairs, TOKENS),
-        "accuracy_at_equal_seconds": lead_at_equal_cost(pairs, SECONDS),
-        "reported_gains": [own["gain"] for own, _ in pairs],
-        **{key: interval([own[key] - other[key] for own, other in pairs]) for key in ("accuracy", "pass")},
-        "kinds": {
-            kind: interval([own["kinds"][kind] - other["kinds"][kind] for own, other in pairs])
-            for kind in pairs[0][0]["kinds"]
-        },
-    }
+
+def saving(start: float, budgets: Sequence[Runs], baseline: Runs, cost: str) -> Saving:
+    """Return the saving in `cost` on the way to the baseline's final greedy accuracy.
+
+    Each seed's accuracy is interpolated linearly from `start` through its runs of rising budget, and never beyond the
+    last. The interval spans the costs at which the interval of the arm's lead includes 0.
+    """
+    seeds = set(baseline).intersection(*budgets)
+    *costs, spent = (fmean(runs[seed][cost] for seed in seeds) for runs in (*budgets, baseline))
+    grid = np.linspace(costs[-1] / GRID, costs[-1], GRID)
+    leads = [
+        np.interp(grid, [0, *costs], [start, *(runs[seed]["greedy"] for runs in budgets)]) - baseline[seed]["greedy"]
+        for seed in seeds
+    ]
+    middle, half = np.array([[*mean_interval(at).values()] for at in np.transpose(leads).tolist()], float).T
+    stays_ahead = np.logical_and.accumulate((middle >= half)[::-1])[::-1]
+    ratios = (spent / grid[where][0] if where.any() else None for where in (middle >= 0, stays_ahead, middle >= -half))
+    return Saving(*ratios, spent / costs[-1])

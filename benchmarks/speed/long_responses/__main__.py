@@ -27,7 +27,7 @@ from benchmarks.speed.long_responses.simulation import Run, simulate
 
 Runs = Iterator[tuple[str, Run]]
 CASES = ((16384, "uniform"), (16384, "4000"), (8192, "6000"))
-SMALL_BATCH = {16384: 64, 8192: 96}
+SMALL_BATCH = {16384: 128, 8192: 192}
 """Prompts of a batch, by the limit of the responses."""
 
 
@@ -54,12 +54,12 @@ def sizes(folder: str) -> Runs:
 
 def ablations(folder: str) -> Runs:
     yield "init", (run := chosen(folder, 8, 16384, "phi"))
-    for keys in ({s.CARRY_OVER: False}, {s.LAG: 1}, {s.BATCH: 64}, {s.BATCH: 256, s.LAG: 6}, {s.SLOTS: 32}):
+    for keys in ({s.CARRY_OVER: False}, {s.LAG: 1}, {s.BATCH: 128}, {s.BATCH: 512, s.LAG: 6}, {s.SLOTS: 32}):
         yield str(keys), s.with_keys(run, keys)
     yield "the learner waits for evaluations", s.with_keys(run, {"run.target_accuracy": 1.0})
     yield "variance target", (target := chosen(folder, 8, 16384, "phi", f"{s.TARGET}=1.0"))
     yield "variance target in one round", s.with_keys(target, {"allocation.design": "planned"})
-    draws = s.with_keys(run, {s.BATCH: 64, "allocation.options.min_signal_groups": 100})
+    draws = s.with_keys(run, {s.BATCH: 128, "allocation.options.min_signal_groups": 200})
     yield "further draws", draws
     yield "further draws without carry_over", s.with_keys(draws, {s.CARRY_OVER: False})
 

@@ -46,6 +46,13 @@ def test_a_task_with_tenfold_responses_keeps_half_of_its_share():
     assert relative_share({}, *pool) < 0.2 < 0.5 < relative_share(BOUNDED, *pool)
 
 
+def test_the_bound_alone_leaves_such_a_task_a_quarter_of_its_share():
+    long = ROWS % 2 == 0
+    pool = long, np.full(len(IDS), 0.4), np.where(long, 2000, 200)
+    assert 0.22 < relative_share({"max_ratio": 4.0}, *pool) < 0.4
+    assert relative_share({"max_ratio": 4.0, "cost_power": 0.0}, *pool) > 0.85
+
+
 def test_the_few_easy_prompts_of_a_hard_pool_are_repeated_within_the_bound():
     easy = ROWS % 20 == 0
     pool = easy, np.where(easy, 0.5, 0.01)
