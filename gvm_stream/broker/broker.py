@@ -253,7 +253,8 @@ class Broker:
                 )
         if hello.role != "observer":
             self.lost[hello.role] += replaced is not None and replaced.identity != identity
-            log.info("%s %s has joined%s", hello.role, hello.name, " again" if replaced else "")
+            if not replaced or replaced.identity != identity or replaced.joined_at is None:  # not a repeated hello
+                log.info("%s %s has joined%s", hello.role, hello.name, " again" if replaced else "")
             self.progress_at = now
         if self.stopping:
             self._send(identity, self.stopping)

@@ -39,7 +39,7 @@ _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
 RECIPES = {
     "recommended": Recipe(
-        "groups of two on selected prompts, the estimated pass rate as the baseline, and replay of rare successes",
+        "small groups on selected prompts, the estimated pass rate as the baseline, and replay of rare successes",
         {
             "allocation.policy": "elimination",
             "allocation.options": {"max_ratio": 4.0},
@@ -153,7 +153,7 @@ BELONGS_TO = {
 OVERLONG_PARTS = 5
 """DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
 LARGER_GROUP = 4
-"""Mean group size of `recommended` where a group is its own baseline, or where sizes are to differ."""
+"""Mean group size of `recommended` where a group is its own baseline, sizes are to differ, or prompts are costly."""
 
 
 def check_recipe(name: object, place: str) -> None:

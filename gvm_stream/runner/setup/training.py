@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Sequence
 
 from gvm_stream.config import UNLIMITED_STEPS, LearnerSection
-from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.recipes import LARGER_GROUP, RECIPES
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import DataError
 from gvm_stream.gpu_info import Gpu
@@ -76,11 +76,15 @@ def decide_training(
                 "some out; expected more, or other prompts as data.heldout (eval_data of train)"
                 + "".join(f". {note.rstrip('.')}" for note in draft.notes)
             )
+    allocation, recommended_on_cpu = config.allocation, config.run.recipe == "recommended" and not (gpu or tiny)
+    if recommended_on_cpu and allocation.rollouts_per_prompt < LARGER_GROUP <= allocation.max_rollouts:
+        draft.decide("allocation.rollouts_per_prompt", LARGER_GROUP, "on a CPU, a prompt costs more than a response")
+        config = draft.config()
     group = config.allocation.rollouts_per_prompt
     prompts = max(1, min(int((256 if gpu else 64) // group), len(checksums) - heldout))
     rollouts = prompts * config.allocation.usual_group
     draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {rollouts:g} rollouts")
-    if gpu or tiny or config.run.recipe != "recommended":
+    if not recommended_on_cpu:
         draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     else:
         draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
