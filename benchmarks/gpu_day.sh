@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Everything that is worth knowing about a machine with GPUs, in one command: the README's call, the speeds, and
+# Everything that is worth knowing about a machine with GPUs, in one command: a call of `train`, the speeds, and
 # short runs with two ranks, a resume, LoRA, QLoRA, 8-bit AdamW, top-p, compilation, offloading, NCCL and a server.
 #
 #     benchmarks/gpu_day.sh [FOLDER]        # FOLDER is new and gets gpu_day.json; the default is runs/gpu_day-TIME

@@ -1,4 +1,4 @@
-"""The README's call of `train` for twelve batches, with the model and the rows of an example.
+"""A call of `train` for twelve batches, with the model and the rows of an example.
 
 python -m benchmarks.gpu.readme_call EXAMPLE.toml RUN_DIRECTORY
 """
