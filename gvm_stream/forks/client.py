@@ -122,7 +122,7 @@ def fork_module(
     try:
         return _fork(module, arguments, streams, environment, folder)
     except CannotFork as reason:
-        log.info("%s is not forked: %s", module, reason)
+        log.log(logging.INFO if VARIABLE in environment else logging.DEBUG, "%s is not forked: %s", module, reason)
         return None
 
 

@@ -131,7 +131,7 @@ def test_the_lag_for_long_responses_goes_with_the_given_keys(given, lag, carry_o
 
 @pytest.mark.parametrize(
     ("budget", "prompts", "warm_up"),
-    [("steps=500", 512, 20), ("epochs=1", 256, 6), ("max_generated_tokens=1e7", 115, 4)],
+    [("steps=500", 1024, 20), ("epochs=1", 256, 6), ("max_generated_tokens=1e7", 229, 4)],
 )
 def test_a_small_budget_is_not_spent_on_a_few_large_batches_or_on_the_warm_up(budget, prompts, warm_up):
     with machine("80 GB", 8, "7B") as gpus:
