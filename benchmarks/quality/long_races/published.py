@@ -15,7 +15,7 @@ PARTS = {
     "with `choose_size`": "allocation.options.choose_size=true",
 }
 LAG = "allocation.max_lag=4 allocation.carry_over=true"
-LAGS = {"lag 4": LAG, "lag 4 and four times the batch": f"{LAG} allocation.prompts_per_step=128"}
+LAGS = {"lag 4 and four times the batch": f"{LAG} allocation.prompts_per_step=128"}
 
 
 class Arm(NamedTuple):
