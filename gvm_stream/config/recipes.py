@@ -152,6 +152,9 @@ BELONGS_TO = {
 """Keys of a recipe that hold only with the recipe's own value of another key."""
 OVERLONG_PARTS = 5
 """DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
+SHORT_RESPONSES, MILD_COST_POWER = 128, 0.2
+"""The `sampling.max_tokens` above which `recommended` prefers short responses only mildly, so that a task with tenfold
+responses keeps half of its share. Otherwise a reasoning model would mostly train on its shortest problems."""
 LARGER_GROUP = 4
 """Mean group size of `recommended` where a group is its own baseline, sizes are to differ, or prompts are costly."""
 
@@ -186,6 +189,9 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
         del keys["learner.advantage_options"]
     if name == "recommended":
+        unbiased = isinstance(options, dict) and options.get("unbiased")
+        if isinstance(length, int) and length > SHORT_RESPONSES and not unbiased:
+            keys["allocation.options"] = keys["allocation.options"] | {"cost_power": MILD_COST_POWER}
         keys |= _fitting_learner(keys, given)
         keys |= _fitting_groups(keys, given)
     keys = under_target(keys, given)

@@ -6,7 +6,6 @@ FOLDER has reasoners_lengths.jsonl.gz. Each run prints a line of JSON. The parts
 
   schedules   `init` against a schedule like prime-rl's, and with a variance target
   sizes       `init` on 1, 8 and 64 GPUs, with lengths from the traces
-  ablations   what each choice gives
   processes   real processes with scripted engines
   vllm        real processes with vLLM on the CPU
 """
@@ -40,28 +39,13 @@ def schedules(folder: str) -> Runs:
         yield "init", (run := chosen(folder, 8, *case))
         yield "like prime-rl", s.like_prime_rl(run)
         yield "like prime-rl, small batch", s.like_prime_rl(s.with_keys(run, {s.BATCH: SMALL_BATCH[run.lengths.cap]}))
-        yield "init, fast updates", s.fast_updates(run)
         yield "variance target", chosen(folder, 8, *case, f"{s.TARGET}=1.0")
 
 
 def sizes(folder: str) -> Runs:
     for gpus in (1, 8, 64):
-        for cap, source in ((1024, "phi"), (4096, "nemotron"), (16384, "nemotron"), (32768, "phi")):
-            yield "init", (run := replace(chosen(folder, gpus, cap, source), batches=14 if gpus > 8 else 28))
-            if gpus <= 8 and cap <= 4096:
-                yield "init, fast updates", s.fast_updates(run)
-
-
-def ablations(folder: str) -> Runs:
-    yield "init", (run := chosen(folder, 8, 16384, "phi"))
-    for keys in ({s.CARRY_OVER: False}, {s.LAG: 1}, {s.BATCH: 128}, {s.BATCH: 512, s.LAG: 6}, {s.SLOTS: 32}):
-        yield str(keys), s.with_keys(run, keys)
-    yield "the learner waits for evaluations", s.with_keys(run, {"run.target_accuracy": 1.0})
-    yield "variance target", (target := chosen(folder, 8, 16384, "phi", f"{s.TARGET}=1.0"))
-    yield "variance target in one round", s.with_keys(target, {"allocation.design": "planned"})
-    draws = s.with_keys(run, {s.BATCH: 128, "allocation.options.min_signal_groups": 200})
-    yield "further draws", draws
-    yield "further draws without carry_over", s.with_keys(draws, {s.CARRY_OVER: False})
+        for cap, source in ((1024, "phi"), (16384, "nemotron"), (32768, "phi")):
+            yield "init", replace(chosen(folder, gpus, cap, source), batches=14 if gpus > 8 else 28)
 
 
 def show(part: str, name: str, figures: dict[str, float], run: Run | None = None) -> None:
@@ -73,7 +57,7 @@ def show(part: str, name: str, figures: dict[str, float], run: Run | None = None
 
 
 def main() -> None:
-    simulated = {part.__name__: part for part in (schedules, sizes, ablations)}
+    simulated = {part.__name__: part for part in (schedules, sizes)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("--parts", nargs="+", choices=(parts := [*simulated, "processes", "vllm"]), default=parts)

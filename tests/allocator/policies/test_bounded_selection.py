@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import Disposition, Features, OnlineAllocator, Rollouts, Scored, Settings
+from gvm_stream.config.recipes import recipe_keys
 
 BOUNDED = {"focus": 1.0, "cost_power": 0.5, "margin": 0.0125, "max_ratio": 4.0}
 ROWS = np.arange(400)
@@ -44,6 +45,8 @@ def test_a_task_with_tenfold_responses_keeps_half_of_its_share():
     long = ROWS % 2 == 0
     pool = long, np.full(len(IDS), 0.4), np.where(long, 2000, 200)
     assert relative_share({}, *pool) < 0.2 < 0.5 < relative_share(BOUNDED, *pool)
+    recipe = recipe_keys({"run.recipe": "recommended", "sampling.max_tokens": 2048})
+    assert relative_share(recipe["allocation.options"], *pool) > 0.5
 
 
 def test_the_bound_alone_leaves_such_a_task_a_quarter_of_its_share():

@@ -50,8 +50,8 @@ def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
     found = load_config(out).allocation
     assert (found.coefficient, found.prompts_per_step, found.rollouts_per_prompt, found.min_rollouts) == (
         "rloo",
-        16,
-        4,
+        32,
+        2,
         2,
     )
 
