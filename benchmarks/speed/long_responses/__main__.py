@@ -39,7 +39,7 @@ def schedules(folder: str) -> Runs:
         yield "init", (run := chosen(folder, 8, *case))
         yield "like prime-rl", s.like_prime_rl(run)
         yield "like prime-rl, small batch", s.like_prime_rl(s.with_keys(run, {s.BATCH: SMALL_BATCH[run.lengths.cap]}))
-        yield "variance target", chosen(folder, 8, *case, f"{s.TARGET}=1.0")
+    yield "variance target", chosen(folder, 8, *CASES[0], f"{s.TARGET}=1.0")
 
 
 def sizes(folder: str) -> Runs:

@@ -12,6 +12,7 @@ import msgspec
 from benchmarks.speed.long_responses.engine import Hardware
 from benchmarks.speed.long_responses.lengths import Lengths
 from benchmarks.speed.long_responses.simulation import HELD_OUT, PROMPTS, Run
+from gvm_stream.config.resolve import with_options
 from gvm_stream.runner.gpus.rates import EngineRates, LearnerRates
 from gvm_stream.runner.gpus.timing import cache_tokens, shares_gpus
 from gvm_stream.sizing.memory_needs import USABLE, Shape, learner_memory
@@ -33,6 +34,7 @@ def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
     )
     names = "run.recipe", BATCH, LAG, CARRY_OVER, SLOTS, KV_POLICY, *(one.partition("=")[0] for one in given)
     keys = {name: attrgetter(name)(config) for name in names}
+    keys |= with_options({"allocation.options": config.allocation.options})  # they depend on the real max_tokens
     keys |= {"eval.every_steps": EVALUATE_EVERY, "eval.prompts": HELD_OUT, "eval.samples": 1}
     least = next(n for n in count(1) if learner_memory(config, QWEN3_8B, n).total <= USABLE * cards[0].memory)
     return Run(keys, hardware, lengths, config.learner.ranks or 1, config.run.producers, shared, least)
