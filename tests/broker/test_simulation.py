@@ -24,7 +24,7 @@ def test_a_run_with_every_kind_of_fault_keeps_the_promises(seed):
 @pytest.mark.parametrize("number", range(effort(1, 4)))
 def test_batches_that_draw_further_prompts_keep_the_promises(number):
     scenario = Scenario.of(number * len(METHODS), 20)
-    keys = scenario.keys | {"allocation.options.min_signal_groups": 3}
+    keys = scenario.keys | {"allocation.options.min_signal_groups": 3, "allocation.options.choose_size": True}
     run = simulate(replace(scenario, keys=keys, faults=FAULTS, fault_every=4, silent_share=0.4))
     assert run.report["rollouts"] > 1.3 * run.report["steps"] * 4 * keys["allocation.prompts_per_step"]
 

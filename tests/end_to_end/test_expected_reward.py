@@ -101,7 +101,8 @@ def test_another_group_does_not_change_the_advantage_of_two_unexpected_successes
 
 @pytest.mark.parametrize("noise", [0, 0.001])
 def test_a_batch_grows_until_the_learner_has_its_groups_with_signal(noise):
-    state, rng = started({"allocation.prompts_per_step": 16, "allocation.rollouts_per_prompt": 4}), random.Random(0)
+    sized = {"allocation.prompts_per_step": 16, "allocation.rollouts_per_prompt": 4}
+    state, rng = started(sized | {"allocation.options.min_signal_groups": 4}), random.Random(0)
 
     def outcome(item):
         return {"reward": (success := rng.random() < 0.975) + rng.gauss(0, noise), "success": success}
@@ -118,7 +119,9 @@ def test_a_batch_grows_until_the_learner_has_its_groups_with_signal(noise):
 
 
 def test_the_epoch_that_rewards_get_counts_the_groups_that_batches_really_have():
-    state = started({"allocation.max_lag": 1, "allocation.prompts_per_step": 16})
+    state = started(
+        {"allocation.max_lag": 1, "allocation.prompts_per_step": 16, "allocation.options.choose_size": True}
+    )
     items = state.apply_asked("producer", 1000, 0)
     first = len({item.group for item in items if not item.step})
     assert first != 16

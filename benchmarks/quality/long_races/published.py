@@ -7,15 +7,8 @@ from typing import NamedTuple
 from benchmarks.quality.long_races.trial import FIRST_PROOF_SEED, Trial
 
 SEEDS = 3
-RACED = "start", "recommended", "uniform", "grpo", "oracle", "supervised"
 BASELINES = "grpo", "uniform"
 UNIFORM = 'allocation.policy="uniform" allocation.estimates="learned"'
-PARTS = {
-    "no replay": "learner.advantage_options.replay=0",
-    "with `choose_size`": "allocation.options.choose_size=true",
-}
-LAG = "allocation.max_lag=4 allocation.carry_over=true"
-LAGS = {"lag 4 and four times the batch": f"{LAG} allocation.prompts_per_step=128"}
 
 
 class Arm(NamedTuple):
@@ -29,26 +22,21 @@ def _steps(rate: str, steps: int) -> str:
     return f"learner.lr={rate} learner.mini_batches={steps}"
 
 
-def _arms(
-    budget: int, own: str, uniform: str, grpo: str, *, grpo_budget: int, changes: dict[str, str]
-) -> dict[str, Arm]:
-    larger = budget * 3 // 2
+def _arms(budgets: tuple[int, ...], own: str, uniform: str, grpo: str) -> dict[str, Arm]:
+    """The last of the `budgets` is GRPO's."""
+    *smaller, largest = budgets
     return {
         "start": Arm("start", seeds=1),
-        "recommended": Arm(f"recommended {own}", (budget, larger)),
-        "uniform": Arm(f"recommended {uniform} {UNIFORM}", (larger,)),
-        "grpo": Arm(f"grpo {grpo} allocation.rollouts_per_prompt=4", (grpo_budget,)),
-        "oracle": Arm(f"oracle {own} allocation.options.every=30", (budget,), 1),
-        "supervised": Arm("supervised", seeds=1),
-    } | {name: Arm(f"recommended {own} {keys}", (budget,)) for name, keys in changes.items()}
+        "recommended": Arm(f"recommended {own}", tuple(smaller)),
+        "uniform": Arm(f"recommended {uniform} {UNIFORM}", (smaller[-1],)),
+        "grpo": Arm(f"grpo {grpo} allocation.rollouts_per_prompt=4", (largest,)),
+    }
 
 
 ARMS = {
-    "arithmetic": _arms(
-        150_000, _steps("1e-4", 8), _steps("7e-5", 16), _steps("1e-4", 4), grpo_budget=450_000, changes=PARTS | LAGS
-    ),
-    "spans": _arms(30_000, _steps("1e-4", 1), _steps("5e-5", 1), _steps("5e-5", 1), grpo_budget=135_000, changes={}),
-    "roles": _arms(15_000, _steps("5e-5", 2), _steps("5e-5", 2), _steps("5e-5", 1), grpo_budget=45_000, changes={}),
+    "arithmetic": _arms((150_000, 225_000, 450_000), _steps("1e-4", 8), _steps("7e-5", 16), _steps("1e-4", 4)),
+    "spans": _arms((30_000, 45_000, 135_000), _steps("1e-4", 1), _steps("5e-5", 1), _steps("5e-5", 1)),
+    "roles": _arms((15_000, 45_000), _steps("5e-5", 2), _steps("5e-5", 2), _steps("5e-5", 1)),
 }
 """The arms by task and name."""
 

@@ -9,9 +9,8 @@ import argparse
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from benchmarks.quality.long_races.published import BASELINES, LAGS, PARTS, RACED
+from benchmarks.quality.long_races.published import BASELINES
 from benchmarks.quality.long_races.results import (
-    Published,
     Runs,
     Saving,
     differing_kinds,
@@ -54,16 +53,17 @@ def selection(arms: dict[str, list[Runs]]) -> list[str]:
     return [f"{mean(pair[0], 'epochs'):.1f}", f"{mean(pair[0], 'gain'):.2f}", lead(*pair), counts]
 
 
-def changes(tasks: Published, names: Iterable[str]) -> str:
-    """Return the table of these arms' leads over `recommended`, at its first budget."""
+def headline(results: Path) -> str:
+    """Return the table of the README."""
 
-    def cell(arms: dict[str, list[Runs]], name: str) -> str:
-        own, base = arms[name][0], arms["recommended"][0]
-        return f"{lead(own, base)} ({mean(own, 'seconds') / mean(base, 'seconds'):.1f})"
+    def row(task: str, arms: dict[str, list[Runs]]) -> list[str]:
+        (start,), (grpo,) = arms["start"], arms["grpo"]
+        (own,) = (runs for runs in arms["recommended"] if abs(mean(grpo, "tokens") / mean(runs, "tokens") - 3) < 0.1)
+        accuracies = (f"{mean(runs, 'greedy'):.2f}" for runs in (start, grpo, own))
+        return [task, *accuracies, f"{mean(own, 'seconds') / mean(grpo, 'seconds'):.0%}"]
 
-    shown = {task: arms for task, arms in tasks.items() if arms.keys() & set(names)}
-    rows = ([name, *(cell(arms, name) if name in arms else "" for arms in shown.values())] for name in names)
-    return markdown(["Change", *shown], (row for row in rows if any(row[1:])))
+    header = "Task", "Before", "Tuned GRPO", "`recommended`, on a third of the tokens", "Its share of GRPO's CPU time"
+    return markdown(header, (row(*item) for item in published(results).items()))
 
 
 def published_tables(results: Path) -> list[str]:
@@ -77,24 +77,22 @@ def published_tables(results: Path) -> list[str]:
         ),
         markdown(
             ["Task", "Arm", *ENDS],
-            ([task, name, *ends(runs)] for task in tasks for name in RACED for runs in tasks[task].get(name, ())),
+            ([task, name, *ends(runs)] for task in tasks for name, arm in tasks[task].items() for runs in arm),
         ),
         markdown(
             ["Task", "Epochs", "Reported gain", "Lead at equal tokens", "Categories better and worse"],
             ([task, *selection(arms)] for task, arms in raced.items()),
         ),
-        changes(raced, PARTS),
-        changes(raced, LAGS),
     ]
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("results", type=Path)
-    arguments.add_argument("--published", action="store_true", help="the tables of docs/results.md")
+    arguments.add_argument("--published", action="store_true", help="the tables of the README and docs/results.md")
     options = arguments.parse_args()
     if options.published:
-        print(*published_tables(options.results), sep="\n\n")
+        print(headline(options.results), *published_tables(options.results), sep="\n\n")
     else:
         rows = ([task, split, arm, *ends(runs)] for (task, split, _, arm), runs in read(options.results).items())
         print(markdown(["Task", "Split", "Arm", *ENDS], rows))

@@ -26,7 +26,7 @@ EXAMPLE = ROOT / "examples" / "arithmetic"
 def test_train_makes_three_updates_on_a_t4(tmp_path):
     call = f"""import gvm_stream
 gvm_stream.train("{EXAMPLE}/model", "{EXAMPLE}/heldout.jsonl", reward="math", recipe="recommended", steps=3,
-    output_dir="run", prompts_per_step=4, mini_batches=2, max_tokens=48,
+    output_dir="run", prompts_per_step=24, mini_batches=2, max_tokens=48,
     config={{"eval.prompts": 8, "metrics.port": 0, "stream.address": "{free_address()}"}})"""
     said = python(tmp_path, "-c", call, fork=True, **environment(tmp_path, CARDS["T4"][0]))
     assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float32"' in said
