@@ -54,7 +54,8 @@ def legend(template: str, labels: dict[str, str]) -> str:
 
 def plot(server: str) -> Figure:
     run, start, end = latest_run(server)
-    span = {"start": start, "end": end, "step": max(0.01, round((end - start) / POINTS, 2))}
+    step = max(0.01, round((end - start) / POINTS, 2))
+    span = {"start": start, "end": end + step, "step": step}  # so that the last scrape is drawn
     panels = {panel["title"]: panel for panel in json.loads(OVERVIEW.read_text())["panels"]}
     figure = Figure(figsize=(11, 5.2), dpi=130, layout="constrained")
     figure.supxlabel("seconds", fontsize="medium")
