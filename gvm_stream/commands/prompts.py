@@ -55,7 +55,7 @@ def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
 
     everything = read_prompt_rows(options.run)
     rows = [row for row in everything if options.state in (None, row.state)]
-    rows.sort(key=lambda row: (0 if row.successes or not row.rollouts else -row.rejected_count, row.pass_rate))
+    rows.sort(key=lambda row: (0 if row.successes or not row.failures else -row.rejected_count, row.pass_rate))
     if options.json:
         sys.stdout.writelines(json.dumps(msgspec.to_builtins(row)) + "\n" for row in rows[: options.number])
         return 0
