@@ -40,7 +40,7 @@ def test_a_category_differs_only_beyond_its_interval():
 
 def test_the_published_queue_is_that_of_the_recorded_runs():
     recorded = (runs for arms in published(RESULTS).values() for arm in arms.values() for runs in arm)
-    assert {run["trial"] for runs in recorded for run in runs.values()} <= set(map(str, trials()))
+    assert {run["trial"] for runs in recorded for run in runs.values()} == set(map(str, trials()))
 
 
 def test_the_manual_and_the_readme_have_the_figures_of_the_recorded_runs():
