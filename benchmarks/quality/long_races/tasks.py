@@ -98,7 +98,7 @@ SMALL = {"producer.slots": 128, "producer.kv_policy": "keep", "allocation.max_la
 SPANS = Task(spans, same_text, 14, SMALL, warm_up=(200, 5e-4), pool=12_000)
 TASKS = {
     "spans": SPANS,
-    "few_spans": SPANS._replace(pool=1200),
+    "few_spans": SPANS._replace(pool=800),
     "roles": Task(roles, same_text, 6, SMALL, warm_up=(55, 5e-4), pool=12_000),
     "arithmetic": Task(arithmetic, same_result, 80, SMALL, str(Path(chains.__file__).with_name("model"))),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, {}, real.MODEL),
