@@ -19,9 +19,10 @@ def finished(monkeypatch):
     """Return the report of a run whose model solves so many of 50 prompts, before and after training."""
     usual = peers.prompt_set()
     heldout = tuple(replace(usual.heldout[0], id=f"heldout-{row}") for row in range(50))
-    monkeypatch.setattr(peers, "prompt_set", lambda *_: replace(usual, heldout=heldout))
 
-    def run(sampled, greedy, *, knows_greedy=True):
+    def run(sampled, greedy, *, knows_greedy=True, prompts=50):
+        monkeypatch.setattr(peers, "prompt_set", lambda *_: replace(usual, heldout=heldout[:prompts]))
+
         def finish(producer):
             order, version = next(iter(producer.orders.values()))
             solved = int(order.prompt.split("-")[1]) < (greedy if order.greedy else sampled)[version > 0]
@@ -69,6 +70,13 @@ def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_ros
     for text in (summary, capsys.readouterr().out, " ".join(learned(report))):
         assert all(part in " ".join(text.split()) for part in (*intervals, *(f"{one:.3f}" for one in figures)))
         assert ("sharpening" in text) == (sharper or sampled == (5, 45))
+
+
+@pytest.mark.parametrize("solved", [(0, 1), (1, 0)])
+def test_a_single_held_out_prompt_gives_no_verdict(finished, solved):
+    verdict = learned(finished(solved, solved, prompts=1))
+    assert verdict.answer == "Cannot be told"
+    assert "interval" not in verdict.text
 
 
 def test_what_a_producer_of_an_earlier_release_has_sampled_is_not_taken_for_greedy(finished):

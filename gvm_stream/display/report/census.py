@@ -54,7 +54,7 @@ def category_rows(report: RunReport) -> list[tuple[str, ...]]:
             f"{100 * row['prompt_share']:.1f} %",
             "-" if row["rollout_share"] is None else f"{100 * row['rollout_share']:.1f} %",
             "-" if (before := row.get("accuracy_before")) is None else share(before),
-            "-" if row["accuracy"] is None else f"{share(row['accuracy'])} ± {Z95 * (row['standard_error'] or 0):.3f}",
+            _accuracy(row["accuracy"], row["standard_error"]),
         )
         for name, row in report["allocation"].get("categories", {}).items()
     ]
@@ -68,3 +68,8 @@ def _calibration(rows: list[dict[str, float]]) -> Chart:
     return line_chart(
         "Calibration", "acceptance rate expected before sampling", expected, series, note=note, shares=True
     )
+
+
+def _accuracy(value: float | None, error: float | None) -> str:
+    """Return an accuracy with its interval. Equal outcomes, as of a single prompt, give none."""
+    return "-" if value is None else share(value) + (f" ± {Z95 * error:.3f}" if error else "")

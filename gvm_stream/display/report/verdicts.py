@@ -79,7 +79,7 @@ def learned(report: RunReport) -> Conclusion:
     )
     if sampled := changes.get(measure):
         text, low, high = f"{text}{change_in_words(sampled)}.", sampled["low"], sampled["high"]
-    elif measure == "reward" and None in errors:
+    elif not any(errors) or (measure == "reward" and None in errors):
         advice = "There is no interval with a single held-out prompt, or for an evaluation by an earlier version."
         return Conclusion(question, "Cannot be told", "unclear", f"{text}{change:+.3f}.", advice)
     else:  # earlier releases kept no scores by prompt, so the errors are taken for independent
