@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from benchmarks.quality.long_races.published import trials
-from benchmarks.quality.long_races.results import differing_kinds, published, saving
+from benchmarks.quality.long_races.results import ablations, differing_kinds, pooled_margin, published, saving
 from benchmarks.quality.long_races.table import headline, published_tables, ratio
 
 ROOT = Path(__file__).parents[2]
@@ -32,6 +32,19 @@ def test_the_interval_of_a_saving_covers_the_true_one(monkeypatch):
     assert 90 <= covered < 100
 
 
+def test_a_saving_has_no_upper_bound_if_the_baseline_may_not_have_learned():
+    assert ratio(saving(0.3, [runs(100, 0.5, 0.5)], runs(200, 0.3, 0.5), "tokens")) == "4.0 (< 2.0 to ∞)"
+
+
+def test_the_pooled_interval_covers_the_difference_of_two_arms():
+    rng, covered = np.random.default_rng(0), 0
+    for _ in range(1000):
+        accuracies = rng.normal([[0.5], [0.6], [0.3], [0.4]], 0.02, (4, 2))
+        error = accuracies[1].mean() - accuracies[0].mean() - 0.1
+        covered += abs(error) <= pooled_margin([runs(100, *arm) for arm in accuracies])
+    assert 930 <= covered <= 970
+
+
 def test_a_category_differs_only_beyond_its_interval():
     arm = {seed: {"kinds": {"worse": 0.3 + seed / 100, "noisy": seed / 3}} for seed in range(3)}
     baseline = {seed: {"kinds": {"worse": 0.5, "noisy": 0.5}} for seed in range(4)}
@@ -39,7 +52,8 @@ def test_a_category_differs_only_beyond_its_interval():
 
 
 def test_the_published_queue_is_that_of_the_recorded_runs():
-    recorded = (runs for arms in published(RESULTS).values() for arm in arms.values() for runs in arm)
+    recorded = [runs for arms in published(RESULTS).values() for arm in arms.values() for runs in arm]
+    recorded += (runs for arms in ablations(RESULTS).values() for runs in arms.values())
     assert {run["trial"] for runs in recorded for run in runs.values()} == set(map(str, trials()))
 
 

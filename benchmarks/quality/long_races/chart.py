@@ -15,13 +15,17 @@ from benchmarks.quality.long_races.results import Published, mean, published
 from gvm_stream.commands.compare.intervals import mean_interval
 
 STYLE = {"svg.hashsalt": "chart", "svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False}
-PANELS = "arithmetic", "spans", "roles"
-LINES = {"recommended": ("recommended", "C0o"), "uniform": ("with uniform groups", "C1s"), "grpo": ("tuned GRPO", "k^")}
+LINES = {
+    "recommended": ("recommended", "C0o"),
+    "uniform": ("with uniform groups", "C1s"),
+    "grpo": ("tuned GRPO", "k^"),
+    "oracle": ("with true pass rates (oracle)", "C2d"),
+}
 
 
 def draw(tasks: Published) -> Figure:
-    figure = Figure(figsize=(8.5, 3), layout="constrained")
-    for axes, task in zip(figure.subplots(1, len(PANELS)), PANELS, strict=True):
+    figure = Figure(figsize=(10, 3), layout="constrained")
+    for axes, task in zip(figure.subplots(1, len(tasks)), tasks, strict=True):
         axes.axhline(mean(tasks[task]["start"][0], "greedy"), color="0.5", linestyle=":", label="before training")
         for name, (label, style) in LINES.items():
             budgets = tasks[task][name]
@@ -29,11 +33,11 @@ def draw(tasks: Published) -> Figure:
             accuracies, margins = ([one[key] or 0 for one in found] for key in ("mean", "half_width"))
             tokens = [mean(runs, "tokens") / 1000 for runs in budgets]
             axes.errorbar(tokens, accuracies, margins, fmt=f"{style}-", capsize=3, elinewidth=1, label=label)
-        axes.set(xlabel="thousand generated tokens", xlim=(0, 1.1 * tokens[-1]))
+        axes.set(xlabel="thousand generated tokens", xlim=(0, 1.1 * axes.dataLim.x1))
         axes.set_title(task, loc="left", fontsize=11)
         axes.grid(axis="y", color="0.92")
     figure.axes[0].set_ylabel("greedy held-out accuracy")
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=1 + len(LINES), frameon=False)
     return figure
 
 

@@ -27,11 +27,14 @@ class Oracle(Elimination, frozen=True, kw_only=True):
     folder: str = ""
     """Holds `rows.json`, the training rows, and the run directory `run`."""
     every: int = 50
-    """Number of batches after which the rates are computed anew."""
-    lean: float = 0.0
+    """Number of batches after which the rates are computed anew. With 0, the estimates take their place."""
+    lean: int = 0
     """Exponent of a further factor 1 - p on a prompt's value. It leans towards hard prompts that can be solved."""
 
     def chances(self, view: PromptStats) -> Floats:
+        if not self.every:
+            factor = view.posterior.moment(1, 1 + self.lean) / view.posterior.moment(1, 1)
+            return super().chances(replace(view, weight=view.weight * factor))
         rates = _pass_rates(self.model, self.folder, view.step // self.every).of(view.prompts)
         known = replace(view, posterior=Posterior.exactly(rates), groups=view.groups + self.min_visits)
         return super().chances(replace(known, weight=view.weight * (1 - rates) ** self.lean))

@@ -6,9 +6,10 @@ from typing import NamedTuple
 
 from benchmarks.quality.long_races.trial import FIRST_PROOF_SEED, Trial
 
-SEEDS = 3
+SEEDS, FEWER_SEEDS, ORACLE_SEEDS, ABLATION_SEEDS = 5, 3, 2, 2
 BASELINES = "grpo", "uniform"
 UNIFORM = 'allocation.policy="uniform" allocation.estimates="learned"'
+OPTION, ADVANTAGE, GROUP = "allocation.options.", "learner.advantage_options.", "allocation.rollouts_per_prompt"
 
 
 class Arm(NamedTuple):
@@ -22,35 +23,86 @@ def _steps(rate: str, steps: int) -> str:
     return f"learner.lr={rate} learner.mini_batches={steps}"
 
 
-def _arms(budgets: tuple[int, ...], own: str, uniform: str, grpo: str) -> dict[str, Arm]:
-    """The last of the `budgets` is GRPO's."""
-    *smaller, largest = budgets
+def _arms(own: str, budgets: tuple[int, ...], uniform: tuple[str, int], grpo: tuple[str, int]) -> dict[str, Arm]:
+    """Return the arms of a task, from the tuned keys and the budgets of `recommended` and of each baseline."""
     return {
         "start": Arm("start", seeds=1),
-        "recommended": Arm(f"recommended {own}", tuple(smaller)),
-        "uniform": Arm(f"recommended {uniform} {UNIFORM}", (smaller[-1],)),
-        "grpo": Arm(f"grpo {grpo} allocation.rollouts_per_prompt=4", (largest,)),
+        "recommended": Arm(f"recommended {own}", budgets),
+        "uniform": Arm(f"recommended {uniform[0]} {UNIFORM}", uniform[1:]),
+        "grpo": Arm(f"grpo {grpo[0]} {GROUP}=4", grpo[1:]),
+        "no replay": Arm(f"recommended {own} {ADVANTAGE}replay=0", budgets[-1:], FEWER_SEEDS),
+        "oracle": Arm(f"oracle {own}", budgets[:1], ORACLE_SEEDS),
+        "supervised": Arm("supervised", seeds=1),
     }
 
 
+_SPANS_BASELINES = (_steps("5e-5", 1), 45_000), (_steps("5e-5", 1), 135_000)
 ARMS = {
-    "arithmetic": _arms((150_000, 225_000, 450_000), _steps("1e-4", 8), _steps("7e-5", 16), _steps("1e-4", 4)),
-    "spans": _arms((30_000, 45_000, 135_000), _steps("1e-4", 1), _steps("5e-5", 1), _steps("5e-5", 1)),
-    "roles": _arms((15_000, 45_000), _steps("5e-5", 2), _steps("5e-5", 2), _steps("5e-5", 1)),
+    "arithmetic": _arms(
+        _steps("1e-4", 8), (150_000, 225_000), (_steps("7e-5", 16), 225_000), (_steps("1e-4", 4), 450_000)
+    ),
+    "spans": _arms(_steps("1e-4", 1), (30_000, 45_000), *_SPANS_BASELINES),
+    "few_spans": {
+        name: arm._replace(seeds=min(arm.seeds, FEWER_SEEDS))
+        for name, arm in _arms(_steps("5e-5", 1), (45_000,), *_SPANS_BASELINES).items()
+        if name != "no replay"
+    },
+    "roles": _arms(_steps("3e-5", 2), (15_000, 22_500), (_steps("3e-5", 2), 15_000), (_steps("3e-5", 2), 45_000)),
 }
 """The arms by task and name."""
+
+_LEANING = f"{OPTION}lean=2 {OPTION}focus=1 {OPTION}margin=0.01"
+ABLATIONS = {
+    "uniform groups": ("recommended", UNIFORM),
+    "`cost_power = 0.2`": ("recommended", f"{OPTION}cost_power=0.2"),
+    "no `max_ratio`": ("recommended", f"{OPTION}max_ratio=0"),
+    "groups of four": ("recommended", f"{GROUP}=4"),
+    "the group's own baseline, no replay": ("recommended", f'learner.advantage="allocated" {GROUP}=2'),
+    "no `replay`": ("recommended", f"{ADVANTAGE}replay=0"),
+    "`failed = 1`": ("recommended", f"{ADVANTAGE}failed=1"),
+    "no `threshold`": ("recommended", f"{ADVANTAGE}threshold=0"),
+    "`seq_sum`": ("recommended", 'learner.aggregate="seq_sum"'),
+    "with `choose_size`": ("recommended", f"{OPTION}choose_size=true"),
+    "with `variance_target = 1`": (
+        "recommended",
+        'allocation.variance_target=1 learner.measure_every=0 allocation.policy="elimination"',
+    ),
+    "leaning to hard prompts": ("oracle", f"{_LEANING} {OPTION}every=0"),
+    "oracle": ("oracle", ""),
+    "oracle, leaning to hard prompts": ("oracle", _LEANING),
+    "the same without `max_ratio`": ("oracle", f"{_LEANING} {OPTION}max_ratio=0"),
+}
+"""The arm and the further keys of each change to `recommended`."""
+_ONLY_ARITHMETIC = "`cost_power = 0.2`", "groups of four", "the group's own baseline, no replay"
+ABLATED = {
+    "arithmetic": ABLATIONS,
+    "spans": {name: change for name, change in ABLATIONS.items() if name not in _ONLY_ARITHMETIC},
+}
+"""The changes by task. They decide on the recipe, and so have tuning seeds."""
+
+
+def ablation(task: str, arm: str = "recommended", keys: str = "") -> tuple[int, str]:
+    """Return the budget and the `Trial.arm` of a change."""
+    tuned = ARMS[task][arm]
+    return tuned.budgets[0], f"{tuned.keys} {keys}".strip()
 
 
 def trials() -> list[Trial]:
     """Return all runs by seed, so that a part of the queue already compares the arms."""
-    runs = [
+    races = [
         Trial(task, FIRST_PROOF_SEED + seed, tokens, arm.keys)
         for task, arms in ARMS.items()
         for arm in arms.values()
         for tokens in arm.budgets
         for seed in range(arm.seeds)
     ]
-    return sorted(runs, key=lambda trial: trial.seed)
+    ablations = [
+        Trial(task, seed, *ablation(task, *change))
+        for task, changes in ABLATED.items()
+        for change in ((), *changes.values())
+        for seed in range(ABLATION_SEEDS)
+    ]
+    return sorted(races + ablations, key=lambda trial: (trial.split, trial.seed))
 
 
 if __name__ == "__main__":

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.quality.long_races.published import ARMS
+from benchmarks.quality.long_races.published import ABLATED, ARMS, ablation
 from benchmarks.quality.long_races.trial import Trial
-from gvm_stream.commands.compare.intervals import mean_interval
+from gvm_stream.commands.compare.intervals import mean_interval, t_quantile
 
 Runs = dict[int, dict[str, Any]]
 """The results of an arm at one budget, by seed."""
@@ -39,6 +40,26 @@ def published(results: Path) -> Published:
             if runs := [one for tokens in arm.budgets if (one := found.get((task, "proof", tokens, arm.keys)))]:
                 tasks.setdefault(task, {})[name] = runs
     return tasks
+
+
+def ablations(results: Path) -> dict[str, dict[str, Runs]]:
+    """Return the runs by task and change, with those of the whole recipe under "". Changes without one are left out."""
+    found = read(results)
+    return {
+        task: {
+            name: runs
+            for name, change in {"": (), **changes}.items()
+            if (runs := found.get((task, "tuning", *ablation(task, *change))))
+        }
+        for task, changes in ABLATED.items()
+    }
+
+
+def pooled_margin(arms: Collection[Runs]) -> float | None:
+    """Return the half-width of the interval for the difference of two arms, from the variance within all of them."""
+    freedom = sum(len(runs) - 1 for runs in arms)
+    squares = sum((run["greedy"] - mean(runs, "greedy")) ** 2 for runs in arms for run in runs.values())
+    return t_quantile(freedom) * math.sqrt(2 * squares / freedom / min(map(len, arms))) if freedom else None
 
 
 def mean(runs: Runs, key: str) -> float:
@@ -75,7 +96,8 @@ def saving(start: float, budgets: Sequence[Runs], baseline: Runs, cost: str) -> 
     """Return the saving in `cost` on the way to the baseline's final greedy accuracy.
 
     Each seed's accuracy is interpolated linearly from `start` through its runs of rising budget, and never beyond the
-    last. The interval spans the costs at which the interval of the arm's lead includes 0.
+    last. The interval spans the costs at which the interval of the arm's lead includes 0. It has no upper end if
+    the baseline is not clearly above `start`.
     """
     seeds = set(baseline).intersection(*budgets)
     *costs, spent = (fmean(runs[seed][cost] for seed in seeds) for runs in (*budgets, baseline))
@@ -87,4 +109,5 @@ def saving(start: float, budgets: Sequence[Runs], baseline: Runs, cost: str) -> 
     middle, half = np.array([[*mean_interval(at).values()] for at in np.transpose(leads).tolist()], float).T
     stays_ahead = np.logical_and.accumulate((middle >= half)[::-1])[::-1]
     ratios = (spent / grid[where][0] if where.any() else None for where in (middle >= 0, stays_ahead, middle >= -half))
-    return Saving(*ratios, spent / costs[-1])
+    found = Saving(*ratios, spent / costs[-1])
+    return found._replace(high=math.inf) if middle[0] >= -half[0] else found

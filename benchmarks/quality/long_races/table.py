@@ -9,14 +9,16 @@ import argparse
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from benchmarks.quality.long_races.published import BASELINES
+from benchmarks.quality.long_races.published import ABLATIONS, BASELINES
 from benchmarks.quality.long_races.results import (
     Runs,
     Saving,
+    ablations,
     differing_kinds,
     interval,
     lead,
     mean,
+    pooled_margin,
     published,
     read,
     saving,
@@ -36,7 +38,7 @@ def ends(runs: Runs) -> list[str]:
 
 
 def ratio(found: Saving) -> str:
-    times, low, high = (f"{one:.1f}" if one else f"< {found.limit:.1f}" for one in found[:3])
+    times, low, high = (f"{one:.1f}".replace("inf", "∞") if one else f"< {found.limit:.1f}" for one in found[:3])
     return f"{times} ({low} to {high})" if found.high else times
 
 
@@ -45,9 +47,14 @@ def savings(arms: dict[str, list[Runs]], baseline: str) -> list[str]:
     return [ratio(saving(*compared, cost)) for cost in ("tokens", "seconds")]
 
 
+def nearest(budgets: Sequence[Runs], tokens: float) -> Runs:
+    return min(budgets, key=lambda runs: abs(mean(runs, "tokens") - tokens))
+
+
 def selection(arms: dict[str, list[Runs]]) -> list[str]:
     """Return the cells that compare selection with uniform groups at the same budget."""
-    pair = arms["recommended"][-1], arms["uniform"][-1]
+    (uniform,) = arms["uniform"]
+    pair = nearest(arms["recommended"], mean(uniform, "tokens")), uniform
     leads, kinds = differing_kinds(*pair).values(), len(next(iter(pair[0].values()))["kinds"])
     counts = f"{sum(one > 0 for one in leads)} and {sum(one < 0 for one in leads)} of {kinds}"
     return [f"{mean(pair[0], 'epochs'):.1f}", f"{mean(pair[0], 'gain'):.2f}", lead(*pair), counts]
@@ -58,12 +65,23 @@ def headline(results: Path) -> str:
 
     def row(task: str, arms: dict[str, list[Runs]]) -> list[str]:
         (start,), (grpo,) = arms["start"], arms["grpo"]
-        (own,) = (runs for runs in arms["recommended"] if abs(mean(grpo, "tokens") / mean(runs, "tokens") - 3) < 0.1)
+        own = nearest(arms["recommended"], mean(grpo, "tokens") / 3)
         accuracies = (f"{mean(runs, 'greedy'):.2f}" for runs in (start, grpo, own))
         return [task, *accuracies, f"{mean(own, 'seconds') / mean(grpo, 'seconds'):.0%}"]
 
     header = "Task", "Before", "Tuned GRPO", "`recommended`, on a third of the tokens", "Its share of GRPO's CPU time"
     return markdown(header, (row(*item) for item in published(results).items()))
+
+
+def ablation_table(results: Path) -> str:
+    tasks = {task: arms for task, arms in ablations(results).items() if "" in arms}
+
+    def change(arms: dict[str, Runs], name: str) -> str:
+        return f"{mean(arms[name], 'greedy') - mean(arms[''], 'greedy'):+z.3f}" if name in arms else ""
+
+    margins = {task: pooled_margin(arms.values()) for task, arms in tasks.items()}
+    header = ["Change", *(f"{task}, ± {margin:.3f}" if margin else task for task, margin in margins.items())]
+    return markdown(header, ([name, *(change(arms, name) for arms in tasks.values())] for name in ABLATIONS))
 
 
 def published_tables(results: Path) -> list[str]:
@@ -82,6 +100,11 @@ def published_tables(results: Path) -> list[str]:
         markdown(
             ["Task", "Epochs", "Reported gain", "Lead at equal tokens", "Categories better and worse"],
             ([task, *selection(arms)] for task, arms in raced.items()),
+        ),
+        ablation_table(results),
+        markdown(
+            ["Task", "Times fewer tokens than without replay"],
+            ([task, savings(arms, "no replay")[0]] for task, arms in raced.items() if "no replay" in arms),
         ),
     ]
 
