@@ -41,7 +41,7 @@ ARMS = {
     "arithmetic": _arms(
         _steps("1e-4", 8), (150_000, 225_000), (_steps("7e-5", 16), 225_000), (_steps("1e-4", 4), 450_000)
     ),
-    "spans": _arms(_steps("1e-4", 1), (30_000, 45_000), *_SPANS_BASELINES),
+    "spans": _arms(_steps("5e-5", 1), (30_000, 45_000), *_SPANS_BASELINES),
     "few_spans": {
         name: arm._replace(seeds=min(arm.seeds, FEWER_SEEDS))
         for name, arm in _arms(_steps("5e-5", 1), (45_000,), *_SPANS_BASELINES).items()
@@ -51,6 +51,7 @@ ARMS = {
 }
 """The arms by task and name."""
 
+_ABLATION_STEPS = {"arithmetic": _steps("1e-4", 8), "spans": _steps("1e-4", 1)}
 _LEANING = f"{OPTION}lean=2 {OPTION}focus=1 {OPTION}margin=0.01"
 ABLATIONS = {
     "uniform groups": ("recommended", UNIFORM),
@@ -83,8 +84,7 @@ ABLATED = {
 
 def ablation(task: str, arm: str = "recommended", keys: str = "") -> tuple[int, str]:
     """Return the budget and the `Trial.arm` of a change."""
-    tuned = ARMS[task][arm]
-    return tuned.budgets[0], f"{tuned.keys} {keys}".strip()
+    return ARMS[task][arm].budgets[0], f"{arm} {_ABLATION_STEPS[task]} {keys}".strip()
 
 
 def trials() -> list[Trial]:
