@@ -108,7 +108,7 @@ def _keeping_method(
 def _with_former(method: Keys, keys: Mapping[str, object], values: Keys) -> Keys:
     """Return the `method` of a call with these `keys` under the former recipe, in a run with these `values`."""
     given = with_options(dotted(nested(keys)))
-    former = former_keys({key: values[key] for key in ("run.recipe", "allocation.prompts_per_step")} | given)
+    former = former_keys({key: values[key] for key in ("run.recipe", "allocation.prompts_per_step")} | given, method)
     return method | {key: value for key, value in former.items() if key not in given}
 
 

@@ -157,6 +157,9 @@ SHORT_RESPONSES, MILD_COST_POWER = 128, 0.2
 responses keeps half of its share. Otherwise a reasoning model would mostly train on its shortest problems."""
 LARGER_GROUP = 4
 """Mean group size of `recommended` where a group is its own baseline, sizes are to differ, or prompts are costly."""
+SHORT_ANSWERS, SHORT_ANSWER_OPTIONS = 16, {"threshold": 0.4, "replay": 0.0}
+"""The `sampling.max_tokens` up to which prompts take most of the learner's time, and the advantage options of larger
+groups then. A replayed response or a group of equal rewards costs almost as much as a mixed group there."""
 
 
 def check_recipe(name: object, place: str) -> None:
@@ -230,12 +233,20 @@ def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[
     if own_factor or given.get("allocation.coefficient", "rloo") != "rloo":
         del options["graded"]
     allocated = given.get("learner.advantage", fitting) == "allocated"
+    if _has_large_groups_of_short_answers(given):
+        options |= SHORT_ANSWER_OPTIONS
     if allocated or given.get("learner.loss", "pg") != "pg" or given.get("run.methods"):
         del options["replay"]
     if not allocated:
         return {"learner.advantage_options": options}
     del options["threshold"]
     return {"learner.advantage": "allocated", "learner.advantage_options": options}
+
+
+def _has_large_groups_of_short_answers(given: Mapping[str, Any]) -> bool:
+    group, length = given.get("allocation.rollouts_per_prompt"), given.get("sampling.max_tokens")
+    large = isinstance(group, int | float) and group >= LARGER_GROUP
+    return large and isinstance(length, int) and length <= SHORT_ANSWERS
 
 
 def has_planned_groups(given: Mapping[str, Any]) -> bool:

@@ -33,7 +33,8 @@ def with_options(values: Mapping[str, Any]) -> Keys:
 
 def _implied(given: Keys, *, former: bool) -> Keys:
     """Return the value that each key has unless it is given, in a new run or in one with the `former` recipe."""
-    return with_options({**defaults(), **implied_keys(dotted(nested(given)))}) | (former_keys(given) if former else {})
+    keys = with_options({**defaults(), **implied_keys(dotted(nested(given)))})
+    return keys | former_keys(given, keys) if former else keys
 
 
 def origins_of(given: Keys, origin: KeyOrigin) -> Origins:

@@ -119,6 +119,25 @@ def test_group_size_and_replay_of_the_recommended_recipe_follow_the_other_keys(o
     assert not list(unused_keys(config))
 
 
+@pytest.mark.parametrize(
+    ("override", "threshold", "replay"),
+    [
+        ("run.seed=1", 0.4, 0),
+        ("allocation.policy=uniform", 0.4, 0),
+        ("learner.advantage_options.replay=0.1", 0.4, 0.1),
+        ("sampling.max_tokens=17", 0.05, 0.25),
+        ("allocation.rollouts_per_prompt=2", 0.05, 0.25),
+        ("allocation.variance_target=1", None, None),
+        ("run.recipe=grpo", None, None),
+    ],
+)
+def test_larger_groups_of_short_answers_get_a_higher_threshold_and_no_replay(override, threshold, replay):
+    config = with_recipe("recommended", "sampling.max_tokens=16", "allocation.rollouts_per_prompt=4", override)
+    options = config.learner.advantage_options
+    assert (options.get("threshold"), options.get("replay")) == (threshold, replay)
+    assert not list(unused_keys(config))
+
+
 def test_replay_is_refused_with_a_loss_that_compares_a_group():
     with pytest.raises(ConfigError, match=r'replay = 0.5 must be 0 with learner.loss = "gvpo"'):
         with_recipe("recommended", "learner.loss=gvpo", "learner.advantage_options.replay=0.5")

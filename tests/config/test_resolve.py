@@ -26,6 +26,7 @@ CHANGES = [
     {"learner.advantage_options": {"failed": 0.25}},
     {"learner.loss": "cispo"},
     {"sampling.max_tokens": 100},
+    {"sampling.max_tokens": 12},
     {"eval.temperature": 0},
     {"run.epochs": 2},
     {"run.recipe": "grpo"},
@@ -98,6 +99,15 @@ def test_a_run_that_chose_its_group_sizes_keeps_its_recipe_through_two_resumes(f
     assert config.allocation.options == {name: value for name, value in (old | following).items() if value}
     assert config.allocation.rollouts_per_prompt == change.get("rollouts_per_prompt", 4)
     assert (config.allocation.cost, config.learner.advantage_options.get("replay")) == ("seconds", None)
+
+
+@pytest.mark.parametrize("change", [{}, {"allocation.rollouts_per_prompt": 8}])
+def test_a_run_of_an_earlier_release_on_short_answers_keeps_its_threshold(file, change):
+    values = values_of(load_config(file, {"run.recipe": "recommended", "sampling.max_tokens": 12}))
+    values |= {"allocation.options": {"focus": 1.0}, "allocation.rollouts_per_prompt": 4}
+    values["learner.advantage_options"] = {"failed": 0.5, "threshold": 0.05}
+    (stored := file.with_name("config.json")).write_text(json.dumps(nested(values)))
+    assert load_config(stored, change).learner.advantage_options == {"failed": 0.5, "threshold": 0.05}
 
 
 def test_origins_survive_resumes_and_an_edited_key_counts_as_given(file):

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Sequence
 
 from gvm_stream.config import UNLIMITED_STEPS, LearnerSection
-from gvm_stream.config.recipes import LARGER_GROUP, RECIPES
+from gvm_stream.config.recipes import LARGER_GROUP, RECIPES, SHORT_ANSWERS
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.errors import DataError
 from gvm_stream.gpu_info import Gpu
@@ -21,8 +21,8 @@ CPU_STEPS = 2
 """Number of optimiser steps a batch for a pretrained model on a CPU."""
 TINY_RATE, PRETRAINED_RATE, RATE_STEPS = 7e-5, 5e-6, 8
 """Learning rates for this many optimiser steps a batch, or more."""
-MAX_FACTOR = 4
-"""Greatest factor on these rates for fewer steps."""
+MAX_FACTOR, SHORT_ANSWER_FACTOR = 4, 6
+"""Greatest factor on these rates for fewer steps, and that for the one step of `recommended` on short answers."""
 TUNED_SIZE = 135e6
 """Number of parameters of the model for which that factor was found. It shrinks for larger ones."""
 LARGE_SIZE, PUBLISHED_SIZE, PUBLISHED_RATE = 1e9, 7e9, 1e-6
@@ -94,7 +94,10 @@ def decide_training(
         draft.decide("producer.kv_policy", "keep", "on a CPU, a recomputed token costs half as much as a new one")
     prompts = int(str(draft.given("allocation.prompts_per_step")))
     own_steps = "learner.lr" in draft or "learner.mini_batches" in draft
-    if not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= RATE_STEPS:
+    short = config.sampling.max_tokens <= SHORT_ANSWERS and group >= LARGER_GROUP
+    if one_step := recommended_on_cpu and short and config.learner.advantage == "posterior" and not own_steps:
+        draft.decide("learner.mini_batches", 1, "with short answers, a step costs as much as several groups on a CPU")
+    elif not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= RATE_STEPS:
         draft.decide("learner.mini_batches", CPU_STEPS, "each step computes common instructions again, so few on a CPU")
     elif prompts < config.learner.mini_batches:
         draft.decide("learner.mini_batches", prompts, "no more than there are prompts in a batch")
@@ -105,7 +108,7 @@ def decide_training(
     if cards:
         decide_pipeline(draft, cards, len(checksums) - heldout)
         fit_to_gpus(draft, cards)
-    _decide_rate(draft, size, tiny=tiny)
+    _decide_rate(draft, size, SHORT_ANSWER_FACTOR if one_step else MAX_FACTOR, tiny=tiny)
     if size > LARGE_SIZE and "learner.lr" not in draft.fixed:
         _decide_warmup(draft, len(checksums) - heldout, size)
         draft.notes.append(f"learner.lr = {draft.given('learner.lr')} is derived from published runs, and {UNTESTED}.")
@@ -133,11 +136,11 @@ def _decide_decay(draft: Draft, prompts: int) -> None:
             draft.decide("learner.warmup_steps", LONG_WARMUP_STEPS, "optimiser steps, while AdamW's moments settle")
 
 
-def _decide_rate(draft: Draft, size: float, *, tiny: bool) -> None:
+def _decide_rate(draft: Draft, size: float, max_factor: float, *, tiny: bool) -> None:
     """Decide on the learning rate. Fewer steps a batch take larger ones, and large models smaller ones."""
     config = draft.config()
     learner, steps = config.learner, config.learner.mini_batches
-    factor = min(RATE_STEPS / steps, MAX_FACTOR) * min(TUNED_SIZE / size, 1) ** 0.5
+    factor = min(RATE_STEPS / steps, max_factor) * min(TUNED_SIZE / size, 1) ** 0.5
     if config.allocation.coefficient == "rloo" and _trains_on_failures(learner) and steps > 1:
         factor /= 2
     rate = (TINY_RATE if tiny else PRETRAINED_RATE) * max(factor, 1) * (10 if learner.lora_rank else 1)

@@ -285,6 +285,9 @@ def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question
     ("family", "given", "expected"),
     [
         ("Llama", [], ("transformers", 2, 2e-5)),
+        ("Llama", ["sampling.max_tokens=16"], ("transformers", 1, 3e-5)),
+        ("Llama", ["sampling.max_tokens=16", "learner.lr=1e-5"], ("transformers", 2, 1e-5)),
+        ("Llama", ["sampling.max_tokens=16", "allocation.variance_target=1"], ("transformers", 2, 1e-5)),
         ("Llama", ["learner.lora_rank=4"], ("transformers", 2, 2e-4)),
         ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 2, 1e-6)),
         ("Llama", ["run.recipe=single"], ("transformers", 2, 2e-5)),
