@@ -6,7 +6,14 @@ import numpy as np
 import pytest
 
 from benchmarks.quality.long_races.published import trials
-from benchmarks.quality.long_races.results import ablations, differing_kinds, pooled_margin, published, saving
+from benchmarks.quality.long_races.results import (
+    ablations,
+    differing_kinds,
+    equal_time,
+    pooled_margin,
+    published,
+    saving,
+)
 from benchmarks.quality.long_races.table import headline, published_tables, ratio
 
 ROOT = Path(__file__).parents[2]
@@ -54,6 +61,7 @@ def test_a_category_differs_only_beyond_its_interval():
 def test_the_published_queue_is_that_of_the_recorded_runs():
     recorded = [runs for arms in published(RESULTS).values() for arm in arms.values() for runs in arm]
     recorded += (runs for arms in ablations(RESULTS).values() for runs in arms.values())
+    recorded += equal_time(RESULTS).values()
     assert {run["trial"] for runs in recorded for run in runs.values()} == set(map(str, trials()))
 
 

@@ -82,6 +82,23 @@ ABLATED = {
 """The changes by task. They decide on the recipe, and so have tuning seeds."""
 
 
+def _timed(recipe: str, rate: str, steps: int, keys: str) -> Trial:
+    return Trial("slots", 0, 0, f"{recipe} {_steps(rate, steps)} run.max_seconds=600 {keys}")
+
+
+_SHORT = f"{ADVANTAGE}replay=0 {ADVANTAGE}threshold=0.4"
+EQUAL_TIME = {
+    "`recommended`": _timed("recommended", "3e-5", 1, _SHORT),
+    "with uniform groups": _timed("recommended", "3e-5", 1, f"{_SHORT} {UNIFORM}"),
+    "with `replay = 0.25`, `threshold = 0.05` and two steps of 4e-5": _timed(
+        "recommended", "4e-5", 2, f"{ADVANTAGE}replay=0.25 {ADVANTAGE}threshold=0.05"
+    ),
+    "`grpo` at the same rate, 3e-5": _timed("grpo", "3e-5", 1, f"{GROUP}=4"),
+    "`grpo` at its best rate, 5e-5": _timed("grpo", "5e-5", 1, f"{GROUP}=4"),
+}
+"""Tuning runs of SmolLM2 by name. Their budget is in wall time, so each needs exactly one core."""
+
+
 def ablation(task: str, arm: str = "recommended", keys: str = "") -> tuple[int, str]:
     """Return the budget and the `Trial.arm` of a change."""
     return ARMS[task][arm].budgets[0], f"{arm} {_ABLATION_STEPS[task]} {keys}".strip()
@@ -102,7 +119,7 @@ def trials() -> list[Trial]:
         for change in ((), *changes.values())
         for seed in range(ABLATION_SEEDS)
     ]
-    return sorted(races + ablations, key=lambda trial: (trial.split, trial.seed))
+    return sorted([*races, *ablations, *EQUAL_TIME.values()], key=lambda trial: (trial.split, trial.seed))
 
 
 if __name__ == "__main__":

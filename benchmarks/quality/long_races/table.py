@@ -15,6 +15,7 @@ from benchmarks.quality.long_races.results import (
     Saving,
     ablations,
     differing_kinds,
+    equal_time,
     interval,
     lead,
     mean,
@@ -102,6 +103,7 @@ def published_tables(results: Path) -> list[str]:
             ([task, *selection(arms)] for task, arms in raced.items()),
         ),
         ablation_table(results),
+        markdown(["Arm", *ENDS], ([name, *ends(runs)] for name, runs in equal_time(results).items())),
         markdown(
             ["Task", "Times fewer tokens than without replay"],
             ([task, savings(arms, "no replay")[0]] for task, arms in raced.items() if "no replay" in arms),

@@ -44,7 +44,7 @@ def slots(folder: Path) -> Splits:
     train, heldout = (
         [row | {"kind": row["slot"], "solution": row["answer"]} for row in rows] for rows in SLOTS.rows(folder)
     )
-    return Splits(train[:1000], train[-400:], heldout[:400], [])
+    return Splits(train, heldout[-800:], heldout[:400], [])
 
 
 def spans(folder: Path) -> Splits:

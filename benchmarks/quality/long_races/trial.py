@@ -29,7 +29,7 @@ class Trial(NamedTuple):
     task: str
     seed: int
     tokens: int
-    """Budget in generated tokens, within which the rate decays."""
+    """Budget in generated tokens, within which the rate decays; 0 if the arm has another budget or none."""
     arm: str
     """A recipe, `oracle`, `trl`, `start` or `supervised`, followed by KEY=JSON for each key that differs from it."""
 
