@@ -94,8 +94,9 @@ def _keeping_method(
     old, after = _method(stored), _method(values)
     if old == after:
         return config
+    rate = {key: value for key, value in keys.items() if key == "learner.lr"}  # a new rate changes no other key
     try:
-        before = _method(values_of(_draft(last, inputs).config()))
+        before = _method(values_of(_draft({**last, **rate}, inputs).config()))
     except GvmStreamError:  # the changes are needed to continue at all
         return config
     given = {key: after[key] for key in _method(dotted(nested(keys)))}

@@ -136,11 +136,26 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
         "learner.advantage_options": {"failed": 0.0},
         "learner.lr": 3e-5,
     }
-    (tmp_path / "config.json").write_text(json.dumps(nested(stored)))
-    (tmp_path / SPOOL).parent.mkdir()
-    (tmp_path / SPOOL).touch()
-    match = Match(tmp_path, call_of(first, "", tmp_path), [*changes], [])
-    assert values_of(resumed_config(first | changes, match, inputs, [])) == stored | changes | following
+    assert resumed(stored, first, changes, tmp_path) == stored | changes | following
+
+
+def resumed(stored, first, changes, folder):
+    (folder / "config.json").write_text(json.dumps(nested(stored)))
+    (folder / SPOOL).parent.mkdir()
+    (folder / SPOOL).touch()
+    match = Match(folder, call_of(first, "", folder), [*changes], [])
+    return values_of(resumed_config(first | changes, match, InputFiles(folder), []))
+
+
+@pytest.mark.parametrize(("recipe", "steps"), [("recommended", 1), ("single", 2)])
+def test_a_rate_that_is_given_on_a_resume_changes_no_other_key(tmp_path, monkeypatch, recipe, steps):
+    monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
+    first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
+    first |= {"run.recipe": recipe, "sampling.max_tokens": 12, "learner.device": "cpu", "producer.device": "cpu"}
+    inputs, rate = InputFiles(tmp_path), {"learner.lr": 1e-6}
+    stored = values_of(new_config(first, inputs, []))
+    assert stored["learner.mini_batches"] == steps
+    assert resumed(stored, first, rate, tmp_path) == stored | rate
 
 
 def test_data_that_the_run_refuses_leave_no_folder(tmp_path):
