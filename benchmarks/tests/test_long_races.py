@@ -5,15 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races.published import trials
-from benchmarks.quality.long_races.results import (
-    ablations,
-    differing_kinds,
-    equal_time,
-    pooled_margin,
-    published,
-    saving,
-)
+from benchmarks.quality.long_races.published import ARMS, EQUAL_TIME, equal_time_trials, trials
+from benchmarks.quality.long_races.results import ablations, differing_kinds, pooled_margin, published, saving
 from benchmarks.quality.long_races.table import headline, published_tables, ratio
 
 ROOT = Path(__file__).parents[2]
@@ -59,10 +52,10 @@ def test_a_category_differs_only_beyond_its_interval():
 
 
 def test_the_published_queue_is_that_of_the_recorded_runs():
-    recorded = [runs for arms in published(RESULTS).values() for arm in arms.values() for runs in arm]
+    races = published(RESULTS, ARMS | EQUAL_TIME)
+    recorded = [runs for arms in races.values() for arm in arms.values() for runs in arm]
     recorded += (runs for arms in ablations(RESULTS).values() for runs in arms.values())
-    recorded += equal_time(RESULTS).values()
-    assert {run["trial"] for runs in recorded for run in runs.values()} == set(map(str, trials()))
+    assert {run["trial"] for runs in recorded for run in runs.values()} == set(map(str, trials() + equal_time_trials()))
 
 
 def test_the_manual_and_the_readme_have_the_figures_of_the_recorded_runs():

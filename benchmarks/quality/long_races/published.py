@@ -1,7 +1,11 @@
-"""The runs behind docs/results.md. `python -m benchmarks.quality.long_races.published > QUEUE` writes their queue."""
+"""Print the queue of the runs behind docs/results.md.
+
+python -m benchmarks.quality.long_races.published [--equal-time] > QUEUE
+"""
 
 from __future__ import annotations
 
+import argparse
 from typing import NamedTuple
 
 from benchmarks.quality.long_races.trial import FIRST_PROOF_SEED, Trial
@@ -17,6 +21,7 @@ class Arm(NamedTuple):
     """As `Trial.arm`."""
     budgets: tuple[int, ...] = (0,)
     seeds: int = SEEDS
+    first_seed: int = FIRST_PROOF_SEED
 
 
 def _steps(rate: str, steps: int) -> str:
@@ -82,21 +87,22 @@ ABLATED = {
 """The changes by task. They decide on the recipe, and so have tuning seeds."""
 
 
-def _timed(recipe: str, rate: str, steps: int, keys: str) -> Trial:
-    return Trial("slots", 0, 0, f"{recipe} {_steps(rate, steps)} run.max_seconds=600 {keys}")
+def _timed(recipe: str, rate: str, keys: str) -> Arm:
+    """Return an arm of `slots`. Its keys were chosen after runs with the first proof seed, so it skips that."""
+    keys = f"{recipe} {_steps(rate, 1)} run.max_seconds=2700 {keys}"
+    return Arm(keys, seeds=FEWER_SEEDS, first_seed=FIRST_PROOF_SEED + 1)
 
 
 _SHORT = f"{ADVANTAGE}replay=0 {ADVANTAGE}threshold=0.4"
 EQUAL_TIME = {
-    "`recommended`": _timed("recommended", "3e-5", 1, _SHORT),
-    "with uniform groups": _timed("recommended", "3e-5", 1, f"{_SHORT} {UNIFORM}"),
-    "with `replay = 0.25`, `threshold = 0.05` and two steps of 4e-5": _timed(
-        "recommended", "4e-5", 2, f"{ADVANTAGE}replay=0.25 {ADVANTAGE}threshold=0.05"
-    ),
-    "`grpo` at the same rate, 3e-5": _timed("grpo", "3e-5", 1, f"{GROUP}=4"),
-    "`grpo` at its best rate, 5e-5": _timed("grpo", "5e-5", 1, f"{GROUP}=4"),
+    "slots": {
+        "start": Arm("start", seeds=1),
+        "recommended": _timed("recommended", "3e-5", _SHORT),
+        "uniform": _timed("recommended", "3e-5", f"{_SHORT} {UNIFORM}"),
+        "grpo": _timed("grpo", "5e-5", f"{GROUP}=4"),
+    }
 }
-"""Tuning runs of SmolLM2 by name. Their budget is in wall time, so each needs exactly one core."""
+"""The arms with a budget in wall time. The three runs of a seed share two cores, which gives each 30 CPU minutes."""
 
 
 def ablation(task: str, arm: str = "recommended", keys: str = "") -> tuple[int, str]:
@@ -104,23 +110,37 @@ def ablation(task: str, arm: str = "recommended", keys: str = "") -> tuple[int, 
     return ARMS[task][arm].budgets[0], f"{arm} {_ABLATION_STEPS[task]} {keys}".strip()
 
 
-def trials() -> list[Trial]:
-    """Return all runs by seed, so that a part of the queue already compares the arms."""
-    races = [
-        Trial(task, FIRST_PROOF_SEED + seed, tokens, arm.keys)
-        for task, arms in ARMS.items()
+def _runs(races: dict[str, dict[str, Arm]]) -> list[Trial]:
+    return [
+        Trial(task, arm.first_seed + seed, tokens, arm.keys)
+        for task, arms in races.items()
         for arm in arms.values()
         for tokens in arm.budgets
         for seed in range(arm.seeds)
     ]
+
+
+def equal_time_trials() -> list[Trial]:
+    """Return the runs in an order in which three workers make those of a seed at the same time."""
+    return sorted(_runs(EQUAL_TIME), key=lambda trial: (trial.recipe == "start", trial.seed))
+
+
+def trials() -> list[Trial]:
+    """Return the runs with a budget in tokens by seed, so that a part of the queue already compares the arms."""
     ablations = [
         Trial(task, seed, *ablation(task, *change))
         for task, changes in ABLATED.items()
         for change in ((), *changes.values())
         for seed in range(ABLATION_SEEDS)
     ]
-    return sorted([*races, *ablations, *EQUAL_TIME.values()], key=lambda trial: (trial.split, trial.seed))
+    return sorted(_runs(ARMS) + ablations, key=lambda trial: (trial.split, trial.seed))
+
+
+def main() -> None:
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("--equal-time", action="store_true", help="the runs of SmolLM2, for three workers")
+    print(*(equal_time_trials() if arguments.parse_args().equal_time else trials()), sep="\n")
 
 
 if __name__ == "__main__":
-    print(*trials(), sep="\n")
+    main()

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.quality.long_races.published import ABLATED, ARMS, EQUAL_TIME, ablation
+from benchmarks.quality.long_races.published import ABLATED, ARMS, Arm, ablation
 from benchmarks.quality.long_races.trial import Trial
 from gvm_stream.commands.compare.intervals import mean_interval, t_quantile
 
@@ -32,10 +32,10 @@ def read(results: Path) -> dict[tuple[str, str, int, str], Runs]:
     return dict(sorted(arms.items()))
 
 
-def published(results: Path) -> Published:
+def published(results: Path, races: dict[str, dict[str, Arm]] = ARMS) -> Published:
     """Arms and budgets without a run are left out."""
     found, tasks = read(results), Published()
-    for task, arms in ARMS.items():
+    for task, arms in races.items():
         for name, arm in arms.items():
             if runs := [one for tokens in arm.budgets if (one := found.get((task, "proof", tokens, arm.keys)))]:
                 tasks.setdefault(task, {})[name] = runs
@@ -53,12 +53,6 @@ def ablations(results: Path) -> dict[str, dict[str, Runs]]:
         }
         for task, changes in ABLATED.items()
     }
-
-
-def equal_time(results: Path) -> dict[str, Runs]:
-    """Return the runs with a budget in time by name. Arms without one are left out."""
-    found = read(results)
-    return {name: runs for name, one in EQUAL_TIME.items() if (runs := found.get((one.task, one.split, 0, one.arm)))}
 
 
 def pooled_margin(arms: Collection[Runs]) -> float | None:

@@ -9,13 +9,12 @@ import argparse
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from benchmarks.quality.long_races.published import ABLATIONS, BASELINES
+from benchmarks.quality.long_races.published import ABLATIONS, BASELINES, EQUAL_TIME
 from benchmarks.quality.long_races.results import (
     Runs,
     Saving,
     ablations,
     differing_kinds,
-    equal_time,
     interval,
     lead,
     mean,
@@ -85,6 +84,16 @@ def ablation_table(results: Path) -> str:
     return markdown(header, ([name, *(change(arms, name) for arms in tasks.values())] for name in ABLATIONS))
 
 
+def equal_time_table(results: Path) -> str:
+    arms = {name: runs for name, (runs,) in published(results, EQUAL_TIME).get("slots", {}).items()}
+    own = arms.get("recommended", {})
+
+    def row(name: str, runs: Runs) -> list[str]:
+        return [name, *ends(runs), lead(own, runs) if name in BASELINES and own.keys() & runs.keys() else ""]
+
+    return markdown(["Arm", *ENDS, "Lead of `recommended`"], (row(*item) for item in arms.items()))
+
+
 def published_tables(results: Path) -> list[str]:
     """Return the tables of docs/results.md."""
     tasks = published(results)
@@ -103,7 +112,7 @@ def published_tables(results: Path) -> list[str]:
             ([task, *selection(arms)] for task, arms in raced.items()),
         ),
         ablation_table(results),
-        markdown(["Arm", *ENDS], ([name, *ends(runs)] for name, runs in equal_time(results).items())),
+        equal_time_table(results),
         markdown(
             ["Task", "Times fewer tokens than without replay"],
             ([task, savings(arms, "no replay")[0]] for task, arms in raced.items() if "no replay" in arms),
