@@ -82,10 +82,11 @@ def test_training_from_python(checkout: Path) -> None:
 def test_the_stream_from_a_shell(checkout: Path) -> None:
     (block,) = blocks("Run the stream from a shell")
     small, processes = small_run({}), []
+    rows = ["--number=1024"]  # so short a run may have sampled none of the first rows
     with ExitStack() as stack:
         for program, verb, *words in commands(block):
             assert program == "gvm-stream"
-            arguments = [verb, *(word for word in words if word != "&"), *(small if verb != "prompts" else ())]
+            arguments = [verb, *(word for word in words if word != "&"), *(small if verb != "prompts" else rows)]
             processes.append(stack.enter_context(started(arguments, checkout / f"{verb}.txt", cwd=checkout)))
             assert words[-1] == "&" or processes[-1].wait(TIMEOUT_S) == 0
         assert [process.wait(TIMEOUT_S) for process in processes] == [0] * 4
