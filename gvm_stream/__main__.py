@@ -4,6 +4,7 @@ import sys
 from importlib.metadata import version
 
 from gvm_stream.dependencies.installed import install_advice, missing, unsupported_system
+from gvm_stream.errors import INTERRUPTED
 from gvm_stream.processes.program import run_program
 
 
@@ -21,8 +22,10 @@ def main() -> int:
             file=sys.stderr,
         )
         return 2
-    from gvm_stream.cli import main
-
+    try:
+        from gvm_stream.cli import main
+    except KeyboardInterrupt:
+        return INTERRUPTED
     return main()
 
 

@@ -262,9 +262,14 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     config = _load(config_path(options), overrides).config
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
+        from gvm_stream.learner.no_model import require_learners_model
         from gvm_stream.runner.launch import launch, ranks_to_start
         from gvm_stream.runner.preflight import preflight
+        from gvm_stream.wire.membership import Membership
 
+        membership = Membership(config, "learner")
+        if not options.supervised and os.environ.get("RANK", "0") == "0":
+            require_learners_model(config, membership)
         if not options.supervised:  # or else the supervisor has done it, on this machine
             preflight(config, learner_only=True)
         if (ranks := ranks_to_start(config)) > 1:
@@ -272,8 +277,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
             return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])
         from gvm_stream.learner.main import main as run_learner
 
-        run_learner(config, resume=options.resume)
-    return 0
+        return run_learner(config, resume=options.resume, membership=membership)
 
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
@@ -295,10 +299,14 @@ def _producer(options: argparse.Namespace, overrides: list[str]) -> int:
                 *overrides,
             ]
             return keep_running(["producer", *given], options.restarts)
+        from gvm_stream.models.files import require_model
+        from gvm_stream.wire.membership import Membership
+
+        membership = Membership(config, "producer")
+        require_model(config.model.source)
         from gvm_stream.producers.main import main as run_producer
 
-        run_producer(config, options.name)
-    return 0
+        return run_producer(config, options.name, membership)
 
 
 def _eval(options: argparse.Namespace, overrides: list[str]) -> int:

@@ -7,12 +7,15 @@ GvmStreamError
 │   └── DeadEngineError  the rollout function of `stream_batches` fails for all prompts
 ├── WireError        a frame or a message that is not of this protocol
 ├── StreamError      a peer that refuses or is silent, an address in use, or a file that cannot be written
+│   ├── RefusedError     the allocator does not admit this process, and would not after a restart
+│   ├── RunOver          the run has ended while this process waited for its allocator
+│   └── WaitInterrupted  a signal has ended that wait
 ├── WeightsError     published weights that cannot be read or do not match
 └── TrainingError    training data that cannot be used, or too many batches without a usable gradient
 
 Every message is one sentence (or a list of them) that says what failed and where, what was found and what was expected.
 Control characters and line breaks in it are escaped, because it may quote what others have written.
-`gvm-stream` prints it without a traceback and exits with status 2 for ConfigError and DataError, 1 otherwise.
+`gvm-stream` prints it without a traceback and exits with its `exit_status`.
 A bad *rollout* is a value (see `allocator.types.Outcome`), never an exception.
 """
 
@@ -23,6 +26,10 @@ import re
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Control characters, line breaks, marks that turn the direction of writing around, and halves of characters."""
+
+
+INTERRUPTED = 130
+"""Exit status of a process that a signal has ended before the end of its run."""
 
 
 def plain(text: str) -> str:
@@ -63,6 +70,18 @@ class WireError(GvmStreamError):
 
 class StreamError(GvmStreamError):
     pass
+
+
+class RefusedError(StreamError):
+    exit_status = 2
+
+
+class RunOver(StreamError):
+    exit_status = 0
+
+
+class WaitInterrupted(StreamError):
+    exit_status = INTERRUPTED
 
 
 class WeightsError(GvmStreamError):

@@ -15,14 +15,18 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 
+from gvm_stream.allocator.types import Scored
 from gvm_stream.broker import status
 from gvm_stream.broker.budgets import ALL_DONE
+from gvm_stream.broker.crash_loops import CrashLoops
 from gvm_stream.broker.dispatcher import Dispatcher
 from gvm_stream.broker.history.record import SUPERSEDED
-from gvm_stream.broker.joining import check_hello, first_batch
+from gvm_stream.broker.joining import check_hello, check_same_run, first_batch
 from gvm_stream.broker.peers import Peer, PeerTable, absent_producer
 from gvm_stream.broker.spool import Saved
+from gvm_stream.broker.stalls import Stalls
 from gvm_stream.broker.status import WaitClock
+from gvm_stream.broker.successors import Successors
 from gvm_stream.config import Config
 from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import left_out
@@ -42,6 +46,8 @@ LEARNER_RESTART_S = 45.0
 
 FromProducer = m.Ask | m.Loaded
 FromLearner = m.Published | m.BatchRequest | m.StepDone | m.Checkpointed
+LastWords = m.RolloutReport | m.Published | m.StepDone | m.Checkpointed | m.Goodbye
+"""Messages that count although the sender's connection is gone: it may have sent them just before its end."""
 
 
 class Broker:
@@ -59,10 +65,11 @@ class Broker:
         saved: Saved | None,
         before: Config | None = None,
         reward_code: str = "",
+        identity: m.RunIdentity | None = None,
     ) -> None:
         """Continue from `saved` if it holds anything. With None, no journal is kept. `before` is the configuration that
         the run had until now; None means the same. `reward_code` is from `comparability.code_checksum`.
-        Raise StreamError if `saved` does not fit this run."""
+        With an `identity`, processes of other runs are refused. Raise StreamError if `saved` does not fit this run."""
         self.config, self._shared_config, self._metrics, self.run = config, shared_config, metrics, run
         self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
         if saved is not None:
@@ -75,6 +82,14 @@ class Broker:
         self.left_out, self.sampled = left_out(prompts, config.eval.prompts), prompts.sampled
         self.samples = self.dispatcher.samples
         self.peers = PeerTable()
+        self._identity = identity
+        self._successors = Successors(self.peers, config.stream.silence_s)
+        self._crash_loops = CrashLoops(self.peers, config.stream.progress_s)
+        self._stalls = Stalls(self.peers, self._crash_loops, config.stream)
+        self.alive = m.Alive()
+        """The next heartbeat for the peers."""
+        self._learner: Peer | None = None
+        """The learner that has joined last, also if it has been taken for dead."""
         self.outbox: deque[tuple[bytes, m.ToPeer]] = deque()
         self.replays: deque[tuple[bytes, int]] = deque()
         """Committed batches to send again, as (identity of the learner, batch)."""
@@ -122,9 +137,12 @@ class Broker:
             self._hello(identity, message, now)
             return
         peer = self.peers.get(identity)
+        if isinstance(message, m.Goodbye) and self._learner and self._learner.identity == identity:
+            peer = self._learner
         if peer is None or peer.joined_at is None:
             self._send(identity, m.Unknown())
-            return
+            if peer is None or peer.inherited or not isinstance(message, LastWords):
+                return
         peer.last_seen_at = now
         if isinstance(message, m.RolloutReport) and peer.role == "producer":
             self._rollouts(peer, message)
@@ -162,6 +180,12 @@ class Broker:
             if peer.role == "learner" and self.stopping and self.stopping.final:  # it may not have saved the best model
                 self._linger_s = now - self._stopped_at + LEARNER_RESTART_S
             self._leave(peer, why, now)
+        for identity, hello, admitted in self._successors.decided(now):
+            if admitted:
+                self._hello(identity, hello, now)
+            else:
+                whom = "learner" if hello.role == "learner" else f"producer with --name {hello.name}"
+                self._refuse_hello(identity, hello, f"the run has a {whom} already, which is alive; stop that first")
         for peer in self.peers.of("producer"):
             stalled = self.dispatcher.stalled(peer, now)
             why = f"no new token or other progress for stream.progress_s = {stream.progress_s:g} s"
@@ -174,10 +198,11 @@ class Broker:
             peer.owed.difference_update((lease.rollout_id, lease.attempt) for lease in lost)
         if now - self._repeated_at > stream.silence_s:
             self._repeat(now)
-        if not self.stopping and now - self.progress_at > stream.progress_s:
-            waits = "; ".join(f"{wait.who}: {wait.what}" for wait in self.waits(now)) or "nothing that it knows of"
-            self.fail(f"no progress for {stream.progress_s:g} s; waits: {waits}", now)
-        if problem := self.dispatcher.state.record.hopeless():
+        idle_s = 0.0 if self.stopping else now - self.progress_at
+        if idle_s > stream.progress_s:
+            self.fail(self._stalls.failure(self.waits(now)), now)
+        self.alive = self._stalls.heartbeat(idle_s, lambda: self.waits(now))
+        if problem := self._crash_loops.problem(now) or self.dispatcher.state.record.hopeless():
             self.fail(problem, now)
         elapsed, self._ticked_at = now - self._ticked_at, now
         producers = self.peers.of("producer")
@@ -216,14 +241,16 @@ class Broker:
             self.peers.add(absent_producer(owner, in_flight, now))
 
     def _hello(self, identity: bytes, hello: m.Hello, now: float) -> None:
-        peer = Peer(identity, hello.role, hello.name, hello.epoch, last_seen_at=now, joined_at=now)
+        peer = Peer(identity, hello.role, hello.name, hello.epoch, last_seen_at=now, joined_at=now, started_at=now)
         try:
+            differences = check_same_run(hello, self._identity) if self._identity else ""
             check_hello(identity, hello, self._shared_config)
+            if self._successors.must_wait(identity, hello, now):
+                return
             next_step = first_batch(hello, self.dispatcher.state) if hello.role == "learner" else 0
             replaced = self.peers.add(peer)
         except StreamError as error:
-            log.warning("%s %s refused: %s", hello.role, hello.name, error)
-            self._send(identity, m.Refused(reason=str(error)))
+            self._refuse_hello(identity, hello, str(error))
             return
         state = self.dispatcher.state
         committed, steps = state.allocator.committed_steps, state.steps if state.last else None
@@ -235,6 +262,7 @@ class Broker:
             steps=steps,
             version=state.newest_version,
             evaluate_every=self.config.eval.every_steps,
+            run_id=self._identity.stored_id if self._identity else "",
         )
         self._send(identity, welcome)
         if hello.role == "producer":
@@ -242,7 +270,9 @@ class Broker:
             self._take_over(peer, replaced, hello, now)
             self.expected_producers = max(self.expected_producers, len(self.peers.of("producer")))
         elif hello.role == "learner":
-            self.wanted, self.checkpoints = None, hello.checkpoints
+            self._learner, self.wanted, self.checkpoints = peer, None, hello.checkpoints
+            if differences:
+                log.warning("the learner has other settings than the allocator and config.json: %s", differences)
             # The learner is at most one batch ahead of what is committed.
             lost = max(hello.checkpoints, default=0) - 1 - committed if hello.step is None else 0
             if lost > 0 and not self.lost_batches:
@@ -252,12 +282,24 @@ class Broker:
                     "learner %s continues after batch %d and trains again up to %d", hello.name, next_step, committed
                 )
         if hello.role != "observer":
-            self.lost[hello.role] += replaced is not None and replaced.identity != identity
+            if replaced is not None and replaced.identity != identity:
+                self.lost[hello.role] += 1
+                self._crash_loops.left(replaced, "started again", now)
             if not replaced or replaced.identity != identity or replaced.joined_at is None:  # not a repeated hello
                 log.info("%s %s has joined%s", hello.role, hello.name, " again" if replaced else "")
-            self.progress_at = now
+            self._starting(peer, now)
         if self.stopping:
             self._send(identity, self.stopping)
+
+    def _refuse_hello(self, identity: bytes, hello: m.Hello, reason: str) -> None:
+        log.warning("%s %s refused: %s", hello.role, hello.name, reason)
+        self._send(identity, m.Refused(reason=reason))
+
+    def _starting(self, peer: Peer, now: float) -> None:
+        """Count joining and loading as progress, unless they cannot help the run."""
+        learner_gone = self._learner is not None and not self.peers.of("learner")
+        if not (learner_gone or self._crash_loops.too_late(peer)):
+            self.progress_at = now
 
     def _take_over(self, peer: Peer, replaced: Peer | None, hello: m.Hello, now: float) -> None:
         """After a producer's hello, compare the work that it has in flight with its leases, and commit the
@@ -289,7 +331,8 @@ class Broker:
                 self.failure = self.failure or reason
 
     def _leave(self, peer: Peer, why: str, now: float) -> None:
-        self.peers.remove(peer.identity)
+        if self.peers.remove(peer.identity) and peer.role != "observer":
+            self._crash_loops.left(peer, why, now)
         self.dispatcher.release(peer, why, self.seconds(now), stopping=bool(self.stopping))
         if peer.role == "learner":
             self.wanted = None
@@ -309,9 +352,12 @@ class Broker:
         elif found:
             self._cancel_abandoned()
         working = peer.role == "learner" and not message.waiting_for
-        starting = peer.role != "observer" and message.busy
-        if peer.renew_leases(message.running, now, set(message.advancing)) or working or starting or peer.outage:
+        if working:
+            self._crash_loops.reset("producer")
+        if peer.renew_leases(message.running, now, set(message.advancing)) or working or peer.outage:
             self.progress_at = now
+        elif peer.role != "observer" and message.busy:
+            self._starting(peer, now)
 
     def _watch_outage(self, peer: Peer, outage: m.RewardOutage | None, now: float) -> None:
         if outage and outage.fatal:
@@ -332,7 +378,7 @@ class Broker:
                 peer.slots, peer.version = max(0, message.slots), message.version
             case m.Loaded():
                 peer.version = message.version
-                self.progress_at = now
+                self._starting(peer, now)
 
     def _rollouts(self, peer: Peer, message: m.RolloutReport) -> None:
         """Take messages of rollouts in the order of their numbers, each once. After a gap, the producer is told the
@@ -355,6 +401,10 @@ class Broker:
                 for problem in self.dispatcher.receive(peer, reports, self.seconds(now), stopping=interrupted):
                     self.refuse(problem)
                 self.progress_at = now
+                if any(isinstance(report.outcome, Scored) for report in reports):
+                    self._crash_loops.reset("producer")
+                    if self.wanted is not None:
+                        self._crash_loops.reset("learner")
             self._send(peer.identity, m.Received(seq=peer.last_seq))
         self._reporting.clear()
 
@@ -419,6 +469,7 @@ class Broker:
             except ValueError as error:
                 self.fail(f"the learner's account of batch {done.step} does not fit: {error}", now)
                 return
+            self._crash_loops.reset("learner")
         else:
             self._metrics.count("gvm_batches_repeated")
         self._send(peer.identity, m.StepAck(step=done.step))

@@ -2,13 +2,44 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import PurePath
+
 from msgspec.structs import replace
 
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.errors import StreamError
 from gvm_stream.wire.link import identity_of
-from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.messages import PROTOCOL, Hello, RunIdentity
 from gvm_stream.wire.shared_config import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL_KEYS
+
+
+def check_same_run(hello: Hello, ours: RunIdentity) -> str:
+    """Raise StreamError if a process belongs to another run: if it has joined another one before, or if its `run.dir`
+    is not the allocator's and it has another run there or other settings. Return the settings that differ, in words."""
+    if (theirs := hello.run) is None:
+        return ""
+    differences = "; ".join(
+        f"{key} = {theirs.settings[key]} instead of {value}"
+        for key, value in ours.settings.items()
+        if theirs.settings.get(key, value) != value
+    )
+    same_name = theirs.host != ours.host and PurePath(theirs.folder).name == PurePath(ours.folder).name
+    # `gvm-stream run` numbers a folder that is taken, and further producers may be started from the same file.
+    numbered = hello.role == "producer" and re.fullmatch(r"-\d+", ours.folder.removeprefix(theirs.folder))
+    same_folder = (theirs.host, theirs.folder) == (ours.host, ours.folder)
+    if theirs.joined_id not in ("", ours.stored_id):
+        why = f"it has worked for another run, in {theirs.folder}"
+    elif theirs.stored_id not in ("", ours.stored_id) and not (same_folder or numbered):
+        why = f"its run.dir, {theirs.folder}, holds another run"
+    elif differences and not (same_folder or same_name):
+        why = f"it is of another run, with run.dir = {theirs.folder} and {differences}"
+    else:
+        return differences
+    raise StreamError(
+        f"{why}; this is the run in {ours.folder} on {ours.host}: give all processes of a run the same configuration, "
+        "and each run its own stream.address"
+    )
 
 
 def check_hello(identity: bytes, hello: Hello, shared_config: dict[str, str]) -> None:

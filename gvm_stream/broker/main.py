@@ -15,6 +15,7 @@ import trio
 from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.comparability import code_checksum
 from gvm_stream.broker.completions.tracking import CompletionTables
+from gvm_stream.broker.lobby import Lobby
 from gvm_stream.broker.resuming import SPOOL as SPOOL
 from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config
 from gvm_stream.broker.rollout_log import RolloutLog
@@ -34,11 +35,13 @@ from gvm_stream.forks.client import fork_module
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
+from gvm_stream.models.files import require_model
 from gvm_stream.processes.attempts import report_working
 from gvm_stream.processes.event_loop import run_process, set_on_signal
 from gvm_stream.processes.logs import PROGRESS_S
 from gvm_stream.processes.program import module_command
 from gvm_stream.processes.system import PARENT
+from gvm_stream.wire.membership import open_run, record_ending
 from gvm_stream.wire.messages import Status
 from gvm_stream.wire.shared_config import shared_config_of
 from gvm_stream.wire.zap import listening
@@ -90,7 +93,14 @@ async def allocate(
         health.turning(),
     ):
         with metrics.serve(config.metrics, health):
-            prompts = await trio.to_thread.run_sync(prepare, config, folder)
+            identity, lobby = open_run(config), Lobby(socket)
+            try:
+                prompts = await lobby.during(partial(prepare, config, folder))
+            except (ConfigError, DataError) as error:
+                if not (supervised or (folder / SPOOL).exists()):  # peers of a begun run wait for the corrected command
+                    record_ending(config, "refused", str(error))
+                    lobby.refuse_all(f"its run could not begin: {error}")
+                raise
             metrics.watch_disk(folder)
             spool = await trio.to_thread.run_sync(open_spool, config, folder)
             try:
@@ -104,6 +114,7 @@ async def allocate(
                     saved=await trio.to_thread.run_sync(spool.load) if config.stream.spool else None,
                     before=read_config(folder / "config.json"),
                     reward_code=await trio.to_thread.run_sync(code_checksum, config),
+                    identity=identity,
                 )
                 # Written only after the broker has accepted it, so that a configuration that does not fit the run does
                 # not replace the one that does, and after the snapshot that no longer needs the one before.
@@ -117,6 +128,8 @@ async def allocate(
                 log.info("allocator listens on %s; run directory %s", config.stream.address, folder)
                 tracked = Tracked(folder, "allocator", msgspec.to_builtins(config))
                 with open_trackers(config.metrics.trackers, tracked) as track:
+                    for peer, hello in lobby.hellos.items():
+                        broker.receive(peer, hello, trio.current_time())
                     async with trio.open_nursery() as nursery:
                         tables = CompletionTables(config, prompts, track)
                         nursery.start_soon(track_batches, broker, metrics, track, tables)
@@ -127,7 +140,9 @@ async def allocate(
                         nursery.cancel_scope.cancel()
             finally:
                 spool.close()
-            report = msgspec.json.format(msgspec.json.encode(broker.report(trio.current_time())))
+            content = broker.report(trio.current_time())
+            record_ending(config, content["outcome"], content["reason"])
+            report = msgspec.json.format(msgspec.json.encode(content))
             try:
                 await trio.to_thread.run_sync(write_atomically, folder / "report.json", report)
             except OSError as error:
@@ -135,6 +150,8 @@ async def allocate(
                 raise StreamError(broker.failure or unwritten) from error
             if display:
                 await trio.to_thread.run_sync(display.ended, folder)
+            if content["outcome"] != "finished" and config.stream.spool and not supervised:
+                log.info("to continue the run, start all processes again, the allocator and the learner with --resume")
             if broker.failure:
                 raise StreamError(broker.failure)
 
@@ -220,6 +237,7 @@ def prepare(config: Config, folder: Path) -> PromptSet:
         except GvmStreamError:  # the data may be gone, and these prompts all that is left of them
             for path, content in old.items():
                 write_atomically(path, content)
+            require_model(config.model.source)
             raise
         if not sampled:
             save_prompt_set(msgspec.structs.replace(load_prompt_set(out), sampled=False), out)

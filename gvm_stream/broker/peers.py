@@ -67,6 +67,8 @@ class Peer:
     """Work of expired leases that it has not returned yet, as (rollout id, attempt). It gets no new work before it has
     returned all of it. A stuck producer would only get stuck again, and a producer distinguishes two attempts at the
     same work only by their order."""
+    started_at: float = 0.0
+    """Time of its first handshake."""
 
     def take(self, item: WorkItem, now: float) -> None:
         """Add a lease for work that it is given."""
@@ -164,6 +166,8 @@ class PeerTable:
             raise StreamError(f"{peer.label} has been restarted since")
         if other is not None:
             del self._peers[other.identity]
+            if other.identity == peer.identity:
+                peer.started_at = other.started_at
         self._peers[peer.identity] = peer
         return other
 

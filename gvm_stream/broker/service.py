@@ -16,7 +16,7 @@ from gvm_stream.errors import WireError
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.wire.codec import decode_to_allocator, encode
 from gvm_stream.wire.image_server import ImageServer
-from gvm_stream.wire.messages import Alive, ImageRequest
+from gvm_stream.wire.messages import ImageRequest
 from gvm_stream.wire.zmq_trio import ZmqSocket
 
 log = logging.getLogger(__name__)
@@ -38,6 +38,8 @@ async def serve(broker: Broker, socket: ZmqSocket, spool: Spool, stop: trio.Even
         if images:
             loops.start_soon(images.run)
         loops.start_soon(stop_when_told, broker, writer, stop)
+        if broker.outbox:  # the answers to those who have waited in the lobby
+            writer.put()
         await keep_time(broker, socket, writer)
         writer.put(snapshot=True)
         await writer.drain()
@@ -80,12 +82,12 @@ def handle(
 
 async def keep_time(broker: Broker, socket: ZmqSocket, writer: Writer) -> None:
     """Until the run is done, tell the broker the time and send heartbeats to the peers."""
-    alive = encode(Alive())
     while not broker.done(trio.current_time()):
         await trio.sleep(broker.config.stream.heartbeat_s)
         now = trio.current_time()
         broker.tick(now)
         broker.advance(now)
+        alive = encode(broker.alive)
         for peer in broker.peers.all():  # sent directly, so that a slow disk does not make the allocator look dead
             if peer.joined_at is not None and not socket.try_send([peer.identity, alive]):
                 broker.unreachable(peer.identity, now)

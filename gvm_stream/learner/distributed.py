@@ -11,13 +11,13 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, OffloadPolicy, fully_shard
 from transformers import PreTrainedModel
 
-from gvm_stream.errors import StreamError
+from gvm_stream.errors import RunOver, StreamError, WaitInterrupted
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.adapters import has_adapter, iter_weights, whole
 from gvm_stream.models.loading import decoder_layers
 from gvm_stream.models.quantized_layers import quantized_layers
-from gvm_stream.wire.messages import Batch, Stop, ToAllocator
+from gvm_stream.wire.messages import Batch, Stop, ToAllocator, Welcome
 
 
 def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str, *, offload: bool = False) -> PreTrainedModel:
@@ -103,8 +103,14 @@ class SharedFeed:
 
     def join(self) -> tuple[int, int]:
         """Call `Feed.join` and return the batch to start with and the number of committed batches."""
-        welcome = self._feed.join() if self._feed else None
+        welcome: Welcome | StreamError | None
+        try:
+            welcome = self._feed.join() if self._feed else None
+        except (RunOver, WaitInterrupted) as end:  # no failure, so all ranks end alike
+            welcome = end
         welcome = self._ranks.share(welcome)
+        if isinstance(welcome, StreamError):
+            raise welcome
         assert welcome is not None, "rank 0 has a feed"
         self.steps, self.evaluate_every, self.version = welcome.steps, welcome.evaluate_every, welcome.version
         return welcome.next_step, welcome.settled

@@ -16,9 +16,10 @@ import trio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from gvm_stream.config import StreamSection
-from gvm_stream.errors import GvmStreamError, StreamError
+from gvm_stream.errors import GvmStreamError, RunOver, WaitInterrupted
 from gvm_stream.metrics.health import Health
 from gvm_stream.wire.link import Link, open_link
+from gvm_stream.wire.membership import Membership
 from gvm_stream.wire.messages import (
     Batch,
     BatchRequest,
@@ -49,8 +50,9 @@ class Feed:
         shared_config: dict[str, str],
         checkpoints: tuple[int, ...],
         health: Health,
+        membership: Membership | None = None,
     ) -> None:
-        self._stream, self._health = stream, health
+        self._stream, self._health, self._membership = stream, health, membership
         self._name, self._shared_config, self._checkpoints = name, shared_config, checkpoints
         self._open = ExitStack()
         self._portal: BlockingPortal = self._open.enter_context(start_blocking_portal("trio"))
@@ -92,7 +94,7 @@ class Feed:
         """Say hello and wait up to `stream.progress_s` for the allocator. Raise StreamError if it does not answer or
         refuses this learner."""
         if self._interrupted:
-            raise StreamError("interrupted while waiting for the allocator")
+            raise WaitInterrupted("interrupted while waiting for the allocator")
         return self._open.enter_context(self._portal.wrap_async_context_manager(self._connection()))
 
     def batch(self, step: int) -> Batch | None:
@@ -142,6 +144,7 @@ class Feed:
                     shared_config=self._shared_config,
                     checkpoints=self._checkpoints,
                     timeout_s=self._stream.progress_s,
+                    membership=self._membership,
                 ) as link,
                 trio.open_nursery() as nursery,
             ):
@@ -157,15 +160,17 @@ class Feed:
                     await all_sent.wait()
                 nursery.cancel_scope.cancel()
         if not self._joined:
-            raise StreamError("interrupted while waiting for the allocator")
+            raise WaitInterrupted("interrupted while waiting for the allocator")
 
     async def _until_it_fails(self, loop: Callable[[], Awaitable[None]]) -> None:
         """Run a loop of the connection. Its error is raised where the learner next waits."""
         try:
             await loop()
+        except RunOver as over:
+            self.stop = self.stop or Stop(reason=str(over), final=False)
         except GvmStreamError as error:
             self._problem = error
-            self._news.set()
+        self._news.set()
 
     async def _listen(self, link: Link) -> None:
         while True:

@@ -22,7 +22,17 @@ from transformers.utils.logging import disable_progress_bar
 from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.diagnosis import DIVERGED, has_diverged
-from gvm_stream.errors import ConfigError, DataError, GvmStreamError, ModelError, TrainingError, WeightsError
+from gvm_stream.errors import (
+    INTERRUPTED,
+    ConfigError,
+    DataError,
+    GvmStreamError,
+    ModelError,
+    RunOver,
+    TrainingError,
+    WaitInterrupted,
+    WeightsError,
+)
 from gvm_stream.learner.best import BestModel
 from gvm_stream.learner.checkpoint import (
     Checkpoint,
@@ -45,7 +55,7 @@ from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
-from gvm_stream.processes.attempts import report_working
+from gvm_stream.processes.attempts import failure_of, report_working
 from gvm_stream.processes.logs import Throttle, set_version
 from gvm_stream.processes.system import available_memory, keep_freed_memory, return_freed_memory
 from gvm_stream.sizing.disk_needs import bytes_to_come
@@ -53,17 +63,21 @@ from gvm_stream.sizing.memory_needs import copy_bytes
 from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching
+from gvm_stream.wire.membership import Membership
 from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats, TrainGroup
 from gvm_stream.wire.shared_config import shared_config_of
 
 log = logging.getLogger(__name__)
 
+PERMANENT = (ConfigError, DataError, ModelError, TrainingError, WeightsError)
+"""Errors that a restart would only repeat."""
 KEPT_BYTES = 2000 << 20
 """Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations again."""
 
 
-def main(config: Config, *, resume: bool) -> None:
-    """Run the learner, or one rank under torchrun. Raise GvmStreamError unless the run's end or a signal ends it."""
+def main(config: Config, *, resume: bool, membership: Membership | None = None) -> int:
+    """Run the learner, or one rank under torchrun, and return its exit status: 0 if the run is over, and `INTERRUPTED`
+    if a signal has ended only the learner. Raise GvmStreamError if anything else ends it."""
     disable_progress_bar()
     config = on_own_device(config)
     resume |= os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
@@ -84,7 +98,8 @@ def main(config: Config, *, resume: bool) -> None:
         health.waiting_for = "the allocator"
         feed: Feed | None = None
         if ranks.first:
-            feed = stack.enter_context(_feed(config, checkpoints, health, ranks))
+            membership = membership or Membership(config, "learner")
+            feed = stack.enter_context(_feed(config, checkpoints, health, ranks, membership))
             metrics.watch_disk(root)
             watch_gpu(metrics, config.learner.device)
             stack.enter_context(metrics.serve(config.metrics, health))
@@ -96,9 +111,13 @@ def main(config: Config, *, resume: bool) -> None:
         shared = SharedFeed(feed, ranks)
         with naming_damage(root / "checkpoints", checkpoints):
             alone_and_new = ranks.size == 1 and not checkpoints
-            (start, committed), checked, model = (
-                _join_and_load(config, shared, ranks) if alone_and_new else (shared.join(), None, None)
-            )
+            try:
+                (start, committed), checked, model = (
+                    _join_and_load(config, shared, ranks) if alone_and_new else (shared.join(), None, None)
+                )
+            except (RunOver, WaitInterrupted) as end:
+                log.info("learner ends: %s", end)
+                return end.exit_status
         health.waiting_for = "its model"
         trackers = config.metrics.trackers if ranks.first else ()
         track = stack.enter_context(open_trackers(trackers, Tracked(root, "learner", msgspec.to_builtins(config))))
@@ -112,15 +131,11 @@ def main(config: Config, *, resume: bool) -> None:
             health.waiting_for = ""
             with closing(learner):
                 learner.run()
-        except (
-            ConfigError,
-            DataError,
-            ModelError,
-            TrainingError,
-            WeightsError,
-        ) as error:  # the run must not wait for a new learner
-            shared.send(Goodbye(reason=str(error), failed=True))
+        except Exception as error:
+            if isinstance(error, PERMANENT) or shared.stop:  # the run must not wait for a new learner
+                shared.send(Goodbye(reason=failure_of(error).cause, failed=True))
             raise
+        return INTERRUPTED if ranks.first and not shared.stop else 0
 
 
 def _join_and_load(
@@ -178,7 +193,9 @@ def history(checkpoints: Sequence[Checkpoint], start: int, committed: int) -> li
 
 
 @contextmanager
-def _feed(config: Config, checkpoints: Sequence[Checkpoint], health: Health, ranks: Ranks) -> Iterator[Feed]:
+def _feed(
+    config: Config, checkpoints: Sequence[Checkpoint], health: Health, ranks: Ranks, membership: Membership
+) -> Iterator[Feed]:
     """Open the connection to the allocator. The first signal interrupts its waits, and the second ends the process.
     Under torchrun, further signals change nothing: Ctrl-C arrives twice there, from the terminal and from torchrun."""
     feed = Feed(
@@ -187,6 +204,7 @@ def _feed(config: Config, checkpoints: Sequence[Checkpoint], health: Health, ran
         shared_config=shared_config_of(config),
         checkpoints=tuple(c.step for c in checkpoints),
         health=health,
+        membership=membership,
     )
 
     def interrupt(number: int, frame: FrameType | None) -> None:

@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from gvm_stream.errors import ModelError
+from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.files import with_own_inputs
 
 ADAPTER = "adapter_config.json"
@@ -57,6 +57,30 @@ def _from_hub(source: str, download: bool) -> Path:
             if isinstance(cached := try_to_load_from_cache(name, file, revision=revision), str):
                 return Path(cached).parent
     return Path(source)
+
+
+def require_model(source: str, key: str = "model.path") -> None:
+    """Raise ConfigError if there is no such model. A hub that cannot be reached passes, since a restart may help."""
+    if any((small_files(source) / name).is_file() for name in ("config.json", ADAPTER)):
+        return
+    if Path(source).exists() or _hub_lacks(source):
+        raise ConfigError(
+            f"{key} = {source!r} leads to no model; expected a folder with config.json or {ADAPTER}, or the name of a "
+            "model that the hub lets you read"
+        )
+
+
+def _hub_lacks(source: str) -> bool:
+    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
+    from huggingface_hub.errors import HFValidationError
+
+    name, revision = split_revision(source)
+    try:
+        get_hf_file_metadata(hf_hub_url(name, "config.json", revision=revision))
+    except Exception as error:  # as in `_from_hub`
+        status = getattr(getattr(error, "response", None), "status_code", None)
+        return isinstance(error, HFValidationError) or status in (401, 403, 404) or constants.HF_HUB_OFFLINE
+    return False
 
 
 def copy_small_files(source: str, folder: Path) -> None:

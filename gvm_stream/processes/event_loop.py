@@ -17,10 +17,12 @@ T = TypeVar("T")
 
 def run_process(main: Callable[[], Awaitable[T]]) -> T:
     """Run a trio main function and return its result. If it raises an exception group that contains only gvm-stream's
-    own errors, raise the first of them."""
+    own errors, raise the first of them. Ctrl-C comes out as KeyboardInterrupt, whatever else it has caused."""
     try:
         return trio.run(main)
     except BaseExceptionGroup as group:
+        if group.subgroup(KeyboardInterrupt):
+            raise KeyboardInterrupt from None
         ours = leaf_error(group)
         if ours is None:
             raise

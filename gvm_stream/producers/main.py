@@ -16,13 +16,14 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config, VerifierSection
+from gvm_stream.errors import INTERRUPTED, RunOver
 from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import Health
 from gvm_stream.models.files import ADAPTER, is_adapter, read_settings
 from gvm_stream.models.tokens import end_token_ids, load_tokenizer, response_decoder
-from gvm_stream.processes.event_loop import meanwhile, run_process, set_on_signal
+from gvm_stream.processes.event_loop import leaf_error, meanwhile, run_process, set_on_signal
 from gvm_stream.processes.system import keep_freed_memory
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.engines.base import Engine, own_engine
@@ -39,6 +40,7 @@ from gvm_stream.weights.host_cache import check_root
 from gvm_stream.weights.source import weights_source
 from gvm_stream.wire.images import fetching_images, run_images, stop_fetching
 from gvm_stream.wire.link import open_link
+from gvm_stream.wire.membership import Membership
 from gvm_stream.wire.messages import Goodbye
 from gvm_stream.wire.shared_config import shared_config_of
 
@@ -48,69 +50,81 @@ KEPT_BYTES = 256 << 20
 """Amount of freed memory that an engine on a CPU keeps, since every step allocates logits and activations again."""
 
 
-def main(config: Config, name: str = "") -> None:
+def main(config: Config, name: str = "", membership: Membership | None = None) -> int:
+    """Run a producer and return its exit status: 0 if the run is over, and `INTERRUPTED` after a signal."""
     check_root(config.producer.weights_cache)
     if config.producer.device == "cpu" and config.producer.engine == "transformers":
         keep_freed_memory(KEPT_BYTES)
     with fetching_images(config, "producer"), holding_base(config):
-        run_process(partial(produce, config, name or f"{socket.gethostname()}-{os.getpid()}"))
+        return run_process(partial(produce, config, name or f"{socket.gethostname()}-{os.getpid()}", membership))
 
 
-async def produce(config: Config, name: str) -> None:
-    to_session, events = trio.open_memory_channel[Event](math.inf)
+async def produce(config: Config, name: str, membership: Membership | None = None) -> int:
     metrics, health = Metrics("producer"), Health(config.stream.silence_s)
     metrics.set_all("gvm_producer_info", {name: 1})
-    shared_config = shared_config_of(config)  # before there are tasks that it could hold up
     health.waiting_for = "the allocator"
-    head_start = HeadStart()
     with metrics.serve(config.metrics, health):
-        async with (
-            health.turning(),
-            meanwhile(partial(_prepare_early, config, name, head_start)) as prepared,
-            open_link(
-                config.stream,
-                role="producer",
-                name=name,
-                shared_config=shared_config,
-                timeout_s=config.stream.progress_s,
-            ) as link,
-            trio.open_nursery() as nursery,
-        ):
-            nursery.start_soon(link.beat)
-            head_start.has_weights = link.welcome.weights is not None
-            health.waiting_for = "its engine"
-            leave = trio.Event()
-            nursery.start_soon(set_on_signal, leave)
-            verifier = VerifierSection(outage_s=config.verifier.outage_s) if config.environment.id else config.verifier
-            prints = f"{config.run.dir}/logs/rewards-{name.replace('/', '-')}.log"
-            async with VerifierPool(verifier, prints) as pool:  # it starts while the engine is prepared
-                make, decode = await prepared()
-                if "model.dtype" in config.by_host:
-                    health.waiting_for = "weights"
-                    if not await first_weights(link, leave):
-                        await link.send(Goodbye(reason="it ends before the first weights"))
-                        nursery.cancel_scope.cancel()
-                        return
-                    config, health.waiting_for = with_learners_dtype(config, link.welcome.weights), "its engine"
-                    log.info("the learner computes in %s", config.model.dtype)
-                    make, decode = await trio.to_thread.run_sync(_prepare, config, name)
-                if config.producer.device != "cpu":
-                    from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
+        try:
+            return await _take_part(config, name, membership or Membership(config, "producer"), metrics, health)
+        except* RunOver as over:
+            log.info("producer %s ends: %s", name, leaf_error(over))
+    return 0
 
-                    watch_gpu(metrics, config.producer.device)
-                test = partial(head_start.self_test, config) if config.producer.self_test else None
-                async with (
-                    weights_source(config, name, partial(_count_fetched, metrics)) as weights,
-                    run_engine(make, to_session, test) as engine,
-                ):
-                    health.waiting_for = "weights"
-                    async with relayed(config, engine, events, pool, decode) as (relay, relayed_events):
-                        session = Session(config, link, relay, relayed_events, pool, weights, decode, metrics, health)
-                        try:
-                            log.info("producer %s ends: %s", name, await session.run(leave))
-                        finally:
-                            stop_fetching()  # or else the engine may not close
-            nursery.cancel_scope.cancel()
+
+async def _take_part(config: Config, name: str, membership: Membership, metrics: Metrics, health: Health) -> int:
+    to_session, events = trio.open_memory_channel[Event](math.inf)
+    shared_config = shared_config_of(config)  # before there are tasks that it could hold up
+    head_start = HeadStart()
+    async with (
+        health.turning(),
+        meanwhile(partial(_prepare_early, config, name, head_start)) as prepared,
+        open_link(
+            config.stream,
+            role="producer",
+            name=name,
+            shared_config=shared_config,
+            timeout_s=config.stream.progress_s,
+            membership=membership,
+        ) as link,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(link.beat)
+        head_start.has_weights = link.welcome.weights is not None
+        health.waiting_for = "its engine"
+        leave = trio.Event()
+        nursery.start_soon(set_on_signal, leave)
+        verifier = VerifierSection(outage_s=config.verifier.outage_s) if config.environment.id else config.verifier
+        prints = f"{config.run.dir}/logs/rewards-{name.replace('/', '-')}.log"
+        async with VerifierPool(verifier, prints) as pool:  # it starts while the engine is prepared
+            make, decode = await prepared()
+            if "model.dtype" in config.by_host:
+                health.waiting_for = "weights"
+                if not await first_weights(link, leave):
+                    await link.send(Goodbye(reason="it ends before the first weights"))
+                    nursery.cancel_scope.cancel()
+                    log.info("producer %s ends: %s", name, link.stop.reason if link.stop else "producer leaves")
+                    return 0 if link.stop else INTERRUPTED
+                config, health.waiting_for = with_learners_dtype(config, link.welcome.weights), "its engine"
+                log.info("the learner computes in %s", config.model.dtype)
+                make, decode = await trio.to_thread.run_sync(_prepare, config, name)
+            if config.producer.device != "cpu":
+                from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
+
+                watch_gpu(metrics, config.producer.device)
+            test = partial(head_start.self_test, config) if config.producer.self_test else None
+            async with (
+                weights_source(config, name, partial(_count_fetched, metrics)) as weights,
+                run_engine(make, to_session, test) as engine,
+            ):
+                health.waiting_for = "weights"
+                async with relayed(config, engine, events, pool, decode) as (relay, relayed_events):
+                    session = Session(config, link, relay, relayed_events, pool, weights, decode, metrics, health)
+                    try:
+                        log.info("producer %s ends: %s", name, await session.run(leave))
+                    finally:
+                        stop_fetching()  # or else the engine may not close
+        nursery.cancel_scope.cancel()
+    return 0 if link.stop else INTERRUPTED
 
 
 @asynccontextmanager

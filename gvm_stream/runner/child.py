@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from gvm_stream.errors import ConfigError
+from gvm_stream.errors import INTERRUPTED, ConfigError
 from gvm_stream.forks.client import Started, start_module
 from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
 
@@ -91,7 +91,7 @@ class Child:
         if not (self._attempts and self._failure and self.process) or self._attempts.worked:
             return ""
         failure, status = self._failure, self.process.returncode or 0
-        if not self.hopeless and (status <= 0 or status == ConfigError.exit_status or failure.of_peer):
+        if not self.hopeless and (status <= 0 or status in (ConfigError.exit_status, INTERRUPTED) or failure.of_peer):
             return ""
         what = HOPELESS if self.hopeless else "has failed at start-up"
         return f"{self.name} {what}: {failure.cause}; installed are {failure.releases}; its log is {self.log_path}"

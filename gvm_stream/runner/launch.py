@@ -8,11 +8,15 @@ import signal
 import subprocess
 import sys
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from gvm_stream.config import Config
-from gvm_stream.errors import ConfigError, StreamError
+from gvm_stream.errors import INTERRUPTED, ConfigError, StreamError
 from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
+from gvm_stream.processes.deadline import DEADLINE_FILE, Deadline
 from gvm_stream.processes.program import module_command
 from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
 
@@ -39,9 +43,16 @@ def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:
     """Run `gvm-stream ARGUMENTS` as `ranks` processes, with the launcher of torchrun, and return their exit status.
     After a kill they continue from the last checkpoint, `run.restarts` times; then this process ends by the same
     signal, as a single rank would. Raise StreamError if they die twice in the same way before their first batch."""
-    with watch_attempts() as attempts:
-        os.environ.update(attempts.environment)
+    with watch_attempts() as attempts, _deadline_file() as file:
+        os.environ.update(attempts.environment | {DEADLINE_FILE: file})
         return _launch(config, ranks, arguments, attempts)
+
+
+@contextmanager
+def _deadline_file() -> Iterator[str]:
+    """Give the file in which all starts of a process keep the deadline of their wait for the allocator."""
+    with TemporaryDirectory(prefix="gvm-stream-") as folder:
+        yield os.environ.get(DEADLINE_FILE) or os.path.join(folder, "deadline")
 
 
 def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Attempts) -> int:
@@ -65,7 +76,7 @@ def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Atte
                 *module_command("gvm_stream")[1:], *words, *["--resume"] * bool(restart)
             )
         except SignalException:
-            return 0
+            return INTERRUPTED
         except ChildFailedError as error:
             since = error.get_first_failure()[1].timestamp
             statuses = [failure.exitcode for failure in error.failures.values() if failure.timestamp <= since + 1]
@@ -85,9 +96,9 @@ def _launch(config: Config, ranks: int, arguments: Sequence[str], attempts: Atte
 
 
 def keep_running(arguments: Sequence[str], restarts: int) -> int:
-    """Run `gvm-stream ARGUMENTS` until it exits with 0, with a wrong configuration or after a signal, and at most
-    `restarts` times again. Return its last exit status. Raise StreamError if it fails twice in the same way before it
-    has ever worked, unless it has only timed out waiting for others."""
+    """Run `gvm-stream ARGUMENTS` until it exits with 0, with a wrong configuration, after a signal or after waiting
+    for the allocator in vain, and at most `restarts` times again. Return its last exit status. Raise StreamError if it
+    fails twice in the same way before it has ever worked, unless another process is the cause."""
     child: subprocess.Popen[bytes] | None = None
 
     def stop(number: int, frame: object) -> None:
@@ -99,11 +110,12 @@ def keep_running(arguments: Sequence[str], restarts: int) -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
     command = [*module_command("gvm_stream"), *arguments]
-    with watch_attempts() as attempts:
+    with watch_attempts() as attempts, _deadline_file() as file:
+        environment = os.environ | attempts.environment | {DEADLINE_FILE: file}
         while True:  # in a session of its own, Ctrl-C reaches the child once
-            child = subprocess.Popen(command, start_new_session=True, env=os.environ | attempts.environment)
-            status = child.wait()
-            if status in (0, ConfigError.exit_status) or not restarts:
+            child = subprocess.Popen(command, start_new_session=True, env=environment)
+            status, left = child.wait(), Deadline(Path(file)).seconds_left()
+            if status in (0, ConfigError.exit_status) or not restarts or (left is not None and left <= 0):
                 return status if status >= 0 else 128 - status
             failure = attempts.failed(status)
             if attempts.hopeless and not failure.of_peer:

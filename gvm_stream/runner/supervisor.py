@@ -21,7 +21,7 @@ import trio
 from gvm_stream.config import Config
 from gvm_stream.display.progress import Progress
 from gvm_stream.environments.notices import NoticeFile
-from gvm_stream.errors import ConfigError, GvmStreamError, plain
+from gvm_stream.errors import INTERRUPTED, ConfigError, GvmStreamError, plain
 from gvm_stream.forks.client import wait_for_imports
 from gvm_stream.forks.request import NOT_WITH_VLLM, OFF, VARIABLE, off
 from gvm_stream.processes.event_loop import leaf_error, set_on_signal
@@ -109,11 +109,6 @@ class Supervisor:
                             child.terminate()
                     for child in (self._learner, *self._producers):
                         await child.wait()
-                    failed = await self._learner.wait() > 0 and not (self.exit_status or self.problem)
-                    if failed and not (words := self._learner.last_error()).startswith("interrupted"):
-                        self.problem = (
-                            f"the learner cannot continue: {words}"  # its goodbye was lost with its connection
-                        )
                 if not (self._failed or self.interrupted):
                     self.cannot_start = self.allocator.cannot_start() or self._learner.cannot_start()
                 nursery.cancel_scope.cancel()
@@ -146,10 +141,7 @@ class Supervisor:
     async def _watch_learner(self) -> None:
         await self._start_after_imports(self._learner)
         while status := await self._learner.wait():
-            if status > 0 and self._stopping:  # a second signal would end the allocator before it has said why
-                with trio.move_on_after(self._config.stream.silence_s):
-                    await self.allocator.wait()
-            if status > 0 or not self._may_restart(self._learner, status):
+            if (status > 0 and status != INTERRUPTED) or not self._may_restart(self._learner, status):
                 self._fail(f"the learner ended ({_status(status)}): {self._learner.last_error()}", self._learner)
                 return
             self._restart(self._learner, resume=True)
@@ -183,8 +175,9 @@ class Supervisor:
 
     def _stop(self) -> None:
         """Tell the allocator to end the run in order. It tells the other processes."""
+        if not self._stopping:  # a second signal would end it before it has written its report
+            self.allocator.terminate()
         self._stopping = True
-        self.allocator.terminate()
 
     async def _stop_on_interrupt(self, interrupted: trio.Event) -> None:
         await interrupted.wait()

@@ -14,10 +14,12 @@ import trio
 from msgspec import structs
 
 from gvm_stream.config import StreamSection
-from gvm_stream.errors import StreamError, WireError
+from gvm_stream.errors import RefusedError, StreamError, WireError
 from gvm_stream.metrics.health import PATIENCE_S
+from gvm_stream.processes.deadline import until
 from gvm_stream.wire.codec import decode_to_peer, encode
 from gvm_stream.wire.handshake import HandshakeWatch
+from gvm_stream.wire.membership import Membership
 from gvm_stream.wire.messages import (
     PROTOCOL,
     Alive,
@@ -27,12 +29,14 @@ from gvm_stream.wire.messages import (
     Role,
     Status,
     StatusRequest,
+    Stop,
     ToAllocator,
     ToPeer,
     Unknown,
     Welcome,
 )
 from gvm_stream.wire.sockets import LINGER_MS, open_dealer
+from gvm_stream.wire.waiting import AllocatorWait
 from gvm_stream.wire.zmq_trio import Frames, ZmqSocket
 
 log = logging.getLogger(__name__)
@@ -55,9 +59,20 @@ class Link:
     and belongs to one trio task tree."""
 
     def __init__(
-        self, socket: ZmqSocket, watch: HandshakeWatch, hello: Hello, welcome: Welcome, stream: StreamSection
+        self,
+        socket: ZmqSocket,
+        watch: HandshakeWatch,
+        hello: Hello,
+        welcome: Welcome,
+        stream: StreamSection,
+        membership: Membership | None = None,
     ) -> None:
         self._socket, self._watch, self._hello, self.welcome, self._stream = socket, watch, hello, welcome, stream
+        self._membership = membership
+        self._alive = Alive()
+        """The allocator's last heartbeat."""
+        self.stop: Stop | None = None
+        """The message that has ended the run, once it has been received."""
         self._received: deque[Frames] = deque()
         self._greeted_at = -math.inf
         """Time of the last unanswered hello; -inf if there is none."""
@@ -78,7 +93,8 @@ class Link:
         """Return the next message from the allocator, except heartbeats. A `Welcome` means that the allocator had lost
         this peer and has accepted it again, so the caller must repeat every message that has not been acknowledged.
 
-        Raise StreamError if the allocator refuses this peer or is silent for `stream.progress_s`.
+        Raise StreamError if the allocator refuses this peer or is silent for `stream.progress_s`, and RunOver if
+        the run has ended without a word to this peer.
         """
         while True:
             if not self._received:
@@ -92,8 +108,14 @@ class Link:
                 case Welcome() if self._greeted_at > -math.inf:
                     self._greeted_at = -math.inf
                     return message
-                case Alive() | Welcome():  # the latter: a second answer, to a hello that was sent twice
+                case Welcome():  # a second answer, to a hello that was sent twice
                     pass
+                case Alive():
+                    _announce(message, self._alive)
+                    self._alive = message
+                case Stop():
+                    self.stop = message
+                    return message
                 case _:
                     return message
 
@@ -123,25 +145,31 @@ class Link:
         now = trio.current_time()
         if now - self._greeted_at > self._stream.silence_s / 3:
             self._greeted_at = now
-            await self.send(structs.replace(self._hello, in_hand=self.in_flight(), step=self.step()))
+            run = self._membership.identity() if self._membership else None
+            await self.send(structs.replace(self._hello, in_hand=self.in_flight(), step=self.step(), run=run))
 
     async def _take_batch(self) -> None:
         """Wait for messages. If the allocator is silent, log a warning and continue waiting, as it may be starting
         again. Raise StreamError after `stream.progress_s`."""
         stream, since = self._stream, trio.current_time()
+        wait: AllocatorWait | None = None
         while True:
-            with trio.move_on_after(min(stream.silence_s, stream.progress_s)):
+            with trio.move_on_after(min(stream.silence_s, wait.seconds_left if wait else stream.progress_s)):
                 self._received.extend(await self._socket.recv_batch(BATCH))
                 self.silent_since = None
+                if wait:
+                    wait.answered()
                 return
             silent_s = trio.current_time() - since
-            if silent_s >= stream.progress_s:
+            wait = wait or AllocatorWait(stream, self._membership, stream.progress_s - silent_s)
+            if wait.expired():
                 raise StreamError(
                     f"the allocator at {stream.address} has been silent for {silent_s:.0f} s: it is dead or cut off"
                 )
             if self.silent_since is None:
                 self.silent_since = since
                 log.warning("the allocator at %s is silent; waiting for it to come back", stream.address)
+                wait.announce()
 
 
 @asynccontextmanager
@@ -153,36 +181,55 @@ async def open_link(
     shared_config: dict[str, str],
     timeout_s: float,
     checkpoints: tuple[int, ...] = (),
+    membership: Membership | None = None,
 ) -> AsyncIterator[Link]:
-    """Connect to the allocator. Raise StreamError if it does not answer within `timeout_s` or refuses this process."""
-    epoch = new_epoch()
-    hello = Hello(protocol=PROTOCOL, role=role, name=name, epoch=epoch, agreed=shared_config, checkpoints=checkpoints)
+    """Connect to the allocator. Raise StreamError if it does not answer within `timeout_s` or refuses this process.
+    With a `membership`, only the allocator of that run admits it, and RunOver is raised if that run has ended."""
+    epoch, run = new_epoch(), membership.identity() if membership else None
+    hello = Hello(
+        protocol=PROTOCOL, role=role, name=name, epoch=epoch, agreed=shared_config, checkpoints=checkpoints, run=run
+    )
     with (
         open_dealer(stream.address, "stream.address", stream, role, identity_of(role, name, epoch)) as (raw, watch),
         ZmqSocket(raw) as socket,
     ):
-        with trio.move_on_after(timeout_s) as scope:
-            welcome = await watch.unless_refused(partial(_join, socket, hello, stream))
-        if scope.cancelled_caught:
-            raise StreamError(f"no allocator has answered at {stream.address} within {timeout_s:g} s")
+        welcome = await watch.unless_refused(partial(_join, socket, hello, stream, membership, timeout_s))
+        if membership:
+            membership.join(welcome.run_id)
         raw.linger = LINGER_MS
-        yield Link(socket, watch, hello, welcome, stream)
+        yield Link(socket, watch, hello, welcome, stream, membership)
 
 
-async def _join(socket: ZmqSocket, hello: Hello, stream: StreamSection) -> Welcome:
+async def _join(
+    socket: ZmqSocket, hello: Hello, stream: StreamSection, membership: Membership | None, timeout_s: float
+) -> Welcome:
     """Say hello until there is an answer, because the allocator may have died before it answered the first one."""
+    wait, alive = AllocatorWait(stream, membership, timeout_s), Alive()
+    if hello.role != "observer":
+        wait.announce()
     while True:
-        await socket.send([encode(hello)])
-        with trio.move_on_after(stream.silence_s):
+        with trio.move_on_after(min(stream.silence_s, wait.seconds_left)):
+            await socket.send([encode(hello)])
             while True:
                 answer = decode_to_peer(await socket.recv())
+                wait.answered()
                 match answer:
                     case Welcome():
                         return answer
                     case Refused():
-                        raise StreamError(f"the allocator at {stream.address} refused this process: {answer.reason}")
-                    case Alive():  # a heartbeat, as the allocator has accepted an earlier hello
+                        raise RefusedError(f"the allocator at {stream.address} refused this process: {answer.reason}")
+                    case Alive() if hello.role != "observer":  # it is starting, or has accepted an earlier hello
+                        _announce(answer, alive)
+                        wait, alive = AllocatorWait(stream, membership, timeout_s), answer
+                    case Alive():
                         pass
                     case _:
                         kind = type(answer).__name__
                         raise WireError(f"the allocator at {stream.address} answered a hello with {kind}")
+        if wait.expired():
+            raise StreamError(f"no allocator has answered at {stream.address} within {timeout_s:g} s")
+
+
+def _announce(alive: Alive, before: Alive) -> None:
+    if alive.waiting_for not in ("", before.waiting_for):
+        log.info("the run waits for %s %s", alive.waiting_for, until(alive.seconds_left))

@@ -29,6 +29,20 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
 # --- any peer -> allocator ---------------------------------------------------------------------------------------
 
 
+class RunIdentity(Message, frozen=True, kw_only=True):
+    """What a process knows of the run that it belongs to (`wire.membership`)."""
+
+    host: str
+    folder: str
+    """Its `run.dir`, as an absolute path."""
+    settings: dict[str, str]
+    """Values of the keys that distinguish experiments."""
+    stored_id: str = ""
+    """Id of the run whose allocator has used that folder; empty if none has."""
+    joined_id: str = ""
+    """Id of the run that this process has joined before, or that its checkpoints are of."""
+
+
 class Hello(Message, tag="hello", frozen=True, kw_only=True):
     """First message of a process. Every start of a process has a greater `epoch`; messages of older ones are
     dropped."""
@@ -45,6 +59,8 @@ class Hello(Message, tag="hello", frozen=True, kw_only=True):
     """Learner: number of batches that the model in its memory was trained on; None if it has yet to load a model."""
     in_hand: dict[int, int] = {}
     """Producer: maps the rollout id of every item in flight to its attempt."""
+    run: RunIdentity | None = None
+    """None from observers and from earlier releases."""
 
 
 class Goodbye(Message, tag="goodbye", frozen=True, kw_only=True):
@@ -405,6 +421,7 @@ class Welcome(Message, tag="welcome", frozen=True, kw_only=True):
     """Highest policy version that the allocator has heard of, published or not. A new learner begins above it."""
     evaluate_every: int | None = None
     """The allocator's `eval.every_steps`. The learner must publish the weights that are evaluated."""
+    run_id: str = ""
 
 
 class Unknown(Message, tag="unknown", frozen=True, kw_only=True):
@@ -432,6 +449,11 @@ class Refused(Message, tag="refused", frozen=True, kw_only=True):
 
 class Alive(Message, tag="alive", frozen=True, kw_only=True):
     """The allocator's heartbeat."""
+
+    waiting_for: str = ""
+    """What holds up the run; empty while it makes progress."""
+    seconds_left: float = 0.0
+    """Time after which the allocator gives up that wait."""
 
 
 class ImageChunk(Message, tag="image", frozen=True, kw_only=True):

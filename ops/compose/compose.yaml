@@ -8,7 +8,9 @@ x-process: &process
     context: ../..
     dockerfile: ops/compose/Dockerfile
   init: true
-  restart: on-failure
+  restart: on-failure:10
+  environment:
+    GVM_STREAM_DEADLINE_FILE: /tmp/deadline # all restarts share one wait for the allocator
   stop_grace_period: 10m # the learner saves a checkpoint
   shm_size: 8gb
   ulimits:

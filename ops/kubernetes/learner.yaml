@@ -51,6 +51,7 @@ spec:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: TRITON_CACHE_DIR, value: /home/gvm/.cache/triton} # its default cannot be written here
+            - {name: GVM_STREAM_DEADLINE_FILE, value: /tmp/deadline} # all restarts share one wait for the allocator
           command: [torchrun, --standalone, --nproc-per-node=gpu, --max-restarts=3, --shutdown-timeout=540, -m, gvm_stream.learner]
           args:
             - /etc/gvm-stream/run.toml

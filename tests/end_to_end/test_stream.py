@@ -125,22 +125,6 @@ def test_by_hand_in_any_order_with_two_producers_and_no_lag(tmp_path: Path) -> N
     assert_account_sums(content)
 
 
-def test_a_learner_that_cannot_continue_ends_the_run_at_once_with_its_reason(tmp_path: Path) -> None:
-    impossible = {"learner__max_logprob_mismatch": "1e-12", "learner__max_skipped": "1"}
-    common = ["--config", str(CONFIG), *steady(tmp_path, run__steps="8", **impossible)]
-    with (
-        started(["allocator", *common], tmp_path / "allocator.txt") as allocator,
-        started(["learner", *common], tmp_path / "learner.txt") as learner,
-        started(["producer", *common], tmp_path / "producer.txt") as producer,
-    ):
-        statuses = [process.wait(TIMEOUT_S) for process in (learner, allocator, producer)]
-    assert statuses == [1, 1, 0]
-    assert "error: learner learner cannot continue: 1 batches in a row gave no usable gradient" in (
-        (tmp_path / "allocator.txt").read_text()
-    )
-    assert report(tmp_path)["outcome"] == "failed"
-
-
 def test_without_the_allocator_the_others_end_soon_after_they_are_told_to(tmp_path: Path) -> None:
     given = steady(tmp_path, run__steps="100000", stream__silence_s="3")
     common = ["--config", str(CONFIG), *given]
@@ -154,7 +138,7 @@ def test_without_the_allocator_the_others_end_soon_after_they_are_told_to(tmp_pa
         allocator.kill()
         producer.send_signal(signal.SIGTERM)
         learner.send_signal(signal.SIGTERM)
-        assert [producer.wait(TIMEOUT_S), learner.wait(TIMEOUT_S)] == [0, 0]
+        assert [producer.wait(TIMEOUT_S), learner.wait(TIMEOUT_S)] == [130, 130]
         assert gone_within(everyone, TIMEOUT_S) == []
     assert "ends: producer leaves" in (tmp_path / "producer.txt").read_text()
     assert complete_checkpoints(tmp_path / "run" / "checkpoints")[0].step >= 2

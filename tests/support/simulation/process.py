@@ -12,6 +12,8 @@ from gvm_stream.wire import messages as m
 from gvm_stream.wire.link import identity_of
 from gvm_stream.wire.payload import fill, frames_of, rollout_ids_of
 
+RUN = m.RunIdentity(host="host", folder="/runs/own", stored_id="own", settings={"learner.lr": "1e-4"})
+
 
 class Process:
     def __init__(self, world):
@@ -39,14 +41,17 @@ class Allocator(Process):
         super().__init__(world)
         self.broker = Broker(
             self.config, {}, world.prompts, Metrics("allocator"), run="", now=world.now, saved=world.disk.load(),
-            before=before,
+            before=before, identity=RUN,
         )  # fmt: skip
         self.state, self.unwritten = self.broker.dispatcher.state, 0
         self._store(self.broker.dispatcher.take_changes())
         self.after(self.config.stream.heartbeat_s, self._tick)
 
     def receive(self, identity, message):
+        known = self.broker.peers.get(identity)
         self.broker.receive(identity, message, self.world.now)
+        if isinstance(message, m.Goodbye) and known and not known.inherited:
+            self.world.promises.of_goodbye(identity, message)
         self._turn()
 
     def _tick(self):
@@ -56,6 +61,8 @@ class Allocator(Process):
             self._store(self.broker.dispatcher.take_changes(snapshot=True))
             self.world.ended(self.broker.report(self.world.now))
             return
+        for peer in self.broker.peers.all():  # its heartbeats
+            self._reach(peer.identity)
         self._turn(snapshot=self.rng.random() < 0.01)
         self.after(self.config.stream.heartbeat_s, self._tick)
 
@@ -80,11 +87,16 @@ class Allocator(Process):
         stored = [(identity, disk.batch(step)) for identity, step in replays]
         outbox += [(identity, msgspec.msgpack.decode(batch, type=m.Batch)) for identity, batch in stored if batch]
         for identity, message in outbox:
-            peer = self.world.peers[identity.split(b"/")[1].decode()]
-            if not peer.alive or peer.identity != identity:
-                self.broker.unreachable(identity, self.world.now)
-            elif not peer.loses():
+            if (peer := self._reach(identity)) and not peer.loses():
                 peer.in_order("inbox", self.scenario.message_s, peer.receive, self._filled(message))
+
+    def _reach(self, identity):
+        """Return the peer, or tell the broker that the send has failed."""
+        peer = self.world.intruders.get(identity) or self.world.peers[identity.split(b"/")[1].decode()]
+        if peer.alive and peer.identity == identity and self.world.now >= peer.unreachable_until:
+            return peer
+        self.broker.unreachable(identity, self.world.now)
+        return None
 
     def _filled(self, message):
         if not isinstance(message, m.Batch):
@@ -101,6 +113,7 @@ class Peer(Process):
         self.role, self.name, self.epoch = role, name, next(world.numbers)
         self.identity = identity_of(role, name, self.epoch)
         self.welcome, self._greeted_at, self.lossy_until = None, -math.inf, 0.0
+        self.run, self.unreachable_until = RUN, 0.0
         self.after(self.about(2), self._beat)
 
     def loses(self):
@@ -125,7 +138,7 @@ class Peer(Process):
     def _greet(self):
         if self.world.now - self._greeted_at > self.config.stream.silence_s / 3:
             self._greeted_at = self.world.now
-            own = {"role": self.role, "name": self.name, "epoch": self.epoch}
+            own = {"role": self.role, "name": self.name, "epoch": self.epoch, "run": self.run}
             self.send(m.Hello(protocol=m.PROTOCOL, agreed={}, **own, **self.hello()))
 
     def _beat(self):

@@ -13,7 +13,7 @@ from gvm_stream.weights.files import published_path
 from tests.support.simulation.producer import FAILING
 from tests.support.simulation.scenario import PROGRESS_S
 
-HARMLESS = {"slow_engine", "outage"}
+HARMLESS = {"slow_engine", "outage", "other_run"}
 """Faults in which no attempt may expire."""
 BLAMELESS = HARMLESS | {"no_credit", "interrupt", "change_settings", "kill_learner", "kill_all"}
 """Faults that may cost no rollout, however often they strike the same one."""
@@ -49,6 +49,11 @@ class Promises:
     def of_waits(self):
         broker = self.world.allocator.broker
         assert broker.stopping or broker.waits(self.world.now), "a wait has no name"
+
+    def of_goodbye(self, identity, goodbye):
+        broker = self.world.allocator.broker
+        assert broker.peers.get(identity) is None, "a goodbye is discarded"
+        assert broker.failure or not goodbye.failed, "the run outlives an error of its learner"
 
     def of_batch(self, batch, plan, model):
         rollouts = [rollout for group in batch.groups for rollout in group.rollouts]

@@ -19,7 +19,10 @@ METHODS = [
     {"run.recipe": "recommended", "allocation.variance_target": 0.7},
 ]
 KILLS = ("kill_producer", "kill_learner", "kill_allocator", "kill_all")
-FAULTS = (*KILLS, "interrupt", "change_settings", "lose_messages", "hang_engine", "slow_engine", "outage", "no_credit")
+FAULTS = (
+    *(*KILLS, "interrupt", "change_settings", "lose_messages", "hang_engine", "slow_engine", "outage", "no_credit"),
+    *("fail_sends", "fail_learner", "other_run"),
+)
 PROMPTS, PROGRESS_S, MAX_TOKENS = 60, 120, 16
 
 

@@ -14,12 +14,16 @@ from typing import NamedTuple
 
 import msgspec
 
+from gvm_stream.wire.messages import Goodbye
 from tests.support.scripted_peers import Disk, prompt_set
+from tests.support.simulation.intruder import Intruder
 from tests.support.simulation.learner import Learner
 from tests.support.simulation.process import Allocator
 from tests.support.simulation.producer import NO_CREDIT, Producer
 from tests.support.simulation.promises import Promises
 from tests.support.simulation.scenario import PROGRESS_S, PROMPTS, Scenario
+
+DISK_FULL = "the disk is full"
 
 
 class Outcome(NamedTuple):
@@ -58,7 +62,7 @@ class World:
         self.config, self._changes = scenario.config(folder, {}), {}
         self.outage, self.report, self.faults = "", None, []
         self.committed, self.moved_at, self._sizes, self._times = 0, 0.0, [], [time.thread_time()]
-        self.promises = Promises(self)
+        self.promises, self.intruders = Promises(self), {}
         self._start_all()
         self._plan_faults(0.5)
 
@@ -86,7 +90,8 @@ class World:
 
     def ended(self, report):
         """Resume the run unless it has finished."""
-        assert report["outcome"] != "failed" or report["reason"] == NO_CREDIT, f"the run fails: {report['reason']}"
+        injected = report["reason"].endswith((NO_CREDIT, DISK_FULL))
+        assert report["outcome"] != "failed" or injected, f"the run fails: {report['reason']}"
         if report["outcome"] == "finished":
             self.report = report
             return
@@ -172,6 +177,21 @@ class World:
 
     def _lose_messages(self):
         self.rng.choice([*self.peers.values()]).lossy_until = self.now + self.rng.choice([0.3, 2, 20])
+
+    def _fail_sends(self):
+        """The allocator cannot send to a peer, whose own messages still arrive."""
+        self.rng.choice([*self.peers.values()]).unreachable_until = self.now + self.rng.choice([0.3, 2, 20])
+
+    def _fail_learner(self):
+        """Its connection closes before its goodbye is read, and a service manager starts it again."""
+        if (learner := self.peers["learner"]).alive and learner.welcome:
+            learner.send(Goodbye(reason=DISK_FULL, failed=True))
+            self.allocator.broker.unreachable(learner.identity, self.now)
+            self._kill_learner()
+
+    def _other_run(self):
+        intruder = Intruder(self, self.rng.choice([*self.peers.values()]))
+        self.intruders[intruder.identity] = intruder
 
     def _hang_engine(self):
         producer = self.rng.choice(self.producers)
