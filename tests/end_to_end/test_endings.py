@@ -49,7 +49,7 @@ class Commands:
         for role in ROLES if "producer" in own else ROLES[::-1]:
             self.start(role, *common, *own.get(role, ()))
             if own:
-                self.says(role, "listens on|waiting for the allocator")
+                self.says(role, "listens on|waiting for the allocator|error: ")
 
     def train(self, *common, **own):
         self.start_all(*common, **own)
