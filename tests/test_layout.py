@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis sizing compat.replay",
+    "diagnosis fingerprints sizing compat.replay",
     "weights",
     "wire",
     "metrics",

@@ -676,6 +676,21 @@ class OnlineAllocator:
         self._scheduler.redo()
         self._ended = False
 
+    def forget_rewards(self, fresh: OnlineAllocator) -> None:
+        """Start afresh after a change of the reward: discard the uncommitted batches and all estimates, and readmit
+        the prompts that are retired or temporarily quarantined. Counts of batches and tokens go on.
+
+        Args:
+            fresh: An allocator with the same settings, prompts and features that has seen no outcome.
+        """
+        self._scheduler.forget_rewards()
+        self.redo_uncommitted()
+        self.estimates.load_state_dict(fresh.estimates.state_dict())
+        self.planner.load_state_dict(fresh.planner.state_dict())
+        self.monitor.load_state_dict(fresh.monitor.state_dict())
+        self.prompts.retired.clear()
+        self.prompts.readmission.readmit(self.prompts, [*self.prompts.quarantined])
+
     # --- internals ---
 
     def _positions(self, prompts: Sequence[PromptId], given: str) -> Ints:

@@ -216,6 +216,11 @@ class GroupScheduler:
         self._pending = {rollout_id: (number, grad_sq_norm) for rollout_id, number, grad_sq_norm in state["pending"]}
         self._busy = Counter(group.prompt for group in self.groups.values())
 
+    def forget_rewards(self) -> None:
+        """Forget the reward levels, and the uncommitted batches, whose plans hold pass rates. `redo` must follow."""
+        self._recent, self._planner.reward_floor = RecentRewards(), RewardFloor()
+        self.batches.clear()
+
     def redo(self) -> None:
         """Start every uncommitted batch again, with the same prompts and plans."""
         lost, self.groups = self.groups, {}

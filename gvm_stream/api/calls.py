@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-import xxhash
 
 from gvm_stream.api.staging import STAGING
 from gvm_stream.broker.resuming import FIXED, SPOOL, changes, read_config, unfinished_notice
@@ -24,6 +23,9 @@ from gvm_stream.data.rows.source import SourceRows
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import INPUTS, numbered_folders
+from gvm_stream.fingerprints.fingerprint import CODE as CODE
+from gvm_stream.fingerprints.fingerprint import Fingerprint, file_checksum
+from gvm_stream.fingerprints.sources import source_fingerprint
 from gvm_stream.wording import PYTHON_CALL
 
 CALL = Path(INPUTS) / "call.json"
@@ -37,10 +39,7 @@ WRITTEN = re.compile(rf"/{INPUTS}/(train|heldout|model)-[0-9a-f]{{16}}")
 """Rows or a model that `train` has written. They have their checksum in their name."""
 OF_FILE = "checksum "
 """Prefix of the value of a file or folder in a `CallRecord`."""
-OF_MODEL = (".safetensors", ".bin", ".json", ".jinja", ".model")
-BLOCK, BLOCKS = 1 << 16, 256
-"""Size in bytes and number of the evenly spread blocks that are read of a model file. Training changes nearly all."""
-CODE = "the code of the reward functions or tools or of the agent"
+CODE_KEYS = ("verifier.kind", "verifier.function", "verifier.functions", "environment.tools", "environment.agent")
 
 
 class CallRecord(msgspec.Struct, frozen=True):
@@ -54,6 +53,8 @@ class CallRecord(msgspec.Struct, frozen=True):
     """Checksum of the reward functions."""
     version: int = 0
     """Version of the translation from arguments to keys: 0 for `Translated.earlier`, and else 1."""
+    reward: Fingerprint | None = None
+    """Takes the place of `code`; None in records of earlier releases."""
 
 
 class Match(NamedTuple):
@@ -74,8 +75,8 @@ def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:
         if WRITTEN.search(f"/{value}"):
             found[key] = f"{INPUTS}/{Path(value).name}"
         elif os.path.exists(value):
-            found[key] = OF_FILE + _checksum(Path(value), model=key == "model.path")
-    return CallRecord(wanted.name, found, code, version=1)
+            found[key] = OF_FILE + file_checksum(Path(value), model=key == "model.path")
+    return CallRecord(wanted.name, found, code, version=1, reward=source_fingerprint(_code_paths(keys)))
 
 
 def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:
@@ -166,7 +167,9 @@ def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: P
     changed = [key for key in changed if not key.startswith(INCIDENTAL)]
     foreign = [key for key in changed if key.startswith(OWN) and (key in new or _is_named(key) or not before)]
     words = [_in_words(key, old, new) for key in foreign] if (folder / SPOOL).exists() else []
-    return Match(folder, before, changed + [CODE] * bool(before and before.code != call.code), [*dict.fromkeys(words)])
+    return Match(
+        folder, before, changed + [CODE] * bool(before and _has_other_code(call, before)), [*dict.fromkeys(words)]
+    )
 
 
 def _changed_settings(keys: Mapping[str, object], folder: Path, config: Config) -> list[str]:
@@ -228,15 +231,10 @@ def _moved(value: Any, folder: str) -> Any:  # noqa: ANN401
     return folder + value[found.end() :] if found else value
 
 
-def _checksum(path: Path, *, model: bool) -> str:
-    found = xxhash.xxh3_64()
-    files = [path] if path.is_file() else sorted(path.glob("*" if model else "**/*"))
-    for file in files:
-        cached = file != path and file.name.startswith((".", "cache-"))
-        if file.is_file() and not cached and (not model or file.suffix in OF_MODEL):
-            stride = max(BLOCK, file.stat().st_size // BLOCKS if model else 0)
-            with suppress(OSError), file.open("rb") as content:  # whoever needs the file will say what is wrong
-                while block := content.read(BLOCK):
-                    found.update(block)
-                    content.seek(stride - BLOCK, os.SEEK_CUR)
-    return found.hexdigest()
+def _code_paths(keys: Mapping[str, object]) -> Iterator[str]:
+    for value in map(keys.get, CODE_KEYS):
+        yield from map(str, value if isinstance(value, Mapping | list | tuple) else [value or ""])
+
+
+def _has_other_code(call: CallRecord, before: CallRecord) -> bool:
+    return bool(call.reward.changed(before.reward)) if call.reward and before.reward else call.code != before.code

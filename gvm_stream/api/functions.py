@@ -29,11 +29,15 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import cloudpickle
+import msgspec
 import xxhash
 
 from gvm_stream.api.library_settings import patches, settings_code
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import write_atomically
+from gvm_stream.fingerprints.bytecode import nested_codes
+from gvm_stream.fingerprints.objects import LOOK_UPS, functions_fingerprint
+from gvm_stream.fingerprints.sources import MARK
 from gvm_stream.user_code import SAVED, is_local
 
 SOURCE = """{header}
@@ -74,7 +78,6 @@ SMALL_BYTES = 1 << 20
 VARIABLE_BYTES = 32 << 20
 """Largest size of a variable of a module that is saved: a tokenizer fits, and a model is left to the import."""
 SECRET_CHARACTERS = 16
-LOOK_UPS = frozenset({"globals", "eval", "exec"})
 FRESH: Mapping[type, Callable[[], object]] = {
     type(threading.Lock()): threading.Lock,
     type(threading.RLock()): threading.RLock,
@@ -86,7 +89,7 @@ FRESH: Mapping[type, Callable[[], object]] = {
 class SavedFunctions(NamedTuple):
     source: bytes
     checksum: str
-    """Checksum of the code and its constants. Unlike that of `source`, it is the same in every start of the script."""
+    """Checksum of the code and its scalar constants, which is all that runs of earlier releases have."""
 
 
 def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path | None = None) -> SavedFunctions:
@@ -124,7 +127,8 @@ def save_functions(functions: Mapping[str, Callable[..., object]], folder: Path 
             f"processes that run {', '.join(functions)}; apply them inside the function\n"
         )
     settings = textwrap.indent(settings_code(pickler.packages), "    ")
-    source = SOURCE.format(header=SAVED, first=first, last=last, content=saved, settings=settings)
+    header = f"{SAVED}\n{MARK}{msgspec.json.encode(functions_fingerprint(functions)).decode()}"
+    source = SOURCE.format(header=header, first=first, last=last, content=saved, settings=settings)
     return SavedFunctions(source.encode(), xxhash.xxh3_64_hexdigest(repr(sorted(facts)).encode()))
 
 
@@ -211,13 +215,6 @@ class _LimitedBuffer(io.BytesIO):
 
 
 _CACHED = functools.cache(len)
-
-
-def nested_codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from nested_codes(constant)
 
 
 def referred_to(function: FunctionType) -> Iterator[tuple[str, object]]:

@@ -40,6 +40,7 @@ from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.display.progress import ExtraOutput
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
+from gvm_stream.fingerprints.run import FINGERPRINTS
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
@@ -295,8 +296,10 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
         notes: list[str] = []
         settings = resumed_config(given.keys, match, inputs, notes) if match else new_config(given.keys, inputs, notes)
         settings = settings if "stream.address" in given.keys else on_free_port(settings)
+        if match and (folder / FINGERPRINTS).exists():  # the run knows its reward: a command may have resumed it since
+            match = match._replace(changed=[key for key in match.changed if key != CODE])
         if match and (done := already_done(settings, folder)):
-            _require_result(match, done)
+            _require_result(match, done.partition("\n")[0])
             sys.stdout.write(f"{done}\n")
             return False
         if given.trl:
@@ -304,7 +307,6 @@ def _run(given: Translated, call: CallRecord, match: Match | None, inputs: Input
         print_notes(notes)
         resume = folder if match else None
         start = check_run(settings, resume, decided=not match)
-        start.changes.extend([CODE] if match and CODE in match.changed else [])
         asked = match.before.output_dir if match and match.before else call.output_dir
         inputs.write(CALL.name, msgspec.json.encode(msgspec.structs.replace(call, output_dir=asked)))
         if match:  # a new run does this when it prepares its prompts

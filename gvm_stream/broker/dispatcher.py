@@ -16,8 +16,10 @@ from gvm_stream.allocator.outcome_check import grad_sq_norm_problem
 from gvm_stream.allocator.types import (
     Disposition,
 )
+from gvm_stream.broker.comparability import reward_settings
 from gvm_stream.broker.costs.meter import CostMeter, trained_work
 from gvm_stream.broker.history.missing_verdicts import MissingVerdicts
+from gvm_stream.broker.history.record import NEW_REWARD
 from gvm_stream.broker.incoming import IncomingRollouts
 from gvm_stream.broker.journal import (
     REVISION,
@@ -50,6 +52,7 @@ from gvm_stream.checks.groups import group_problem, in_words
 from gvm_stream.compat.replay import needs_snapshot
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.prompts import PromptSet, set_of
+from gvm_stream.fingerprints.run import OF_ROWS
 from gvm_stream.metrics import Metrics
 from gvm_stream.wire import messages as m
 
@@ -76,7 +79,7 @@ class Dispatcher:
         self._durable = durable
         self._metrics = metrics
         self._has_budget = any(getattr(config.run, key) for key in BUDGETS)
-        self._config = config
+        self._config, self._prompts = config, prompts
         self.state = initial_state(config, prompts)
         heldout_sets = {set_of(prompt.id) for prompt in prompts.heldout} - {""}
         metrics.name_labels("gvm_heldout_set_accuracy", sorted(heldout_sets))
@@ -97,6 +100,8 @@ class Dispatcher:
         self._entries_per_snapshot = max(ENTRIES_PER_SNAPSHOT, len(prompts.train))
         self._skipped = 0
         """Number of batches in a row that the learner has skipped, since this process was started."""
+        self._discarded_step: int | None = None
+        """Batch that a learner may still hold with earlier rewards, until it is handed out anew."""
 
     # --- restoring the state and collecting changes ---
 
@@ -112,6 +117,8 @@ class Dispatcher:
             state = initial_state(before, prompts)
             recover(state, saved.snapshot, saved.journal)
             self.state.continue_from(state)
+            if reward_settings(before) != reward_settings(self._config):
+                self._forget_rewards()
             self._entries = self._entries_per_snapshot  # the journal before this point needs the other configuration
         if self.state.allocator.committed_steps < self.state.steps:
             self.state.ended = False
@@ -122,7 +129,10 @@ class Dispatcher:
     def read_reward_code(self, checksum: str) -> None:
         """Note the checksum of the user's rewards and tools. Scores from before a change do not count any more."""
         if checksum and checksum != self.state.reward_code:
+            changed = self.state.reward_code or (self.state.started and checksum.startswith(OF_ROWS))
             self._apply(RewardCodeRead(checksum))
+            if changed:
+                self._forget_rewards()
 
     def lose(self, batches: int) -> None:
         """Note that the spool has lost committed batches. This is in the next snapshot, which therefore follows
@@ -255,6 +265,7 @@ class Dispatcher:
                 groups=tuple(self._outgoing.train_group(group, step, scale) for group in groups),
                 evaluated=self.state.record.best(),
                 steps=self.state.expected_steps,
+                new_reward=0 < step == self.state.record.reward_since,
             )
         return self._batch
 
@@ -275,7 +286,7 @@ class Dispatcher:
     def hand_out(self, batch: m.Batch, seconds: float) -> m.Batch:
         """Return a batch as the learner gets it: marked as the last one if a budget or the target is reached, or if
         nothing is left to learn."""
-        state = self.state
+        state, self._discarded_step = self.state, None
         if not state.last:
             reason = state.spent_with(batch.step, seconds).reached(self._config.run) if self._has_budget else ""
             if self._skipped >= self._config.learner.max_skipped:
@@ -297,6 +308,8 @@ class Dispatcher:
                 grad_sq_norms[rollout_id] = grad_sq_norm
         done = msgspec.structs.replace(done, energies=grad_sq_norms)
         batch, groups = self.batch(done.step), self.state.allocator.batch(done.step)
+        if self._discarded_step == done.step:
+            raise ValueError("its rewards are from before the change of the reward; resume all processes of the run")
         entry = Trained(done, seconds)
         self.state.apply_trained(entry)
         self._note(entry)
@@ -332,6 +345,13 @@ class Dispatcher:
             self._note(upgraded)
         self.state.apply(entry)
         self._note(entry)
+
+    def _forget_rewards(self) -> None:
+        """Start afresh with another reward. The journal has no entry for that, so a snapshot follows."""
+        self.state.forget_rewards(initial_state(self._config, self._prompts))
+        self._entries, self._batch, self._skipped = self._entries_per_snapshot, None, 0
+        self._discarded_step = step = self.state.allocator.committed_steps
+        log.warning("%s; restart any producer that is still running", NEW_REWARD.format(step))
 
     def _note(self, entry: Entry) -> None:
         if not self._durable:

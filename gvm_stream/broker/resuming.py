@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
 from collections.abc import Iterator
@@ -12,15 +13,19 @@ from typing import Any
 import msgspec
 
 from gvm_stream.broker.budgets import Spent
+from gvm_stream.broker.comparability import reward_settings
 from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
 from gvm_stream.config import BUDGETS, Config
 from gvm_stream.data.store import load_prompt_set
 from gvm_stream.environments.tools.functions import tool_schemas
 from gvm_stream.errors import ConfigError, DataError, StreamError
 from gvm_stream.files import checkpoint_folders, with_own_inputs
+from gvm_stream.fingerprints.run import RunChanges, RunFingerprints, compare_with_run, fingerprints_of
 from gvm_stream.images.ids import image_ids
 from gvm_stream.images.store import IMAGES, ImageStore
 from gvm_stream.wording import COMMAND_LINE, Wording
+
+log = logging.getLogger(__name__)
 
 SPOOL = Path("allocator") / "spool.sqlite"
 """Path of the spool within the run directory."""
@@ -106,6 +111,52 @@ def nothing_left(config: Config, folder: Path) -> str:
     if committed < steps or (before is not None and before.run.steps == steps and not report):
         return ""
     return f"already done: the run in {folder} has trained on {committed} batches, and run.steps = {steps}"
+
+
+def done_notice(config: Config, folder: Path) -> str:
+    """Return `nothing_left`, with warnings about the reward and the data. Raise ConfigError if the reward has changed
+    and the run has no budget left for the new one."""
+    if not (done := nothing_left(config, folder)):
+        return ""
+    _, changed, warnings = compare_with_run(config, folder)
+    before = read_config(folder / "config.json") or config
+    if not changed and reward_settings(before) == reward_settings(config):
+        return "\n".join([done, *(f"warning: {warning}" for warning in warnings)])
+    committed = (batches_in(folder / SPOOL) or (0, 0))[0]
+    report = _finished(folder, committed)
+    if report and committed < config.run.steps and not Spent.of_report(report)._replace(accuracy=0).reached(config.run):
+        return ""  # the scores of the old reward have ended it
+    raise ConfigError(
+        f"{done}, but this resume changes the code of the reward functions or what they use: "
+        f"{', '.join(changed or changes(before, config))}; expected a larger budget to continue with that, "
+        "or a new run"
+    )
+
+
+def resume_notices(config: Config, folder: Path) -> list[str]:
+    """Return the lines that announce a resume, with what has become of the reward and the data."""
+    if (kept := batches_in(folder / SPOOL)) is None:
+        return []
+    return _notices(compare_with_run(config, folder), folder, kept[0])
+
+
+def read_fingerprints(config: Config, folder: Path) -> RunFingerprints:
+    """Return the fingerprints with which the allocator starts, and log the `resume_notices`."""
+    if (kept := batches_in(folder / SPOOL)) is None:
+        return fingerprints_of(config, folder)
+    comparison = compare_with_run(config, folder)
+    for line in _notices(comparison, folder, kept[0]):
+        log.log(logging.WARNING if line.startswith("warning: ") else logging.INFO, line.removeprefix("warning: "))
+    return comparison.now
+
+
+def _notices(comparison: RunChanges, folder: Path, committed: int) -> list[str]:
+    _, changed, warnings = comparison
+    return [
+        f"resuming the run in {folder} after batch {committed}",
+        *([f"changed: the reward, in {', '.join(changed)}"] if changed else []),
+        *(f"warning: {warning}" for warning in warnings),
+    ]
 
 
 def unfinished_notice(folder: Path, way: str) -> str:

@@ -475,6 +475,18 @@ class RunState:
             self.allocator.redo_uncommitted()
             self.owners = {rollout_id: owner for rollout_id, owner in self.owners.items() if is_evaluation(rollout_id)}
 
+    def forget_rewards(self, fresh: RunState) -> None:
+        """Discard the uncommitted batches and all that was learned from rewards. `fresh` is a new state of this run."""
+        self.allocator.forget_rewards(fresh.allocator)
+        self.owners = {rollout_id: owner for rollout_id, owner in self.owners.items() if is_evaluation(rollout_id)}
+        self.rejected, self.stops, self.categories = fresh.rejected, fresh.stops, fresh.categories
+        self.flaky.load_state_dict([])
+        self.methods.load_state_dict(PromptMethod, fresh.methods.state_dict(PromptMethod))
+        self.record.forget_rewards()
+        if self.allocator.committed_steps < self.steps or not self.spent(self.seconds).reached(self._config.run):
+            self.last, self.ended = None, False
+        self._change_measure()
+
     # --- internal ---
 
     @property

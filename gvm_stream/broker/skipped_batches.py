@@ -13,11 +13,12 @@ def skipped_problem(record: Record, skipped: int, missing: str) -> str:
     `missing` says why most of their rollouts have no verdict, if that is so."""
     if missing:
         return f"{skipped} batches in a row gave no usable gradient; {missing}"
-    stats = [row.stats for row in record.steps]
+    rows = record.steps[record.reward_since :]
+    stats = [row.stats for row in rows]
     last = [one for one in stats[-skipped:] if one.groups]
     succeeds = any(one.unsolved_groups < one.groups for one in last)
     improved = sum(one.reward_mean - stats[0].reward_mean for one in last) > 0
-    if any(row.trained for row in record.steps) and (succeeds or improved) and not has_diverged(stats):
+    if any(row.trained for row in rows) and (succeeds or improved) and not has_diverged(stats):
         return ""
     likely = record.diagnosis or "the responses to each prompt have equal rewards"
     return (

@@ -101,9 +101,7 @@ class Trainer:
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
         self._average = make_average(model, config.learner)
-        advantage = self._methods.advantage
-        share = advantage.replay if isinstance(advantage, PosteriorBaseline) else 0.0
-        self._replay = SuccessReplay(share, config.run.seed)
+        self._replay = self._empty_replay()
         self.trained_steps = 0
         """Number of optimiser steps."""
         self.skipped_in_a_row = 0
@@ -198,6 +196,10 @@ class Trainer:
             shared_tokens=shared,
         )
 
+    def forget_rewards(self) -> None:
+        """Drop the stored successes and the count of skipped batches, because the reward has changed."""
+        self._replay, self.skipped_in_a_row = self._empty_replay(), 0
+
     def state_dict(self) -> dict[str, Any]:
         """Return the optimiser's moments (the tensors in use, not copies), the counters, from which the learning rate
         follows, and the random states of this rank. With an average, the state includes the weights that are not in the
@@ -230,6 +232,11 @@ class Trainer:
         """Return a context in which the model has the average of its weights, if there is one."""
         with self._optimizers.averaged(), self._average.exchanged() if self._average else nullcontext():
             yield
+
+    def _empty_replay(self) -> SuccessReplay:
+        advantage = self._methods.advantage
+        share = advantage.replay if isinstance(advantage, PosteriorBaseline) else 0.0
+        return SuccessReplay(share, self._config.run.seed)
 
     def _batch_mean(self, groups: Sequence[SampleGroup], figure: Callable[[Sample], float]) -> float:
         """Return the mean over rollouts. Under a variance target it is that over prompts, or it would drift towards

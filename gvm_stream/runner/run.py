@@ -19,11 +19,12 @@ import zmq
 from gvm_stream.broker.resuming import (
     SPOOL,
     check_resume,
+    done_notice,
     fixed_changes,
-    nothing_left,
     read_config,
     recovery_advice,
     require_same_run,
+    resume_notices,
     unfinished_notice,
 )
 from gvm_stream.checks.before_start import runs_programs
@@ -98,10 +99,10 @@ def _fork_server(config: Config) -> AbstractContextManager[str]:
 
 def already_done(config: Config, folder: Path) -> str:
     """Return a sentence that says so if the run in `folder` has done all that `config` asks for, else an empty string.
-    Raise ConfigError if `config` is that of another run."""
+    Raise ConfigError if `config` is that of another run, or if the result is that of another reward."""
     require_access(folder, write=True)
     require_same_run(config, folder)
-    return nothing_left(config, folder)
+    return done_notice(config, folder)
 
 
 def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> Start:
@@ -154,6 +155,8 @@ def supervise(
         _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
     ):
+        for line in resume_notices(config, folder) if resume else ():
+            progress.note(line)
         for change in changes:
             progress.note(f"changed: {change}")
         for line in described(placements):

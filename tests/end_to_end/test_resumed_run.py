@@ -20,6 +20,7 @@ def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_
     run, small = tmp_path / "run", {"run__steps": "1", "eval__prompts": "8", "allocation__prompts_per_step": "4"}
     gvm("run", str(CONFIG), "--plain", *steady(tmp_path, **small))
     said = gvm("run", "--resume", str(run), "--plain", "--run.steps=3", "--learner.lr=0.001")
+    assert f"resuming the run in {run} after batch 1" in said
     assert "changed: run.steps = 3 instead of 1" in said
     assert "changed: learner.lr = 0.001 instead of " in said
     finished = report(tmp_path)

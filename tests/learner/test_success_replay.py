@@ -136,3 +136,14 @@ def test_replayed_rows_neither_hide_wrong_log_probs_nor_narrow_the_limit_for_a_l
     assert step(trainer, model, 0).trained
     assert step(trainer, model, 1, off_by=-1.1).cause == "mismatch"
     assert step(trainer, model, 2, off_by=-1.9, lag=1).trained
+
+
+def test_no_success_of_an_earlier_reward_is_replayed():
+    found = []
+    for share in (0.0, 0.5):
+        trainer = trainer_of(model := make_model(), share)
+        step(trainer, model, 0)
+        trainer.forget_rewards()
+        step(trainer, model, 1)
+        found.append(bits(trainer, model))
+    assert found[0] == found[1]

@@ -366,12 +366,12 @@ class Stage:
         self.newest_version = -1
         self.restart()
 
-    def restart(self) -> None:
+    def restart(self, **changes: Any) -> None:
         """The allocator is killed and started again: what it had not written down is gone, and what it had not sent."""
         self.metrics = Metrics("allocator")
         saved = self.disk.load() if self._durable else None
         self.broker = Broker(
-            self.config, AGREED, prompt_set(self.train), self.metrics, run="run", now=self.now, saved=saved
+            self.config, AGREED, prompt_set(self.train), self.metrics, run="run", now=self.now, saved=saved, **changes
         )
 
     def receive(self, peer: Peer) -> None:

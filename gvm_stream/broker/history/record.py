@@ -48,6 +48,9 @@ SUPERSEDED = (
     "the evaluations up to batch {} do not compete with later ones, because the reward's code, the settings of "
     "evaluations or the release has changed since; their best model will be kept as checkpoints/best-N"
 )
+NEW_REWARD = (
+    "the reward has changed after batch {}, so pass rates, stored successes and the diagnosis start afresh there"
+)
 DIAGNOSED = 200
 """Number of first batches, and of last ones, that a diagnosis looks at."""
 
@@ -167,6 +170,8 @@ class Record(msgspec.Struct):
     """`EvalRound.by_prompt` of the first valid evaluation."""
     heldout_floor: RewardFloor = msgspec.field(default_factory=RewardFloor)
     variance: VarianceHistory = msgspec.field(default_factory=VarianceHistory)
+    reward_since: int = 0
+    """Number of batches that had an earlier reward."""
 
     def __post_init__(self) -> None:
         self.groups = sum(row.stats.groups for row in self.steps)
@@ -180,6 +185,12 @@ class Record(msgspec.Struct):
         self.evaluations = [msgspec.structs.replace(row, superseded=True) for row in self.evaluations]
         self.first_scores, self.heldout_floor = {}, RewardFloor()
 
+    def forget_rewards(self) -> None:
+        """Note that later batches and evaluations have another reward."""
+        self.supersede()
+        self.reward_since, self.rewards = len(self.steps), RewardHistory()
+        self.diagnosis, self.diagnosed = "", []
+
     def doubt_best(self) -> None:
         """Choose the best weights again if the learner has trained on during their evaluation, as it did in journals of
         revision 0. Their score may then be that of later weights."""
@@ -192,6 +203,12 @@ class Record(msgspec.Struct):
     def superseded(self) -> int:
         """Number of batches of the last evaluation that does not compete with later ones; -1 if there is none."""
         return max([self.best_after or -1, *(row.step for row in self.evaluations if row.superseded)])
+
+    @property
+    def change_notice(self) -> str:
+        """Sentence on the figures that no longer count; empty if all do."""
+        evaluations = SUPERSEDED.format(self.superseded) if self.superseded >= 0 else ""
+        return _both(NEW_REWARD.format(self.reward_since) if self.reward_since else "", evaluations)
 
     def restarted(self) -> None:
         """Count a restart of the allocator. The verifier may have been repaired meanwhile."""
@@ -246,11 +263,12 @@ class Record(msgspec.Struct):
     def diagnose(self, max_tokens: int, of_rewards: str = "", overlong: str = "wrong") -> str:
         """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
         empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `diagnosis`."""
-        found, first = diagnosis(self._first_and_last(), max_tokens, overlong), self.accuracy_at(0)
-        if found in (NONE_ACCEPTED, ALL_ACCEPTED) and self.groups < MIN_RESPONSES and first and 0 < first.accuracy < 1:
+        batches, first = self._first_and_last(self.reward_since), self.accuracy_at(0)
+        found, few = diagnosis(batches, max_tokens, overlong), sum(one.groups for one in batches) < MIN_RESPONSES
+        if found in (NONE_ACCEPTED, ALL_ACCEPTED) and few and (self.reward_since or (first and 0 < first.accuracy < 1)):
             found = ""  # a few small batches may be alike by chance
         found = _both(of_rewards, found)
-        if len(self.steps) >= SEVERAL or found:  # until then, the first evaluation says more
+        if len(batches) >= SEVERAL or found:  # until then, the first evaluation says more
             self.diagnosis = found
         return self._new_diagnosis()
 
@@ -277,8 +295,9 @@ class Record(msgspec.Struct):
                 self.diagnosis = _both(of_rewards, DIVERGED)
         return self._new_diagnosis()
 
-    def _first_and_last(self) -> list[StepStats]:
-        return [row.stats for row in self.steps[:DIAGNOSED] + self.steps[max(DIAGNOSED, len(self.steps) - DIAGNOSED) :]]
+    def _first_and_last(self, start: int = 0) -> list[StepStats]:
+        end = start + DIAGNOSED
+        return [row.stats for row in self.steps[start:end] + self.steps[max(end, len(self.steps) - DIAGNOSED) :]]
 
     def _new_diagnosis(self) -> str:
         if not self.diagnosis or self.diagnosis in self.diagnosed:
@@ -389,6 +408,7 @@ def build_report(
         "heldout_samples": [[row.samples, row.planned] if row else None for row in (before, after)],
         "heldout_pass_at_k": [row.pass_at_k if row else None for row in (before, after)],
         "reward_code": reward_code,
+        "reward_since": record.reward_since,
         "heldout_sampled": heldout_sampled,
         "left_out": list(left_out),
         "steps": len(record.steps),

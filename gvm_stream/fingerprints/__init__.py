@@ -1,0 +1,1 @@
+"""Checksums of rewards and data, by which a resumed run notices that they have changed."""

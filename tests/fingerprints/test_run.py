@@ -1,0 +1,96 @@
+"""What a resume notices of files that were corrected in place."""
+
+import importlib
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from gvm_stream.api.functions import save_functions
+from gvm_stream.config.file import parse_config
+from gvm_stream.fingerprints.fingerprint import CODE
+from gvm_stream.fingerprints.run import compare_with_run, fingerprints_of
+
+RUN = Path()
+READER = "def score(response): return response in open('key.txt').read()\n"
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("rows.jsonl", "key.txt", "prompts.msgpack"):
+        Path(name).write_text("1")
+    Path("reward.py").write_text(READER)
+
+
+def config(**verifier):
+    verifier = verifier or {"kind": "python", "function": "reward.py:score"}
+    return parse_config({"model": {"path": "m"}, "data": {"train": "rows.jsonl"}, "verifier": verifier}, "run.toml")
+
+
+def begin():
+    (first := fingerprints_of(config(), RUN)).save(RUN)
+    return first.reward_code
+
+
+def resume(**verifier):
+    now, changed, warnings = compare_with_run(config(**verifier), RUN)
+    now.save(RUN)
+    return now.reward_code, changed, " ".join(warnings)
+
+
+@pytest.mark.parametrize("saved", [False, True])
+@pytest.mark.parametrize(("file", "name"), [("key.txt", "key.txt"), ("own_reader.py", CODE)])
+def test_a_corrected_file_of_the_reward_is_a_change_once(tmp_path, monkeypatch, file, name, saved):
+    Path("own_reader.py").write_text(READER)
+    Path("reward.py").write_text("from own_reader import score")
+    if saved:
+        monkeypatch.syspath_prepend(tmp_path)
+        Path("reward.py").write_bytes(save_functions({"score": importlib.import_module("own_reader").score}).source)
+        del sys.modules["own_reader"]
+    first = begin()
+    assert resume() == (first, [], "")
+    Path(file).write_text(READER.replace(" in ", " == "))
+    second, changed, _ = resume()
+    assert (second != first, changed) == (True, [name])
+    assert resume() == (second, [], "")
+
+
+def test_a_log_of_the_reward_is_no_change():
+    Path("reward.py").write_text("def score(response): print(response, file=open('key.txt', 'a'))")
+    first = begin()
+    Path("key.txt").write_text("12")
+    code, changed, warning = resume()
+    assert (code, changed) == (first, [])
+    assert "cannot tell whether the reward has changed in key.txt" in warning
+
+
+def test_a_missing_file_and_a_service_cannot_be_compared():
+    first = begin()
+    Path("reward.py").unlink()
+    assert "reward.py (which is not on this machine)" in resume()[2]
+    assert "verifier.http.url" in resume(kind="http", http={"url": "http://127.0.0.1:1"})[2]
+    Path("reward.py").write_text(READER)
+    assert resume() == (first, [], "")
+
+
+def test_corrected_rows_are_named_at_every_resume_and_change_the_reward_once_they_are_prepared():
+    first = begin()
+    Path("rows.jsonl").write_text("2")
+    for code, _, warning in (resume(), resume()):
+        assert code == first
+        assert 'data.train = "rows.jsonl" has changed since the run began; the run keeps its stored rows' in warning
+    Path("prompts.msgpack").write_text("2")
+    code, changed, warning = resume()
+    assert (code != first, changed, warning) == (True, ["the rows of data.train"], "")
+
+
+def test_a_run_of_an_earlier_release_keeps_its_checksum_and_is_told_what_that_leaves_open():
+    Path("report.json").write_text(json.dumps({"reward_code": (stored := "548aee74161304ba")}))
+    os.utime("prompts.msgpack", (0, 0))
+    code, changed, warning = resume()
+    assert (code, changed) == (stored, [])
+    assert all(words in warning for words in ("changed in key.txt", "cannot tell whether data.train"))
+    assert resume()[:2] == (stored, [])
