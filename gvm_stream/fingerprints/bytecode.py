@@ -35,8 +35,12 @@ def nested_codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def instructions(code: CodeType) -> list[dis.Instruction]:
-    steps = (step for inner in nested_codes(code) for step in dis.get_instructions(inner))
-    return [step for step in steps if step.opname not in ("EXTENDED_ARG", "NOP")]
+    return [
+        step._replace(argrepr=repr(inner.co_consts[step.arg or 0])) if step.opname == "KW_NAMES" else step
+        for inner in nested_codes(code)
+        for step in dis.get_instructions(inner)
+        if step.opname not in ("EXTENDED_ARG", "NOP")
+    ]
 
 
 def accesses(code: CodeType) -> list[Access]:
@@ -48,7 +52,7 @@ def accesses(code: CodeType) -> list[Access]:
         action, _, target = step.opname.partition("_")
         place = step.positions and (step.positions.lineno, step.positions.col_offset)
         stores, attribute = action in ("STORE", "DELETE"), target in ("ATTR", "METHOD")
-        if target.startswith(("GLOBAL", "NAME", "DEREF", "FAST")) and action != "IMPORT":
+        if target.startswith(("GLOBAL", "NAME", "DEREF", "FAST")) and (stores or action == "LOAD"):
             text = step.argval if isinstance(step.argval, str) else step.argval[-1]
             outer = target in ("GLOBAL", "NAME") or text in code.co_freevars
             begun[place], end = len(found), index

@@ -21,6 +21,7 @@ CALL = "\n def __call__(self, r): return self.x\n"
 CHANGED = [
     *(f"X = {value}\ndef f(r): return X" for value in VALUES),
     "def f(r, *, x=N): return x",
+    "def f(r): return dict(xN=r)",
     "class C: x: (int, str)[N - 1]\ndef f(r): return C",
     "def f(r): return r in {'a', 'b', 'c', N}",
     "f = functools.partial(lambda r, x: x, x=[N])",
