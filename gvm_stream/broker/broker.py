@@ -68,7 +68,7 @@ class Broker:
         identity: m.RunIdentity | None = None,
     ) -> None:
         """Continue from `saved` if it holds anything. With None, no journal is kept. `before` is the configuration that
-        the run had until now; None means the same. `reward_code` is from `comparability.code_checksum`.
+        the run had until now; None means the same. `reward_code` is that of `RunFingerprints`.
         With an `identity`, processes of other runs are refused. Raise StreamError if `saved` does not fit this run."""
         self.config, self._shared_config, self._metrics, self.run = config, shared_config, metrics, run
         self.dispatcher = Dispatcher(config, prompts, metrics, durable=saved is not None)
@@ -263,6 +263,7 @@ class Broker:
             version=state.newest_version,
             evaluate_every=self.config.eval.every_steps,
             run_id=self._identity.stored_id if self._identity else "",
+            reward_code=state.reward_code,
         )
         self._send(identity, welcome)
         if hello.role == "producer":

@@ -351,7 +351,7 @@ class Dispatcher:
         self.state.forget_rewards(initial_state(self._config, self._prompts))
         self._entries, self._batch, self._skipped = self._entries_per_snapshot, None, 0
         self._discarded_step = step = self.state.allocator.committed_steps
-        log.warning("%s; restart any producer that is still running", NEW_REWARD.format(step))
+        log.warning(NEW_REWARD.format(step))
 
     def _note(self, entry: Entry) -> None:
         if not self._durable:

@@ -16,7 +16,8 @@ from gvm_stream.wire.shared_config import MODEL, OF_TARGET, OPEN_DTYPE, OPTIONAL
 
 def check_same_run(hello: Hello, ours: RunIdentity) -> str:
     """Raise StreamError if a process belongs to another run: if it has joined another one before, or if its `run.dir`
-    is not the allocator's and it has another run there or other settings. Return the settings that differ, in words."""
+    is not the allocator's and it has another run there or other settings. So does a producer with an earlier reward.
+    Return the settings that differ, in words."""
     if (theirs := hello.run) is None:
         return ""
     differences = "; ".join(
@@ -34,6 +35,8 @@ def check_same_run(hello: Hello, ours: RunIdentity) -> str:
         why = f"its run.dir, {theirs.folder}, holds another run"
     elif differences and not (same_folder or same_name):
         why = f"it is of another run, with run.dir = {theirs.folder} and {differences}"
+    elif hello.role == "producer" and ours.reward_code and theirs.reward_code not in ("", ours.reward_code):
+        raise StreamError("the reward has changed since it was started; start it again, so that it loads the new one")
     else:
         return differences
     raise StreamError(

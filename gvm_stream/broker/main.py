@@ -13,11 +13,10 @@ import msgspec
 import trio
 
 from gvm_stream.broker.broker import Broker
-from gvm_stream.broker.comparability import code_checksum
 from gvm_stream.broker.completions.tracking import CompletionTables
 from gvm_stream.broker.lobby import Lobby
 from gvm_stream.broker.resuming import SPOOL as SPOOL
-from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config
+from gvm_stream.broker.resuming import check_resume, fixed_changes, read_config, read_fingerprints
 from gvm_stream.broker.rollout_log import RolloutLog
 from gvm_stream.broker.service import serve
 from gvm_stream.broker.spool import MemorySpool, Spool
@@ -102,6 +101,7 @@ async def allocate(
                     lobby.refuse_all(f"its run could not begin: {error}")
                 raise
             metrics.watch_disk(folder)
+            fingerprints = await lobby.during(partial(read_fingerprints, config, folder))
             spool = await trio.to_thread.run_sync(open_spool, config, folder)
             try:
                 broker = Broker(
@@ -113,14 +113,15 @@ async def allocate(
                     now=trio.current_time(),
                     saved=await trio.to_thread.run_sync(spool.load) if config.stream.spool else None,
                     before=read_config(folder / "config.json"),
-                    reward_code=await trio.to_thread.run_sync(code_checksum, config),
-                    identity=identity,
+                    reward_code=fingerprints.reward_code,
+                    identity=msgspec.structs.replace(identity, reward_code=fingerprints.reward_code),
                 )
                 # Written only after the broker has accepted it, so that a configuration that does not fit the run does
                 # not replace the one that does, and after the snapshot that no longer needs the one before.
                 if (changes := broker.dispatcher.take_changes()) is not None:
                     await trio.to_thread.run_sync(spool.write, spool.prepare([changes]))
                 write_atomically(folder / "config.json", written(config, for_all_hosts=True))
+                fingerprints.save(folder)
                 if origins:
                     Resolved(config, origins).record(folder)
                 health.waiting_for = ""

@@ -13,7 +13,7 @@ from gvm_stream.allocator.monitoring.census import Census, counted
 from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Disposition
-from gvm_stream.broker.history.record import SUPERSEDED, build_report, environment
+from gvm_stream.broker.history.record import build_report, environment
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.labels import Reason
 from gvm_stream.metrics.table import OUTCOMES, VARIANCES, by_acceptance
@@ -151,7 +151,7 @@ def status(broker: Broker, now: float) -> Status:
         lost_batches=broker.lost_batches,
         biased=allocator.planner.capabilities.design == "reference",
         diagnosis=record.diagnosis,
-        superseded=SUPERSEDED.format(record.superseded) if record.superseded >= 0 else "",
+        superseded=record.change_notice,
         census=record.steps[-1].census if record.steps else None,
         left_out=tuple(entry["text"] for entry in broker.left_out),
         selects_prompts=allocator.planner.capabilities.draws_prompts,

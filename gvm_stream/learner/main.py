@@ -334,6 +334,9 @@ class Learner:
         self._saver.close()
 
     def _train(self, batch: Batch, waited_s: float) -> None:
+        if batch.new_reward:
+            self._trainer.forget_rewards()
+            self._history.clear()
         result = self._trainer.train(
             batch.step, batch.groups, self._working, min(self._steps, batch.steps or self._steps)
         )

@@ -35,6 +35,7 @@ from gvm_stream.config.origins import Origins
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
+from gvm_stream.models.files import require_model
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
 from gvm_stream.runner.gpus.placement import (
@@ -111,6 +112,7 @@ def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> 
     changes = check_resume(config, resume) if resume else []
     if not decided:
         preflight(config)
+        require_model(config.model.source)
     api_key(config.verifier.judge)
     check_address(config.stream)
     if runs_programs(config):

@@ -195,7 +195,7 @@ async def open_link(
     ):
         welcome = await watch.unless_refused(partial(_join, socket, hello, stream, membership, timeout_s))
         if membership:
-            membership.join(welcome.run_id)
+            membership.join(welcome.run_id, welcome.reward_code)
         raw.linger = LINGER_MS
         yield Link(socket, watch, hello, welcome, stream, membership)
 

@@ -73,7 +73,7 @@ class Membership:
 
     def __init__(self, config: Config, role: Role) -> None:
         self._config, self._role, self._folder = config, role, Path(config.run.dir)
-        self._joined = ""
+        self._joined = self._reward_code = ""
         self.deadline = Deadline.of_process()
         self.earlier_ending = self._ending()
         """How the run had ended before this process began. It may be about to be resumed."""
@@ -82,11 +82,12 @@ class Membership:
         stored = _read_id(self._folder / RUN_ID)
         if self._role == "learner" and not stored and checkpoint_folders(self._folder / "checkpoints"):
             self._joined = self._joined or _read_id(self._folder / LEARNERS_RUN_ID)
-        return msgspec.structs.replace(run_identity(self._config, stored), joined_id=self._joined)
+        identity = run_identity(self._config, stored)
+        return msgspec.structs.replace(identity, joined_id=self._joined, reward_code=self._reward_code)
 
-    def join(self, run_id: str) -> None:
+    def join(self, run_id: str, reward_code: str = "") -> None:
         """Belong to this run from now on. So do the checkpoints of a learner."""
-        self._joined, self.earlier_ending = run_id, None
+        self._joined, self._reward_code, self.earlier_ending = run_id, reward_code, None
         if run_id and self._role == "learner" and not _read_id(self._folder / RUN_ID):
             with suppress(StreamError):  # the first weights will say why nothing can be written
                 write_atomically(self._folder / LEARNERS_RUN_ID, run_id.encode())

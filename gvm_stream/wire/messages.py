@@ -41,6 +41,8 @@ class RunIdentity(Message, frozen=True, kw_only=True):
     """Id of the run whose allocator has used that folder; empty if none has."""
     joined_id: str = ""
     """Id of the run that this process has joined before, or that its checkpoints are of."""
+    reward_code: str = ""
+    """Checksum of the run's reward at the time when this process joined."""
 
 
 class Hello(Message, tag="hello", frozen=True, kw_only=True):
@@ -422,6 +424,8 @@ class Welcome(Message, tag="welcome", frozen=True, kw_only=True):
     evaluate_every: int | None = None
     """The allocator's `eval.every_steps`. The learner must publish the weights that are evaluated."""
     run_id: str = ""
+    reward_code: str = ""
+    """Both come back in the `RunIdentity` of later hellos."""
 
 
 class Unknown(Message, tag="unknown", frozen=True, kw_only=True):
@@ -587,6 +591,8 @@ class Batch(Message, tag="batch", frozen=True, kw_only=True):
     """True if the run ends after this batch, before `run.steps`."""
     steps: int = 0
     """Expected number of batches of the run; 0 if the allocator does not say."""
+    new_reward: bool = False
+    """True if the batches before this one had another reward."""
 
 
 class Stop(Message, tag="stop", frozen=True, kw_only=True):

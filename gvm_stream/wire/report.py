@@ -341,6 +341,8 @@ class RunReport(TypedDict):
     """Pair of pass@k by k."""
     reward_code: NotRequired[str]
     """Checksum of the code and constants of your rewards, tools and agent; empty without any."""
+    reward_since: NotRequired[int]
+    """Number of batches before the last change of the reward. Their rewards are not comparable with later ones."""
     heldout_sampled: NotRequired[bool]
     """True if `eval.prompts` is a random sample of each held-out set; false or missing if it is the first rows."""
     left_out: NotRequired[list[LeftOut]]

@@ -58,6 +58,13 @@ def test_a_peer_rejoins_its_restarted_allocator_and_not_a_new_run_in_the_same_fo
     assert not admits(open_run(config), member.identity())
 
 
+def test_a_producer_that_has_loaded_an_earlier_reward_may_not_rejoin(tmp_path):
+    member = Membership(config := config_in(tmp_path), "producer")
+    member.join((run := open_run(config)).stored_id, "old")
+    assert admits(replace(run, reward_code="old"), member.identity(), "producer")
+    assert not admits(replace(run, reward_code="new"), member.identity(), "producer")
+
+
 def test_checkpoints_on_another_host_bind_a_learner_to_their_run(tmp_path):
     own, other = (open_run(config_in(tmp_path / name)) for name in ("own", "other"))
     Membership(config := config_in(tmp_path / "learner"), "learner").join(own.stored_id)

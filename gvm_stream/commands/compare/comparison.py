@@ -227,7 +227,9 @@ def _about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
         if run.outcome != "finished":
             yield f"{run.name} ended after {run.steps:,} batches ({run.outcome}), and counts as far as it got."
     if len(by_code := {run.reward_code: run.name for run in runs if run.reward_code}) > 1:
-        yield f"The code of the rewards differs between {', '.join(by_code.values())}, so their scores may not compare."
+        differs = "may differ" if len({":" in code for code in by_code}) > 1 else "differs"  # of different releases
+        names = ", ".join(by_code.values())
+        yield f"The code of the rewards {differs} between {names}, so their scores may not compare."
     first = [run.name for run in runs if run.heldout_rows == "first"]
     if first and any(run.heldout_rows == "sample" for run in runs):
         yield (

@@ -120,7 +120,8 @@ def _curves(report: RunReport) -> list[Chart]:
     signal = floats(noise["signal"] if noise else None for noise in noises)
     error = floats(noise["standard_error"] if noise else None for noise in noises)
     rates = floats(row["stats"].get("lr") or None for row in steps)
-    selects = selects_prompts(report)
+    selects, since = selects_prompts(report), report.get("reward_since")
+    changed = f"The reward changed after batch {since}, so earlier values are not comparable. " if since else ""
     measured = [i for i, value in enumerate(variance) if math.isfinite(value)]
     variance = [max(value, 0.0) for value in variance]  # noise can take an unbiased estimate below 0
     measured_batch = [batch[i] for i in measured]
@@ -140,7 +141,7 @@ def _curves(report: RunReport) -> list[Chart]:
             shares=by_accuracy,
         ),
         *(_pass_at_k(evaluations, name) for name in ("", *_sets(evaluations)) if by_accuracy),
-        curve("Training reward", ("mean reward", "reward_mean"), note=SELECTED_REWARD * selects),
+        curve("Training reward", ("mean reward", "reward_mean"), note=(changed + SELECTED_REWARD * selects).strip()),
         *_reward_parts(batch, steps),
         _entropy(batch, steps),
         _responses(batch, steps, "Response length", "tokens", "response_tokens", "Mean over the batch."),
