@@ -166,7 +166,7 @@ def _parser() -> argparse.ArgumentParser:
     add_status_command(
         verbs.add_parser("status", help="print the current state of a run in progress", epilog=OVERRIDES)
     )
-    add_report_command(verbs.add_parser("report", help="write an HTML page about a run that has ended"))
+    add_report_command(verbs.add_parser("report", help="write an HTML page about a run"))
     add_compare_command(verbs.add_parser("compare", help="compare runs: accuracy over tokens and time, with intervals"))
     add_export_command(verbs.add_parser("export", help="write the model of a run for serving", epilog=OVERRIDES))
     add_rollouts_command(

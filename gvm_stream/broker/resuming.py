@@ -108,7 +108,7 @@ def nothing_left(config: Config, folder: Path) -> str:
         and not changes(before, config).keys() - {"stream.address"}
     ):
         return f"already done: the run in {folder} has trained on {committed} batches, and {report['reason']}"
-    if committed < steps or (before is not None and before.run.steps == steps and not report):
+    if committed < steps or not report:
         return ""
     return f"already done: the run in {folder} has trained on {committed} batches, and run.steps = {steps}"
 
@@ -220,9 +220,10 @@ def check_resume(config: Config, folder: Path) -> list[str]:
         )
     if config.data.images and prompts.is_file():
         _require_images(prompts)
-    if config.run.steps != before.run.steps and config.run.steps <= committed:
+    if config.run.steps != before.run.steps and config.run.steps < committed:
         raise ConfigError(
-            f"run.steps = {config.run.steps}: the run in {folder} has trained on {committed} batches already"
+            f"run.steps = {config.run.steps}: the run in {folder} has trained on {committed} batches already; "
+            f"expected more, or {committed} to end it with an evaluation and a report"
         )
     return [*changes(before, config).values(), *_rescheduled(before, config)]
 

@@ -470,6 +470,9 @@ class RunState:
             self._change_measure()
         if not self.spent(self.seconds).reached(self._config.run):
             self.last = None
+        if self.allocator.committed_steps == self.steps < before.steps:  # it is to end where it stands
+            self._abandon_evaluations()
+            self._evaluate_if_due(self.steps, self.newest_version)
         if self.allocator.planner.capabilities.two_stage != before.allocator.planner.capabilities.two_stage:
             # A visit that was begun in one stage cannot end in two, nor the other way round.
             self.allocator.redo_uncommitted()

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import argparse
 import sys
+from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from gvm_stream.display.report.file import REPORT, load_report, report_file
-from gvm_stream.errors import ConfigError, plain
+from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
+from gvm_stream.errors import ConfigError, StreamError, plain
 from gvm_stream.files import write_atomically
+
+if TYPE_CHECKING:
+    from gvm_stream.wire.report import RunReport
 
 
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream report`."""
-    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run that has ended, or its report.json")
+    parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, or its report.json")
     parser.add_argument("--out", type=Path, metavar="FILE", help="where to write (default: RUN/report.html)")
     parser.set_defaults(command=_report)
 
@@ -21,7 +26,7 @@ def add_command(parser: argparse.ArgumentParser) -> None:
 def _report(options: argparse.Namespace, overrides: list[str]) -> int:
     if overrides:
         raise ConfigError(f"{overrides[0]} has no meaning here: the run is over")
-    report, path = load_report(options.run), report_file(options.run)
+    report, path = _newest_report(options.run), report_file(options.run)
     from gvm_stream.display.report.page import render
 
     out: Path = options.out or path.with_name(f"{path.name.removesuffix('.json')}.html")
@@ -29,3 +34,26 @@ def _report(options: argparse.Namespace, overrides: list[str]) -> int:
     write_atomically(out, render(report, name, path.parent).encode())
     sys.stdout.write(plain(str(out)) + "\n")
     return 0
+
+
+def _newest_report(run: Path) -> RunReport:
+    """Return the content of report.json, unless the run has none or has trained on since, as after a kill."""
+    from gvm_stream.broker.resuming import SPOOL
+    from gvm_stream.broker.spool_report import spool_report
+    from gvm_stream.broker.sqlite_spool import batches_in
+
+    folder, committed = report_file(run).parent, 0
+    try:
+        written = load_report(run)
+    except RunNotEnded:
+        if (report := spool_report(folder)) is None:
+            raise
+    else:
+        with suppress(StreamError, OSError):
+            committed = (batches_in(run / SPOOL) or (0, 0))[0] if run.is_dir() else 0
+        if not committed or committed == written.get("steps") or (report := spool_report(folder)) is None:
+            return written
+    sys.stderr.write(
+        plain(f"the run in {folder} has not ended; this is its state after batch {report['steps']}") + "\n"
+    )
+    return report

@@ -100,13 +100,12 @@ def test_another_length_says_that_a_decaying_rate_moves(run, schedule, key):
         assert "the learning rate" not in str(check_resume(changed(*decay, *others), run))
 
 
-def test_as_many_batches_as_are_done_are_refused_and_more_are_not(run):
-    assert nothing_left(changed("--run.steps=5"), run) == ""
-    assert check_resume(changed("--run.steps=5"), run) == ["run.steps = 5 instead of 10"]
-    for steps in (3, 4):
-        config = changed(f"--run.steps={steps}")
-        assert nothing_left(config, run).startswith(f"already done: the run in {run} has trained on 4 batches, ")
-        assert refusal(config, run) == f"run.steps = {steps}: the run in {run} has trained on 4 batches already"
+def test_a_killed_run_may_end_where_it_stands_and_no_earlier(run):
+    assert {nothing_left(changed(f"--run.steps={steps}"), run) for steps in (3, 4, 5)} == {""}
+    for steps in (4, 5):
+        assert check_resume(changed(f"--run.steps={steps}"), run) == [f"run.steps = {steps} instead of 10"]
+    said = refusal(changed("--run.steps=3"), run)
+    assert said.startswith(f"run.steps = 3: the run in {run} has trained on 4 batches already; expected more, or 4 ")
 
 
 def test_a_run_is_done_once_its_report_says_so(run):

@@ -1,22 +1,47 @@
 """A finished run is resumed by its users: for more batches, for fewer, and without the allocator's state."""
 
 import json
+import re
 import shlex
 
 import pytest
 
-from tests.support.stream_processes import CONFIG, TIMEOUT_S, report, started, steady
+from tests.support.effort import few
+from tests.support.gate import Gate
+from tests.support.stream_processes import CONFIG, TIMEOUT_S, assert_account_sums, kill_all, report, started, steady
 
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(3 * TIMEOUT_S)]
 
 
-def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_one(tmp_path):
-    def gvm(*arguments, status=0):
+@pytest.fixture
+def gvm(tmp_path):
+    def command(*arguments, status=0):
         output = tmp_path / "out.txt"
         with started([*arguments], output) as process:
             assert process.wait(TIMEOUT_S) == status, output.read_text()
         return output.read_text()
 
+    return command
+
+
+@pytest.mark.parametrize("every", few(["0", "1", "2"], ["1"]))
+def test_a_killed_run_has_a_page_and_can_end_where_it_stands(tmp_path, gvm, every):
+    run, given = tmp_path / "run", steady(tmp_path, run__steps="1000", eval__every_steps=every)
+    with Gate(tmp_path) as gate, started(["run", str(CONFIG), *given], tmp_path / "killed.txt") as supervisor:
+        gate.hold(3)
+        kill_all(supervisor.pid)
+    steps = int(re.search(r"its state after batch (\d+)", gvm("report", str(run)))[1])
+    assert "it was killed" in (run / "report.html").read_text()
+    gvm("run", "--resume", str(run), f"--run.steps={steps}")
+    ended = report(tmp_path)
+    assert (ended["outcome"], ended["steps"]) == ("finished", steps)
+    assert ended["history"]["evaluations"][-1]["step"] == steps
+    assert ended["heldout_after"] is not None
+    assert (run / "checkpoints" / f"step-{steps:06d}").is_dir()
+    assert_account_sums(ended)
+
+
+def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_one(tmp_path, gvm):
     run, small = tmp_path / "run", {"run__steps": "1", "eval__prompts": "8", "allocation__prompts_per_step": "4"}
     gvm("run", str(CONFIG), "--plain", *steady(tmp_path, **small))
     said = gvm("run", "--resume", str(run), "--plain", "--run.steps=3", "--learner.lr=0.001")
