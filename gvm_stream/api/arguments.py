@@ -6,17 +6,19 @@ import difflib
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from os import PathLike, fspath
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from gvm_stream.api.calls import WRITTEN
 from gvm_stream.api.factory import FactoryCall
 from gvm_stream.api.findings import Findings, shown
+from gvm_stream.api.group_size import former_groups, stated_group
 from gvm_stream.api.grpo import SHARED, GrpoTranslation, fields_of
 from gvm_stream.api.images import has_images, processor_keys
 from gvm_stream.api.inputs import data_source, saved_reward, weighted_parts
@@ -87,6 +89,15 @@ class Arguments:
     reward_tokenizers: Any = None
 
 
+class Translation(NamedTuple):
+    """The keys that a release makes of a call."""
+
+    version: int
+    """The `CallRecord.version` of that release."""
+    keys: dict[str, object]
+    notes: list[str]
+
+
 @dataclass
 class Translated:
     keys: dict[str, object]
@@ -103,8 +114,8 @@ class Translated:
     show_completions: int = 0
     trl: GrpoArguments | None = None
     """The fields of a call that has TRL's defaults."""
-    earlier: dict[str, object] = field(default_factory=dict)
-    """`keys` as earlier releases have made them, with which their runs continue."""
+    earlier: list[Translation] = field(default_factory=list)
+    """The keys of a resuming call as earlier releases have made them, with which their runs continue."""
     of_trl: set[str] = field(default_factory=set)
     """The keys that arguments or defaults of TRL have set."""
 
@@ -134,7 +145,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
     method = ({"run.recipe": "recommended"} if own.get(TARGET) else {}) | own  # a target replaces TRL's method
     complete = call.args is not None or (bool(of_trl.keys() - SHARED) and "run.recipe" not in method)
     fields = (fields_of(call.args, findings) if call.args is not None else {}) | of_trl
-    grpo = GrpoTranslation(fields, method, findings, complete=complete)
+    grpo = GrpoTranslation(stated_group(call.args, method) | fields, method, findings, complete=complete)
     found = _output_settings(call, grpo.arguments, findings)
     revision = own.get("model.revision") or (grpo.arguments.model_init_kwargs or {}).get("revision") or ""
     keys = _model_keys(call, found, str(revision), staging, findings, adapted="learner.lora_rank" in own)
@@ -151,8 +162,7 @@ def translate(call: Arguments, staging: Path) -> Translated:
     images = sees and (processor or complete) and (own.get("data.images") or has_images(str(keys["data.train"])))
     keys |= processor_keys(call.tokenizer, source) if images and processor else {}
     rows = None if isinstance(call.data, str | PathLike) else len(call.data)
-    translated = grpo.keys(rows, max_positions(text_settings(source)) if complete else None)
-    keys, found.of_trl = keys | translated, translated.keys() - own.keys()
+    context = max_positions(text_settings(source)) if complete else None
     row = first_row(call.data) if complete or of_trainer else {}
     parts = [] if call.reward is None else weighted_parts(call.reward)
     parts = [(naming_completions(part, row) if row else part, weight) for part, weight in parts]
@@ -163,36 +173,51 @@ def translate(call: Arguments, staging: Path) -> Translated:
         found.trl = grpo.arguments
         note = "Arguments that are not given have TRL's defaults (docs/trl.md)."
         findings.notes.append(note if call.args is None else Detail(note))
-    if complete or of_trainer:
-        as_in_trl = complete and (rewards.get("verifier.kind") == "python" or "verifier.reward_model.paths" in rewards)
-        if (
-            as_in_trl
-            and row.get("prompt") is not None
-            and own.keys().isdisjoint(("data.format", "environment.agent"))
-            and not images
-        ):
-            keys = with_prompt_keys(keys, row["prompt"], findings)
-        keys |= _convention_keys([*(part for part, _ in parts), *added], keys | own | rewards, own, findings)
-    found.keys = {key: _plain(key, value, findings) for key, value in (keys | own | tools | rewards).items()}
-    if factory:
-        found.keys = _with_factory(factory, found, own, findings)
+    as_in_trl = complete and (rewards.get("verifier.kind") == "python" or "verifier.reward_model.paths" in rewards)
+    own_prompts = images or not own.keys().isdisjoint(("data.format", "environment.agent"))
+
+    def all_keys(translated: dict[str, object], findings: Findings) -> dict[str, object]:
+        made = keys | translated
+        if as_in_trl and row.get("prompt") is not None and not own_prompts:
+            made = with_prompt_keys(made, row["prompt"], findings)
+        if complete or of_trainer:
+            made |= _convention_keys([*(part for part, _ in parts), *added], made | own | rewards, own, findings)
+        made = {key: _plain(key, value, findings) for key, value in (made | own | tools | rewards).items()}
+        return _with_factory(factory, made, found.trl, own, findings) if factory else made
+
+    common = deepcopy(findings)
+    translated = grpo.keys(rows, context)
+    found.keys, found.of_trl = all_keys(translated, findings), translated.keys() - own.keys()
     for key, problem in bad_values(found.keys, "the call"):
         findings.refuse(problem + (f" (from {grpo.fields[key]})" if key in grpo.fields and key not in own else ""))
     found.notes = findings.conclude()
-    earlier = {key: value for key, value in (dict.fromkeys(LATER) | findings.earlier).items() if key not in own}
-    found.earlier = {key: value for key, value in (found.keys | earlier).items() if value is not None}
+    for group in former_groups(method) if found.resume else ():
+        then = deepcopy(common)
+        former = GrpoTranslation(fields, method, then, complete=complete, former_group=group)
+        found.earlier += _earlier(all_keys(former.keys(rows, context), then), own, then)
     return found
 
 
+def _earlier(keys: dict[str, object], own: Mapping[str, object], findings: Findings) -> list[Translation]:
+    """Return the translation of version 1, which has these `keys`, and that of version 0."""
+    revised = {key: value for key, value in (dict.fromkeys(LATER) | findings.earlier).items() if key not in own}
+    first = {key: value for key, value in (keys | revised).items() if value is not None}
+    return [Translation(1, keys, findings.conclude()), Translation(0, first, findings.conclude())]
+
+
 def _with_factory(
-    factory: FactoryCall, found: Translated, own: Mapping[str, object], findings: Findings
+    factory: FactoryCall,
+    keys: Mapping[str, object],
+    trl: GrpoArguments | None,
+    own: Mapping[str, object],
+    findings: Findings,
 ) -> dict[str, object]:
     budgeted = any(own.get(f"run.{key}") for key in ("steps", *BUDGETS))
-    if found.trl and found.trl.max_steps < 0 and not (factory.has_data or budgeted):
+    if trl and trl.max_steps < 0 and not (factory.has_data or budgeted):
         findings.refuse("environment_factory without train_dataset has no epochs; expected max_steps")
     findings.notes += [NOTES[name] for name in ("environments", "instances", "results", "cut_calls")]
     patient = factory.reads_progress and "learner.max_skipped" not in own
-    return factory.adapted(found.keys) | ({"learner.max_skipped": NEVER} if patient else {})
+    return factory.adapted(keys) | ({"learner.max_skipped": NEVER} if patient else {})
 
 
 def _output_settings(call: Arguments, fields: GrpoArguments, findings: Findings) -> Translated:

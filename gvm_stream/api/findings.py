@@ -34,7 +34,7 @@ class Findings:
         if self._problems:
             raise ConfigError(self._problems[0])
         ignored = [
-            (Detail if detail else str)(f"Ignored: {', '.join(names)}; {reason}.")
+            (Detail if detail else str)(f"Ignored: {', '.join(dict.fromkeys(names))}; {reason}.")
             for (reason, detail), names in self._ignored.items()
         ]
         return [*ignored, *self.notes]

@@ -13,6 +13,7 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 from gvm_stream.api.findings import Findings, shown
+from gvm_stream.api.group_size import GROUP, planned_group
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
@@ -84,13 +85,21 @@ class GrpoTranslation:
     """The keys for the fields that are `given`.
 
     If the call is `complete`, TRL's defaults stand for the other fields, except where a recipe has its own method.
-    `own` are the keys that the call has besides. They win.
+    `own` are the keys that the call has besides. They win. With a `former_group`, sizes are those of the releases that
+    assumed this group size for the recipe, whatever the other keys made of it.
     """
 
     def __init__(
-        self, given: Mapping[str, object], own: Mapping[str, object], findings: Findings, *, complete: bool
+        self,
+        given: Mapping[str, object],
+        own: Mapping[str, object],
+        findings: Findings,
+        *,
+        complete: bool,
+        former_group: float = 0,
     ) -> None:
         self._findings, self._own, self._complete = findings, own, complete
+        self._former_group = former_group
         self._given = dict(self._usable({RENAMED.get(name, name): value for name, value in given.items()}))
         self.arguments = GrpoArguments(**self._given)
         name = own.get("run.recipe")
@@ -166,17 +175,19 @@ class GrpoTranslation:
             self._findings.ignore(next(filter(self._any, fields)), f"{key} is given as well")
 
     def _batches(self, rows: int | None) -> None:
-        a, key = self.arguments, "allocation.rollouts_per_prompt"
-        self._put(key, a.num_generations, "num_generations", of_method=True)
+        a = self.arguments
+        self._put(GROUP, a.num_generations, "num_generations", of_method=True)
         if not self._counts(*BATCH):
             return
-        group = {key: a.num_generations, **self._recipe, **self._keys, **self._own}[key]
+        given = self._keys | dict(self._own)
+        planned = planned_group(given)
+        group = given.get(GROUP, self._former_group) if self._former_group else planned.mean
         step = a.per_device_train_batch_size * a.gradient_accumulation_steps
         sampled = a.per_device_train_batch_size * (a.steps_per_generation or a.gradient_accumulation_steps)
         if a.generation_batch_size and a.steps_per_generation:
             self._findings.refuse("generation_batch_size and steps_per_generation exclude each other, as in TRL")
         sampled = a.generation_batch_size or sampled
-        if not isinstance(group, int | float) or group <= 0 or "allocation.prompts_per_step" in self._own:
+        if not isinstance(group, int | float) or not 0 < group < math.inf or "allocation.prompts_per_step" in self._own:
             for name in filter(self._any, BATCH):
                 self._findings.ignore(name, "allocation.prompts_per_step is given as well")
             return
@@ -186,9 +197,13 @@ class GrpoTranslation:
                 f"of {sampled} completions, or be a multiple of it"
             )
         self._mini_batches, generations = max(1, sampled // step), max(1, step // sampled)
-        sampled_prompts = math.ceil(sampled / group)
+        varying = planned.varying and not self._former_group
+        sampled_prompts = max(1, round(sampled / group)) if varying else math.ceil(sampled / group)
         prompts = sampled_prompts * generations
-        if sampled % group:
+        if self._recipe and not self._former_group:
+            self._keys |= planned.keys
+            self._findings.notes.append(planned.describe(prompts))
+        if sampled % group and not varying:
             self._findings.notes.append(
                 f"A batch of {sampled} completions is no multiple of num_generations = {group:g}, so it is rounded up "
                 f"to {sampled_prompts * group:g}."

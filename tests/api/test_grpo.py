@@ -258,7 +258,7 @@ def test_a_recipe_wins_over_the_defaults_of_trl_and_own_keys_over_everything(tra
         "pg",
         "posterior",
     )
-    assert (config.allocation.prompts_per_step, config.learner.lr, config.run.steps) == (16, 2e-5, 1_000_000)
+    assert (config.allocation.prompts_per_step, config.learner.lr, config.run.steps) == (4, 2e-5, 1_000_000)
     assert "Ignored: learning_rate; learner.lr is given" in notes
 
 
