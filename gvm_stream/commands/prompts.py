@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 SHOWN = 20
 STATES = ("active", "solved", "hopeless", "quarantined")
 HEADER = ("id", "state", "estimate", "accepted", "tokens", "gold", "most rejected", "prompt", "last group")
+ORDER = (
+    "Prompts that were never accepted come first, by how often one and the same answer was rejected: their gold\n"
+    "answer may be wrong. The others follow by their estimate, and those that were not sampled come last."
+)
 LEGEND = (
     "estimate: posterior mean of the pass rate. Its prior comes from the other prompts, so after a few rollouts it\n"
     "can be far from the share that was accepted.\n"
@@ -33,10 +37,7 @@ LEGEND = (
 
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream prompts`."""
-    parser.description = (
-        "Prompts that were never accepted come first, by how often one and the same answer was rejected: their gold "
-        "answer may be wrong. The next run can start from the output of --json, as data.estimates."
-    )
+    parser.description = f"{ORDER} The next run can start from the output of --json, as data.estimates."
     parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still be running")
     parser.add_argument("--state", choices=STATES, help="only the prompts in this state")
     parser.add_argument("--number", type=int, metavar="N", help=f"how many (default: {SHOWN}; all with --json)")
@@ -55,7 +56,7 @@ def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
 
     everything = read_prompt_rows(options.run)
     rows = [row for row in everything if options.state in (None, row.state)]
-    rows.sort(key=lambda row: (0 if row.successes or not row.failures else -row.rejected_count, row.pass_rate))
+    rows.sort(key=_order)
     if options.json:
         sys.stdout.writelines(json.dumps(msgspec.to_builtins(row)) + "\n" for row in rows[: options.number])
         return 0
@@ -64,8 +65,17 @@ def _prompts(options: argparse.Namespace, overrides: list[str]) -> int:
     sys.stdout.writelines([f"{len(everything):,} training prompts: {counts}\n\n", *_table(shown)])
     if len(shown) < len(rows):
         sys.stdout.write(f"... and {len(rows) - len(shown):,} more (--number, --json)\n")
-    sys.stdout.write(f"\n{LEGEND}")
+    sys.stdout.write(f"\n{ORDER}\n{LEGEND}")
     return 0
+
+
+def _order(row: PromptRow) -> tuple[int, int, float]:
+    """Return the sort key. A quarantined prompt may have no scored rollout although it was sampled."""
+    if row.successes:
+        return 1, 0, row.pass_rate
+    return (
+        (0, -row.rejected_count, row.pass_rate) if row.failures or row.state == "quarantined" else (2, 0, row.pass_rate)
+    )
 
 
 def _table(rows: Sequence[PromptRow]) -> Iterator[str]:
