@@ -186,7 +186,7 @@ def report(broker: Broker, now: float) -> RunReport:
     finished = stop is not None and stop.final
     if finished:
         account.close()
-    return build_report(
+    found = build_report(
         state.record,
         reward_code=state.reward_code,
         outcome="failed" if broker.failure else "finished" if finished else "interrupted",
@@ -226,6 +226,8 @@ def report(broker: Broker, now: float) -> RunReport:
         left_out=broker.left_out,
         heldout_sampled=broker.sampled,
     )
+    found["judged_in_groups"] = bool(state.comparing)
+    return found
 
 
 def allocation(allocator: OnlineAllocator) -> AllocationReport:

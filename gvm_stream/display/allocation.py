@@ -77,7 +77,7 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
     yield "groups stopped", stops(whole)
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
         states = ", ".join(f"{n:,} {state}" for state, n in census["prompts"].items())
-        yield "selection", f"prompts with mixed outcomes were drawn more often; at the end {states}"
+        yield "selection", f"prompts were drawn by their expected signal; at the end {states}"
     if variance := overall_variance(report):
         uniform = report["config"]["allocation"]["rollouts_per_prompt"]
         yield "variance", f"{variances(variance)}; equal groups of {uniform:g} have 1"

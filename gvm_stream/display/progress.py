@@ -18,9 +18,10 @@ from rich.table import Column, Table
 from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.broker.completions.text import ShownRollout, as_text, shortened
 from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
-from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config
+from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, step_budget
 from gvm_stream.display import allocation, terminal
 from gvm_stream.display.completions import RecentCompletions, completions_table, spread
+from gvm_stream.display.report.greedy import greedy_note
 from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
@@ -31,7 +32,6 @@ from gvm_stream.wire.measure import (
     estimate,
     heldout_changes,
     measure_of,
-    sharpening,
     valid_evaluations,
 )
 from gvm_stream.wire.messages import Status
@@ -84,7 +84,8 @@ class Progress:
         steps = "" if config.run.steps == UNLIMITED_STEPS else f"{config.run.steps} "
         self._console.print(
             f"run directory {folder}  policy {config.allocation.policy}  {steps}batches of "
-            f"{config.allocation.prompts_per_step} prompts  {config.learner.advantage}/{config.learner.loss}{budgets}",
+            f"{config.allocation.prompts_per_step} prompts ({'about ' * (config.allocation.policy != 'uniform')}"
+            f"{step_budget(config.allocation)} rollouts)  {config.learner.advantage}/{config.learner.loss}{budgets}",
         )
 
     def __enter__(self) -> Self:
@@ -243,7 +244,7 @@ def _changes(report: RunReport, measure: Measure) -> Iterator[tuple[str, str]]:
         yield f"greedy {measure}", "{} before, {} after".format(*values)
     if greedy := changes.get(f"greedy_{measure}"):
         yield "greedy change", change_in_words(greedy)
-    if note := sharpening(changes, measure):
+    if changes and (note := greedy_note(report, measure)):
         yield "", note
 
 
@@ -275,6 +276,7 @@ def _by_set(evaluations: list[EvaluationReport], measure: Measure) -> Iterator[t
     for name in evaluations[-1].get("sets", {}) if evaluations else ():
         first, last = (estimate(row["sets"].get(name), measure)[0] for row in (evaluations[0], evaluations[-1]))
         first = None if evaluations[0]["step"] else first
+        last = last if evaluations[-1]["step"] else None
         yield name, f"{terminal.share(first)} before, {terminal.share(last)} after"
 
 

@@ -24,6 +24,8 @@ RATE_WINDOW_S = 10.0
 QUIET_S = 3.0
 """Time without a token or a message that is no sign of trouble."""
 BLOCKS = "▁▂▃▄▅▆▇█"
+SHARES, UNBOUNDED = (0.0, 1.0), (-math.inf, math.inf)
+"""Ranges of values, to which their intervals are cut."""
 SELECTED_REWARD = (
     "The training reward can stay flat while the model improves, because prompt selection favours prompts with mixed "
     "outcomes. Held-out evaluations show the progress."
@@ -61,6 +63,16 @@ def number(value: float | None, digits: int = 3) -> str:
 def share(value: float | None) -> str:
     """Return an accuracy or a reward with three decimals, or a dash if it is not known or not finite."""
     return f"{value:.3f}" if value is not None and math.isfinite(value) else UNKNOWN
+
+
+def with_margin(
+    value: float, margin: float, text: Callable[[float], str] = share, bounds: tuple[float, float] = SHARES
+) -> str:
+    """Return a value ± its margin, or with the ends of that interval if one has to be cut to the `bounds`."""
+    low, high = max(value - margin, bounds[0]), min(value + margin, bounds[1])
+    if low <= value <= high and (low, high) != (value - margin, value + margin):
+        return f"{text(value)} ({text(low)} to {text(high)})"
+    return f"{text(value)} ± {text(margin)}"
 
 
 def count(value: float) -> str:

@@ -72,31 +72,39 @@ def paired_change(before: Mapping[str, float], after: Mapping[str, float]) -> He
     scores = {*before.values(), *after.values()}
     mean, largest = fmean(changes), 1.0 if scores <= {0, 1} else max(map(abs, changes))
     half = Z95 * math.hypot(largest, largest, *(change - mean for change in changes)) / math.sqrt(n * (n - 1))
-    return {"mean": mean, "low": mean - half, "high": mean + half}
+    change: HeldoutChange = {"mean": mean, "low": mean - half, "high": mean + half}
+    return _of_shares(change) if all(0 <= round(score, 9) <= 1 for score in scores) else change
+
+
+def unpaired_margin(*ends: tuple[float | None, float | None], measure: Measure) -> float | None:
+    """Return half the width of the interval of the change between two evaluations, each given as (value, standard
+    error). Return None if they have a single prompt, whose accuracy has the error of a single sample."""
+    errors = [error or 0.0 for _, error in ends]
+    if measure == "reward":
+        single = any(error is None for _, error in ends)
+    else:
+        single = all(p is None or not error or math.isclose(error**2, p * (1 - p)) for p, error in ends)
+    return None if single or not any(errors) else Z95 * math.hypot(*errors)
+
+
+def bounded(changes: Mapping[str, HeldoutChange]) -> dict[str, HeldoutChange]:
+    """Return stored changes with the intervals of accuracies cut to the possible range."""
+    return {name: _of_shares(change) if name.endswith("accuracy") else change for name, change in changes.items()}
+
+
+def _of_shares(change: HeldoutChange) -> HeldoutChange:
+    return {"mean": change["mean"], "low": max(change["low"], -1.0), "high": min(change["high"], 1.0)}
 
 
 def heldout_changes(report: Mapping[str, Any]) -> dict[str, HeldoutChange]:
     """Return the changes from the first evaluation that counts to the last."""
     rows = valid_evaluations(report)
-    return rows[-1].get("changes", {}) if rows else {}
+    return bounded(rows[-1].get("changes", {})) if rows else {}
 
 
 def only_sampled_rose(changes: Mapping[str, HeldoutChange], measure: Measure) -> bool:
     sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
     return bool(sampled and greedy and greedy["low"] <= 0 < sampled["low"])
-
-
-def sharpening(changes: Mapping[str, HeldoutChange], measure: Measure) -> str:
-    """Return a note if greedy decoding shows none or less than half of the sampled rise, or else an empty string."""
-    sampled, greedy = changes.get(measure), changes.get(f"greedy_{measure}")
-    if only_sampled_rose(changes, measure):
-        return (
-            f"Only the sampled {measure} rose by more than its error, and the greedy {measure} did not. That is what "
-            "sharpening gives: the model samples its likeliest answers more often, but they are not shown to be better."
-        )
-    if sampled and greedy and 0 < greedy["high"] < sampled["low"] / 2:
-        return f"Most of the rise is sharpening: the greedy {measure} rose less than half as much as the sampled one."
-    return ""
 
 
 def change_in_words(change: HeldoutChange) -> str:

@@ -333,6 +333,8 @@ class RunReport(TypedDict):
     """Pair of their standard errors, clustered by prompt."""
     success_guessed: NotRequired[bool]
     """Whether success was guessed from graded rewards, so that [the reward counts](training.md#accuracy-or-reward)."""
+    judged_in_groups: NotRequired[bool]
+    """Whether the reward got the responses to a prompt together, so that it may compare them."""
     heldout_standard_error: list[float | None]
     """Pair of standard errors of the accuracy."""
     heldout_samples: NotRequired[list[list[int] | None]]

@@ -14,8 +14,10 @@ import pytest
 
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.cli import main
+from gvm_stream.commands.compare import comparison, tables
 from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import mean_interval, ratio_interval, t_quantile
+from gvm_stream.commands.compare.runs import read_runs
 from gvm_stream.config.dotted_keys import dotted, nested
 from tests.support.browser import check_looks
 from tests.support.report_samples import CONFIG, report
@@ -79,6 +81,29 @@ def test_quantiles_are_those_of_the_tables() -> None:
 def test_a_mean_has_an_interval_from_two_values_on() -> None:
     assert mean_interval([3]) == {"mean": 3, "half_width": None}
     assert mean_interval([1, 2, 3]) == {"mean": 2, "half_width": pytest.approx(4.303 / math.sqrt(3))}
+
+
+def test_intervals_of_accuracies_stay_in_the_possible_range(tmp_path: Path) -> None:
+    runs = arm(tmp_path / "a", 1000) + arm(tmp_path / "a", 3000, first_seed=1, accuracies=(0.2, 0.4, 0.6, 0.85))
+    _, end = tables.results(comparison.compare(read_runs(runs)[0]))
+    assert "0.825 (0.507 to 1.000)" in end.rows[0]
+
+
+@pytest.mark.parametrize(
+    ("accuracies", "keys", "answer"),
+    [(RISING, {}, "Yes"), ((0.2, 0.8), {}, "Cannot be told"), (RISING, {"run.seed": 0}, "Cannot be told")],
+)
+def test_a_saving_takes_two_seeds_and_an_evaluation_on_the_way(
+    tmp_path: Path, accuracies: tuple[float, ...], keys: dict[str, int], answer: str
+) -> None:
+    runs = arm(tmp_path / "a", 2000, 2010, keys=keys, accuracies=accuracies)
+    runs += arm(tmp_path / "b", 1000, 1000, keys=keys | GRPO, accuracies=accuracies)
+    assert tables.conclusions(comparison.compare(read_runs(runs)[0]))[0].answer == answer
+
+
+def test_a_run_with_other_held_out_prompts_does_not_move_the_target(tmp_path: Path, compared: Compare) -> None:
+    first, other = run_in(tmp_path / "a"), run_in(tmp_path / "b", 1000, {"data.heldout": "b.jsonl"}, (0.1, 0.3))
+    assert compared(first, other)["target_accuracy"] == compared(first)["target_accuracy"]
 
 
 def test_pairing_takes_out_what_seeds_have_in_common() -> None:

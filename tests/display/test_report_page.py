@@ -74,6 +74,8 @@ def test_an_interrupted_run_is_judged_by_its_last_evaluation() -> None:
     ("gain", "answer"),
     [
         ({"gain": 1.3, "low": 1.1, "high": 1.6}, "More signal"),
+        ({"gain": 1.03, "low": 1.01, "high": 1.05}, "Little difference"),
+        ({"gain": 0.97, "low": 0.95, "high": 0.99}, "Little difference"),
         ({"gain": 0.7, "low": 0.5, "high": 0.9}, "Less signal"),
         ({"gain": 1.0, "low": 0.9, "high": 1.1}, "Cannot be told"),
         ({"gain": None, "low": None, "high": None}, "Not measured"),
@@ -157,6 +159,23 @@ def test_a_collapse_of_entropy_is_told_with_what_it_means_and_what_to_do() -> No
     assert "learner.entropy_bonus" in verdict.advice
     assert collapsed(with_entropies(*[0.5] * 5, *[0.1] * 5)).answer == "No"
     assert collapsed(with_entropies(*[0.0] * 10)).answer == "Not measured"
+
+
+def test_too_few_batches_give_no_all_clear() -> None:
+    assert collapsed(with_entropies(0.5, 0.4, 0.01, 0.001)).answer == "Cannot be told"
+    assert sound(report(Record())).answer == "Cannot be told"
+
+
+def test_several_samples_of_a_single_prompt_show_no_learning() -> None:
+    rows = [eval_row(10 * i, p, math.sqrt(p * (1 - p))) for i, p in enumerate((0, 0.875))]
+    assert learned(report(Record(evaluations=rows))).answer == "Cannot be told"
+
+
+def test_intervals_of_shares_stay_in_the_possible_range() -> None:
+    chart = charts.line_chart("", "", [1, 2, 3], [Series("", [0.1, 0.5, 0.9], [0.3] * 3)], shares=True)
+    assert [row[1] for row in chart.rows] == ["0.1 (0 to 0.4)", "0.5 ± 0.3", "0.9 (0.6 to 1)"]
+    assert "0.9 (0.6 to 1)" in chart.svg
+    assert "to +1.000" in learned(evaluated(0.05, 0.95, error=0.1)).text
 
 
 # --- objective ---

@@ -45,6 +45,7 @@ def finished(monkeypatch):
         ((5, 45), (40, 47), "Yes"),
         ((17, 18), (25, 26), "Cannot be told"),
         ((17, 16), (40, 20), "It got worse"),
+        ((30, 10), (20, 40), "Only when greedy"),
     ],
 )
 def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_rose(
@@ -70,6 +71,42 @@ def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_ros
     for text in (summary, capsys.readouterr().out, " ".join(learned(report))):
         assert all(part in " ".join(text.split()) for part in (*intervals, *(f"{one:.3f}" for one in figures)))
         assert ("sharpening" in text) == (sharper or sampled == (5, 45))
+
+
+@pytest.mark.parametrize(
+    ("sampled", "greedy", "entropy", "grouped", "answer"),
+    [
+        pytest.param((17, 38), (12, 12), 0.5, True, "Yes", id="reward for variety"),
+        pytest.param((17, 38), (20, 5), 0.5, True, "Yes", id="variety at the cost of equal responses"),
+        pytest.param((5, 38), (12, 12), 0.5, False, "Only when sampled", id="sampled passes greedy"),
+        pytest.param((17, 31), (40, 39), 2.0, True, "Only when sampled", id="entropy rises"),
+        pytest.param((17, 23), (30, 34), 0.5, False, "Only when sampled", id="greedy may have risen as much"),
+    ],
+)
+def test_no_reader_claims_sharpening_against_the_figures(
+    finished, sampled, greedy, entropy, grouped, answer, tmp_path, capsys
+):
+    report = finished(sampled, greedy) | {"judged_in_groups": grouped}
+    for row, value in zip(report["history"]["steps"], (1.0, entropy), strict=True):
+        row["stats"]["entropy"] = value
+    (tmp_path / "checkpoints" / "step-000002").mkdir(parents=True)
+    (tmp_path / "report.json").write_bytes(msgspec.json.encode(report))
+    assert (learned(report).answer, _result(tmp_path).only_sampled_rose) == (answer, answer != "Yes")
+    Progress(peers.config(), tmp_path, plain=True).summary(report, tmp_path)
+    assert main(["compare", str(tmp_path)]) == 0
+    assert "sharpening" not in capsys.readouterr().out + learned(report).advice
+
+
+@pytest.mark.parametrize("solved", [(0, 3), (4, 0)])
+def test_the_interval_of_a_change_in_accuracy_ends_at_one(finished, solved):
+    for change in finished(solved, solved, prompts=4)["history"]["evaluations"][-1]["changes"].values():
+        assert max(-change["low"], change["high"]) == 1
+
+
+def test_a_single_held_out_prompt_gives_no_default_target(finished, tmp_path, capsys):
+    (tmp_path / "report.json").write_bytes(msgspec.json.encode(finished((0, 1), (0, 1), prompts=1)))
+    assert main(["compare", str(tmp_path)]) == 0
+    assert "There is no target" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("solved", [(0, 1), (1, 0)])

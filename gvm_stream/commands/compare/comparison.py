@@ -15,8 +15,7 @@ from gvm_stream.commands.compare.curves import LearningCurve, cost_ratio
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval, mean_interval
 from gvm_stream.commands.compare.keys import differing, experiment, other_measures
 from gvm_stream.commands.compare.runs import ComparedRun, Cost
-from gvm_stream.display.report.verdicts import Z95
-from gvm_stream.wire.measure import Measure, choose_measure, sharpening
+from gvm_stream.wire.measure import Measure, choose_measure, unpaired_margin
 from gvm_stream.wire.report import HeldoutChange
 
 TARGET_SHARE = 0.9
@@ -67,6 +66,18 @@ class ArmResult(msgspec.Struct, frozen=True):
     pass_at_k: dict[str, MeanInterval]
     """pass@k at the last evaluation, for each k that all runs of the arm have measured."""
 
+    @property
+    def seeds(self) -> int:
+        return len({str(run.seed) for run in self.runs})
+
+    @property
+    def reaches_target_unseen(self) -> bool:
+        """Whether all runs reach the target before their second evaluation, so that any lower cost is possible."""
+        if self.tokens_to_target is None:
+            return False
+        costs = zip(self.tokens_to_target.runs, self.runs, strict=True)
+        return all(cost and cost <= run.tokens[1] for cost, run in costs)
+
     def accuracy_at(self, cost: Cost, at: float) -> MeanInterval | None:
         """Return the accuracy at a cost in tokens or seconds, interpolated, over the runs that reached that cost."""
         curves = [(getattr(run, cost), run.accuracy) for run in self.runs]
@@ -114,9 +125,11 @@ def compare(
     configs = [experiment(arm[0].config) for arm in arms]
     keys = {key: [config.get(key) for config in configs] for key in differing(configs)}
     notes = [*left_out, *_about_runs(runs)]
-    sharpened = {run.name: sharpening(run.evaluations[-1].changes, measure) for run in runs}
-    for note in dict.fromkeys(filter(None, sharpened.values())):
-        notes.append(f"{', '.join(name for name, own in sharpened.items() if own == note)}: {note}")
+    of_greedy = {run.name: run.greedy_notes.get(measure) for run in runs}
+    for note in dict.fromkeys(filter(None, of_greedy.values())):
+        notes.append(f"{', '.join(name for name, own in of_greedy.items() if own == note)}: {note}")
+    if unsure := [run.name for run in runs if math.isinf(_half_width(run, measure))]:
+        notes.append(f"{', '.join(unsure)}: The change has no interval, as with a single held-out prompt.")
     if target is None:
         notes.append(f"There is no target: no {measure} rose by more than its error. Choose one with --{measure}.")
     for number, result in enumerate(results, 1):
@@ -137,7 +150,8 @@ def _arms(runs: Sequence[ComparedRun]) -> list[list[ComparedRun]]:
 
 def _default_target(runs: Sequence[ComparedRun], measure: Measure) -> float | None:
     """Return an accuracy near the highest that all runs reach. Runs that did not learn do not count, nor do those that
-    were cut short if there are others."""
+    were cut short if there are others, nor those that were evaluated differently from the first."""
+    runs = [run for run in runs if not other_measures(runs[0].config, run.config)]
     rising = [run.curve("tokens").monotone() for run in runs]
     start = max(curve[0] for curve in rising)
     ends = [
@@ -153,10 +167,11 @@ def _default_target(runs: Sequence[ComparedRun], measure: Measure) -> float | No
 
 
 def _half_width(run: ComparedRun, measure: Measure) -> float:
-    """Return half the width of the interval of a run's change."""
-    if paired := run.evaluations[-1].changes.get(measure):
-        return paired["high"] - paired["mean"]
-    return Z95 * math.hypot(*(run.evaluations[i].standard_error or 0.0 for i in (0, -1)))
+    """Return half the width of the interval of a run's change; infinity if it has none."""
+    first, last = run.evaluations[0], run.evaluations[-1]
+    if paired := last.changes.get(measure):
+        return paired["mean"] - paired["low"]
+    return unpaired_margin(*((row.accuracy, row.standard_error) for row in (first, last)), measure=measure) or math.inf
 
 
 def _result(
@@ -245,7 +260,7 @@ def _about_runs(runs: Sequence[ComparedRun]) -> Iterator[str]:
 
 
 def _about_arm(arm: ArmResult, measure: Measure) -> Iterator[str]:
-    runs, seeds = len(arm.runs), len({str(run.seed) for run in arm.runs})
+    runs, seeds = len(arm.runs), arm.seeds
     if arm.not_comparable:
         yield f"is not comparable with arm 1: it was evaluated with {' and '.join(arm.not_comparable)}"
     if runs == 1:
@@ -255,5 +270,7 @@ def _about_arm(arm: ArmResult, measure: Measure) -> Iterator[str]:
     costs = arm.tokens_to_target.runs if arm.tokens_to_target else []
     if missed := costs.count(None):
         yield "never reaches the target" + (f" in {missed} of its {runs} runs" if missed < runs else "")
+    if arm.reaches_target_unseen:
+        yield "reaches the target before its second evaluation, so its cost is a guess: lower eval.every_steps"
     if 0 in costs:
         yield f"is at the target before training: choose a higher --{measure}"

@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 from msgspec import Meta
@@ -15,9 +15,10 @@ from msgspec import Meta
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.config.dotted_keys import defaults, dotted
 from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
+from gvm_stream.display.report.greedy import greedy_note
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
-from gvm_stream.wire.measure import is_complete, success_guessed
+from gvm_stream.wire.measure import Measure, bounded, is_complete, success_guessed
 from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
 
 Cost = Literal["tokens", "seconds"]
@@ -74,6 +75,8 @@ class ComparedRun(msgspec.Struct, frozen=True):
     """Rows of the held-out sets that were evaluated. With `first`, these may have been all."""
     success_guessed: bool = False
     reward_code: str = ""
+    greedy_notes: dict[str, str] = {}
+    """Note on the greedy evaluations, by measure."""
 
     def by_reward(self) -> ComparedRun:
         """Return the run with its held-out rewards in the place of its accuracies."""
@@ -134,7 +137,11 @@ def _read(path: Path, name: str) -> ComparedRun:
     except msgspec.ValidationError as error:
         raise DataError(f"{report_file(path)} is damaged or of another version of gvm-stream: {error}") from error
     valid = [row for row in run.evaluations if is_complete(row.samples, row.planned) and not row.superseded]
-    return msgspec.structs.replace(run, evaluations=[row for row in valid if row.accuracy is not None])
+    rows = [msgspec.structs.replace(row, changes=bounded(row.changes)) for row in valid if row.accuracy is not None]
+    notes = {}
+    with suppress(TypeError, KeyError, AttributeError):  # a damaged entry only loses a note
+        notes = {measure: greedy_note(report, measure) for measure in get_args(Measure)}
+    return msgspec.structs.replace(run, evaluations=rows, greedy_notes=notes)
 
 
 def _heldout_rows(report: RunReport) -> str:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from gvm_stream.commands.compare.comparison import ArmResult, CostToTarget, RunComparison
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
 from gvm_stream.commands.compare.runs import Cost
 from gvm_stream.display.report.verdicts import Conclusion
-from gvm_stream.display.terminal import UNKNOWN, count, duration, share
+from gvm_stream.display.terminal import SHARES, UNBOUNDED, UNKNOWN, count, duration, share, with_margin
 
 MAX_CHARACTERS = 200
 """Length of a key's value above which its middle is left out."""
@@ -38,6 +39,7 @@ def results(comparison: RunComparison) -> list[TextTable]:
     measured = [[*map(int, arm.pass_at_k)] for _, arm in arms if len(arm.pass_at_k) > 1]
     k = str(min(map(max, measured), default=1))
     ks = [k] * (comparison.measure == "accuracy")
+    score = partial(_mean, text=share, bounds=SHARES if comparison.measure == "accuracy" else UNBOUNDED)
     end = TextTable(
         f"Held-out {comparison.measure}",
         [
@@ -54,7 +56,7 @@ def results(comparison: RunComparison) -> list[TextTable]:
                 label,
                 str(len(arm.runs)),
                 share(arm.accuracy_before["mean"]),
-                *map(_mean, (arm.accuracy_at_equal_tokens, arm.accuracy_after, *map(arm.pass_at_k.get, ks))),
+                *map(score, (arm.accuracy_at_equal_tokens, arm.accuracy_after, *map(arm.pass_at_k.get, ks))),
                 count(arm.tokens["mean"]),
             ]
             for label, arm in arms
@@ -127,7 +129,13 @@ def conclusions(comparison: RunComparison) -> list[Conclusion]:
                 f"as many tokens as arm {number}."
             )
             low, high = cost.ratio["interval"] or (1, 1)
-            if low > 1:
+            first = comparison.arms[0]
+            if min(first.seeds, arm.seeds) < 2:
+                low = high = 1
+            if (low > 1 and first.reaches_target_unseen) or (high < 1 and arm.reaches_target_unseen):
+                advice = "The slower arm was not evaluated on its way there. A lower eval.every_steps would tell."
+                found.append(Conclusion(question, "Cannot be told", "unclear", f"{text} {advice}"))
+            elif low > 1:
                 found.append(Conclusion(question, "Yes", "good", text))
             elif high < 1 and not cost.at_least:
                 found.append(Conclusion(question, "No, it needs more", "bad", text))
@@ -136,10 +144,11 @@ def conclusions(comparison: RunComparison) -> list[Conclusion]:
     return found
 
 
-def _mean(found: MeanInterval | None, text: Callable[[float], str] = share) -> str:
+def _mean(found: MeanInterval | None, text: Callable[[float], str], bounds: tuple[float, float]) -> str:
     if found is None:
         return UNKNOWN
-    return text(found["mean"]) + ("" if found["half_width"] is None else f" ± {text(found['half_width'])}")
+    mean, half = found["mean"], found["half_width"]
+    return text(mean) if half is None else with_margin(mean, half, text, bounds)
 
 
 def _cost(arm: ArmResult, cost: CostToTarget | None, text: Callable[[float], str]) -> tuple[str, str]:
@@ -147,7 +156,7 @@ def _cost(arm: ArmResult, cost: CostToTarget | None, text: Callable[[float], str
     reached = len(cost.runs) - cost.runs.count(None)
     missed = f"{reached} of {len(cost.runs)} seeds" if reached else "not reached"
     ratio = "≥ " * cost.at_least + _ratio(cost.ratio) if cost.ratio else UNKNOWN
-    return _mean(cost.mean, text) if cost.mean else missed, "not comparable" if arm.not_comparable else ratio
+    return _mean(cost.mean, text, UNBOUNDED) if cost.mean else missed, "not comparable" if arm.not_comparable else ratio
 
 
 def _ratio(ratio: RatioInterval) -> str:

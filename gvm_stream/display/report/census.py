@@ -8,7 +8,7 @@ from typing import Literal
 from gvm_stream.allocator.policies.elimination import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
 from gvm_stream.display.report.verdicts import Z95, selects_prompts
-from gvm_stream.display.terminal import share
+from gvm_stream.display.terminal import share, with_margin
 from gvm_stream.wire.report import RunReport
 
 
@@ -72,4 +72,4 @@ def _calibration(rows: list[dict[str, float]]) -> Chart:
 
 def _accuracy(value: float | None, error: float | None) -> str:
     """Return an accuracy with its interval. Equal outcomes, as of a single prompt, give none."""
-    return "-" if value is None else share(value) + (f" ± {Z95 * error:.3f}" if error else "")
+    return "-" if value is None else with_margin(value, Z95 * error) if error else share(value)

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 from markupsafe import Markup
 
-from gvm_stream.display.terminal import count
+from gvm_stream.display.terminal import SHARES, UNBOUNDED, count, with_margin
 from gvm_stream.errors import plain
 
 WIDTH, HEIGHT = 360, 200
@@ -108,7 +108,7 @@ def line_chart(
         note,
         [s.label for s in series] if len(series) > 1 else (),
         [x_label, *(s.label for s in series)],
-        [[text(x[i]), *(_with_error(s, i) for s in series)] for i in _rows(x)],
+        [[text(x[i]), *(_with_error(s, i, shares=shares) for s in series)] for i in _rows(x)],
     )
 
 
@@ -121,7 +121,7 @@ def curves_chart(
     svg, up = _lines(title, x_label, curves, () if level is None else (level,), doubling=False, shares=shares)
     if level is not None:
         _add(svg, "line", "level", x1=LEFT, x2=WIDTH - RIGHT, y1=up(level), y2=up(level))
-    rows = [[series.label, text(x[i]), _with_error(series, i)] for x, series in curves for i in _rows(x)]
+    rows = [[series.label, text(x[i]), _with_error(series, i, shares=shares)] for x, series in curves for i in _rows(x)]
     return Chart(title, _markup(svg), note, [series.label for _, series in curves], ["curve", x_label, "value"], rows)
 
 
@@ -139,7 +139,7 @@ def _lines(
     up = _axis(values, HEIGHT - BOTTOM, TOP, bars=bars, shares=shares)
     svg = _canvas(title, f"{', '.join(curve.label for _, curve in curves)} over {x_label}", across, up, x_label)
     for index, (x, curve) in enumerate(curves):
-        _draw(svg, index, x, curve, across, up, x_label)
+        _draw(svg, index, x, curve, across, up, x_label, shares=shares)
     return svg, up
 
 
@@ -264,7 +264,15 @@ def _ends(curve: Series) -> list[float]:
 
 
 def _draw(
-    svg: ElementTree.Element, index: int, x: Sequence[float], curve: Series, across: Axis, up: Axis, x_label: str
+    svg: ElementTree.Element,
+    index: int,
+    x: Sequence[float],
+    curve: Series,
+    across: Axis,
+    up: Axis,
+    x_label: str,
+    *,
+    shares: bool,
 ) -> None:
     points = [(across(a), up(b), i) for i, (a, b) in enumerate(zip(x, curve.y, strict=True)) if math.isfinite(b)]
     colour = f"s{index % 6}"  # as many as page.css has
@@ -279,12 +287,13 @@ def _draw(
     _add(svg, "path", f"line {colour}", d=path)
     for px, py, i in points:
         dot = _add(svg, "circle", f"{'dot' if few else 'hit'} {colour}", cx=px, cy=py, r=2.5 if few else 5)
-        _add(dot, "title").text = f"{x_label} {text(x[i])}: {curve.label} {_with_error(curve, i)}"
+        _add(dot, "title").text = f"{x_label} {text(x[i])}: {curve.label} {_with_error(curve, i, shares=shares)}"
 
 
-def _with_error(series: Series, i: int) -> str:
-    known = series.error and math.isfinite(series.error[i])
-    return text(series.y[i]) + (f" ± {text(series.error[i])}" if known else "")
+def _with_error(series: Series, i: int, *, shares: bool) -> str:
+    if series.error and math.isfinite(series.error[i]):
+        return with_margin(series.y[i], series.error[i], text, SHARES if shares else UNBOUNDED)
+    return text(series.y[i])
 
 
 def _add(parent: ElementTree.Element, tag: str, kind: str = "", **attributes: float | str) -> ElementTree.Element:

@@ -51,7 +51,7 @@ def target_verdicts(report: RunReport) -> list[Conclusion]:
     if variance.measured is None or variance.margin is None:
         return [Conclusion(question, "Too few measurements", "unclear", text, more)]
     limit = (1 + TOLERANCE) * variance.target
-    text += f" Up to {limit:.3g} counts as met."
+    text += f" A measured variance of up to {limit:.3g} counts as met."
     if variance.measured + variance.margin <= limit:
         return [Conclusion(question, "Yes", "good", text, advice)]
     if variance.measured - variance.margin <= limit:

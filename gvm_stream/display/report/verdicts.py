@@ -9,15 +9,17 @@ from __future__ import annotations
 import math
 from typing import Literal, NamedTuple
 
-from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
+from gvm_stream.broker.history.entropy import ADVICE, COLLAPSED_SHARE, MEANING, WINDOW, entropy_trend
+from gvm_stream.display.report.greedy import deciding_changes, greedy_note
 from gvm_stream.display.terminal import count, share, without_verdict
 from gvm_stream.wire.measure import Z95 as Z95
 from gvm_stream.wire.measure import (
     change_in_words,
     estimate,
+    heldout_changes,
     measure_of,
     only_sampled_rose,
-    sharpening,
+    unpaired_margin,
     valid_evaluations,
 )
 from gvm_stream.wire.report import RunReport
@@ -33,6 +35,8 @@ bottleneck."""
 MIN_ESS = 0.5
 """Smallest acceptable effective sample size, as a share of the rollouts. Below it, half of the rollouts are wasted
 because they are off-policy."""
+SMALL_GAIN = 1.2
+"""Gain over uniform sampling up to which uniform groups have learned as well in races (docs/results.md)."""
 NO_SAVING = (
     'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform", and with the '
     'recipe "recommended" also allocation.estimates = "learned".'
@@ -54,7 +58,7 @@ def verdicts(report: RunReport) -> list[Conclusion]:
 
 
 def learned(report: RunReport) -> Conclusion:
-    """Compare the first and the last evaluation. Greedy decoding decides, if it was measured."""
+    """Compare the first and the last evaluation. Greedy decoding decides, if it was measured and can judge."""
     question, measure, evaluations = "Did it learn?", measure_of(report), valid_evaluations(report)
     rows = [(row, value) for row in evaluations if (value := estimate(row, measure)[0]) is not None]
     if len(rows) < 2:
@@ -71,33 +75,33 @@ def learned(report: RunReport) -> Conclusion:
             "Rewards that only rank the responses of a group always have the same mean. With those, a held-out set "
             "with a verifier of its own (data.heldout_sets) shows progress.",
         )  # fmt: skip
-    change, errors = after - before, [estimate(row, measure)[1] for row in (first, last)]
-    batches = last["step"] - first["step"]
-    text, changes = (
-        f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: ",
-        last.get("changes", {}),
-    )
+    change, batches, changes = after - before, last["step"] - first["step"], heldout_changes(report)
+    text = f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: "
     if sampled := changes.get(measure):
         text, low, high = f"{text}{change_in_words(sampled)}.", sampled["low"], sampled["high"]
-    elif not any(errors) or (measure == "reward" and None in errors):
+    elif (half := unpaired_margin(estimate(first, measure), estimate(last, measure), measure=measure)) is None:
         advice = "There is no interval with a single held-out prompt, or for an evaluation by an earlier version."
         return Conclusion(question, "Cannot be told", "unclear", f"{text}{change:+.3f}.", advice)
     else:  # earlier releases kept no scores by prompt, so the errors are taken for independent
-        half = Z95 * math.hypot(*(error or 0.0 for error in errors))
-        low, high = change - half, change + half
+        limit = 1.0 if 0 <= before <= 1 and 0 <= after <= 1 and measure == "accuracy" else math.inf
+        low, high = max(change - half, -limit), min(change + half, limit)
         text += f"{change:+.3f} (95 % interval {low:+.3f} to {high:+.3f}, clustered by prompt)."
     if greedy := changes.get(f"greedy_{measure}"):
         ends = " to ".join(share(estimate(row.get("greedy"), measure)[0]) for row in (first, last))
         text += f" With greedy decoding, it went from {ends}: {change_in_words(greedy)}."
+    changes, note = deciding_changes(report, measure), greedy_note(report, measure)
+    if greedy := changes.get(f"greedy_{measure}"):
         low, high = greedy["low"], min(high, greedy["high"])
+    tone: Tone = "bad" if high < 0 else "unclear"
     if only_sampled_rose(changes, measure):
-        tone: Tone = "bad" if high < 0 else "unclear"
-        return Conclusion(question, "Only when sampled", tone, text, sharpening(changes, measure))
+        return Conclusion(question, "Only when sampled", tone, text, note)
+    if high < 0 < low:
+        return Conclusion(question, "Only when greedy", "unclear", text, f"The sampled {measure} fell.")
     if low > 0:
-        return Conclusion(question, "Yes", "good", text, sharpening(changes, measure))
+        return Conclusion(question, "Yes", "good", text, note)
     if (reward := changes.get("reward")) and reward["low"] > 0:
         return Conclusion(
-            question, "Only the reward rose", "unclear", f"{text} The reward changed by {change_in_words(reward)}.",
+            question, "Only the reward rose", tone, f"{text} The reward changed by {change_in_words(reward)}.",
             "Training follows the reward. `gvm-stream rollouts` shows what earns it without being a success.",
         )  # fmt: skip
     if high < 0:
@@ -130,15 +134,16 @@ def allocation_helps(report: RunReport) -> Conclusion:
             f"With {allocation['policy']}, every prompt got as many rollouts as uniform sampling gives it.",
             'allocation.policy = "elimination" also chooses the prompts, and measures what that gains.',
         )  # fmt: skip
-    low, high = gain["low"], gain["high"]
-    if gain["gain"] is None or low is None or high is None:
+    factor, low, high = gain["gain"], gain["low"], gain["high"]
+    if factor is None or low is None or high is None:
         return Conclusion(
-            question, "Not measured", "unclear", f"{visits[0].upper()}{visits[1:]} are too few to compare.",
+            question, "Not measured", "unclear",
+            f"{visits} are too few to compare, or too few of them have mixed rewards.",
             "allocation.shadow_uniform sets the share of control groups.",
         )  # fmt: skip
     quantity = "reward variance" if measure == "signal" else "gradient precision"
     text = (
-        f"Per token, {allocation['policy']} has {gain['gain']:.2f} times the {quantity} of uniform sampling "
+        f"Per token, {allocation['policy']} has {factor:.2f} times the {quantity} of uniform sampling "
         f"(95 % interval {low:.2f} to {high:.2f}, from {visits})."
     )
     timed = allocation.get("time_gain_over_uniform")
@@ -146,10 +151,14 @@ def allocation_helps(report: RunReport) -> Conclusion:
         interval = f"{timed['low']:.2f} to {timed['high']:.2f}"
         text += f" Per second of the measured costs, the factor is {timed['gain']:.2f} ({interval})."
         if report["config"]["allocation"].get("cost") == "seconds":
-            low, high = timed["low"], timed["high"]
+            factor, low, high = timed["gain"], timed["low"], timed["high"]
     elif timed and report.get("costs"):
         known = f"{timed['uniform_visits']} control groups"
         text += f" The gain in time is not known yet: the batches with measured costs have only {known}."
+    small = 1 / SMALL_GAIN <= factor <= SMALL_GAIN
+    if small and not low <= 1 <= high:
+        advice = f"Up to a factor of about {SMALL_GAIN:g}, expect uniform groups to learn as well (docs/results.md)."
+        return Conclusion(question, "Little difference", "unclear", text, advice)
     if low > 1:
         return Conclusion(question, "More signal", "good", text, NO_SAVING)
     if high < 1:
@@ -222,6 +231,8 @@ def sound(report: RunReport) -> Conclusion:
         advice = "Lower allocation.max_lag or learner.lr."
     if problems:
         return Conclusion(question, "Not quite", "bad", " ".join(problems), advice)
+    if not steps:
+        return Conclusion(question, "Cannot be told", "unclear", "No batch was trained.")
     text = f"All {count(report['tokens']['generated'])} tokens are accounted for."
     if sizes:
         text += f" The effective sample size was {min(sizes):.2f} of the rollouts or more."
@@ -236,4 +247,6 @@ def collapsed(report: RunReport) -> Conclusion:
     text = f"The policy's entropy went from {trend.first:.2g} to {trend.last:.2g} nats per token."
     if trend.collapsed:
         return Conclusion(question, "Yes", "bad", f"{text} {MEANING}", ADVICE)
+    if trend.last < COLLAPSED_SHARE * trend.first and sum(bool(row.get("entropy")) for row in stats) < 2 * WINDOW:
+        return Conclusion(question, "Cannot be told", "unclear", text, f"It takes {2 * WINDOW} batches to tell.")
     return Conclusion(question, "No", "good", text)
