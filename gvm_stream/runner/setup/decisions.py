@@ -151,6 +151,8 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
     cards = visible_gpus() if gpus else ()
     decide_training(draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0, cards=cards)
+    if not single_for_size:
+        _describe_recipe(draft)
     if size >= TINY:  # a tiny model is merged in no time
         decide_updates(draft, shape_of(source), cards)
     config = draft.config()
@@ -162,6 +164,20 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         draft.decide("stream.max_message_mib", mebibytes, "holds a group with the tokens that sampling has kept")
     preflight(draft.config())  # what was given has to go with the rest
     return draft
+
+
+def _describe_recipe(draft: Draft) -> None:
+    """Name only those parts of `recommended` that the other keys have left on."""
+    config = draft.config()
+    if config.run.recipe != "recommended" or "run.recipe" in draft.fixed or config.allocation.variance_target:
+        return
+    parts = {
+        "selected prompts": config.allocation.policy == "elimination",
+        "the estimated pass rate as the baseline": config.learner.advantage == "posterior",
+        "replay of rare successes": config.learner.advantage_options.get("replay"),
+    }
+    groups = f"groups of about {config.allocation.rollouts_per_prompt:g}"
+    draft.revise("run.recipe", "recommended", ", ".join([groups, *filter(parts.get, parts)]))
 
 
 def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) -> float:
@@ -256,7 +272,7 @@ def _decide_verifier(
     if config.data.format == "raw":
         draft.decide("verifier.overlong.mode", "score", "without a chat template, responses go on to the cap")
         if not given and form.kind in FIRST and not any("\n" in answer for answer in answers):
-            draft.decide("verifier.kind", "regex", form.reason)
+            draft.decide("verifier.kind", "regex", "without a chat template, a response goes on after its answer")
             draft.decide("verifier.patterns.answer", FIRST[form.kind], "a response has to begin with its answer")
             return form._replace(max_tokens=0)
     if not given:

@@ -71,6 +71,16 @@ def test_a_pretrained_model_gets_groups_unless_single_rollouts_are_asked_for(tmp
     assert (found.coefficient, found.rollouts_per_prompt) == expected
 
 
+@pytest.mark.parametrize(("tokens", "replay"), [(16, False), (17, True)])
+def test_comments_name_only_what_the_run_does(tmp_path, monkeypatch, tokens, replay):
+    monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
+    data = table(tmp_path / "sums.csv", ["question", "answer"], SUMS)
+    _, out = init(tmp_path, data, f"--sampling.max_tokens={tokens}", "--data.format=raw")
+    text = out.read_text()
+    assert ("replay" in text) == bool(load_config(out).learner.advantage_options["replay"]) == replay
+    assert ("begin with its answer" in text, "last number" in text) == (True, False)
+
+
 def test_a_file_that_is_there_is_never_overwritten(tmp_path, capsys):
     (tmp_path / "run.toml").write_text("mine")
     status, out = init(tmp_path, table(tmp_path / "sums.csv", ["question", "answer"], SUMS))
