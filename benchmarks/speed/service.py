@@ -269,6 +269,8 @@ class Running:
         load.since = began = time.perf_counter()
         cpu = cpu_seconds(self._server.pid)
         load.run(rollouts)
+        while not load.latencies:  # a short turn has only seen the rollouts that were in flight before it
+            load.run(SLOTS)
         done, seconds = load.done - done, time.perf_counter() - began
         cpu = cpu_seconds(self._server.pid) - cpu
         return {

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from benchmarks.gpu import learner
-from benchmarks.speed.service import service
+from benchmarks.speed.service import SLOTS, bare_loop, service
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +33,12 @@ def test_floating_point_operations_by_hand() -> None:
     length, response = row.length, row.logprobs.size
     body = 2 * (4 * 64 * 64 + 3 * 64 * 128 + 2 * 64) + 64
     assert learner.flops(model, [row]) == 6 * (body * length + 512 * 64 * response + 64 * 2 * length**2)
+
+
+@pytest.mark.stream
+def test_a_turn_may_have_fewer_rollouts_than_are_in_flight() -> None:
+    with bare_loop(1, 4 << 10) as running:
+        assert running.measure(SLOTS // 2)["receipt_p99_ms"] > 0
 
 
 @pytest.mark.stream
