@@ -2,6 +2,8 @@
 
 import math
 from collections.abc import Sequence
+from itertools import compress
+from operator import not_
 from typing import NamedTuple
 
 import msgspec
@@ -31,8 +33,7 @@ class GroupRewards(NamedTuple):
         """Reward of the worst success minus that of the best failure; None without both outcomes."""
         if all(self.successes) or not any(self.successes):
             return None
-        pairs = list(zip(self.rewards, self.successes, strict=True))
-        return min(r for r, success in pairs if success) - max(r for r, success in pairs if not success)
+        return min(compress(self.rewards, self.successes)) - max(compress(self.rewards, map(not_, self.successes)))
 
 
 class RewardScale(msgspec.Struct, frozen=True):

@@ -167,6 +167,11 @@ class OpenGroup:
             if isinstance(entry := self.entries[i], Scored)
         ]
 
+    def counted_outcomes(self) -> list[Scored]:
+        """Return only the outcomes of `counted`, which is faster."""
+        entries = self.entries[self.pilot : None if self.rule is None else self.read]
+        return [] if self.state is GroupState.CANCELLED else [entry for entry in entries if isinstance(entry, Scored)]
+
     def unused(self) -> tuple[int, ...]:
         """Return the ids of scored rollouts that do not count: the pilot, unread ones, and all if it is cancelled."""
         if not (self.pilot or self.rule or self.state is GroupState.CANCELLED):

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
 
 import numpy as np
+from msgspec.structs import replace
 
 from gvm_stream.allocator.types import (
     ClosedGroup,
@@ -23,6 +26,14 @@ class OutgoingMessages:
     def __init__(self, config: Config, prompts: PromptSet, state: RunState) -> None:
         self._config, self._state = config, state
         self._prompts = {prompt.id: prompt for prompt in (*prompts.train, *prompts.heldout)}
+
+    def orders(self, items: Sequence[WorkItem]) -> tuple[m.WorkOrder, ...]:
+        """Return the orders of work items. What those of a group have in common is computed once."""
+        found = []
+        for _, (first, *others) in groupby(items, attrgetter("group", "step", "prompt")):
+            found.append(order := self.order(first))
+            found += [replace(order, work=item.rollout_id, attempt=item.attempt) for item in others]
+        return tuple(found)
 
     def order(self, item: WorkItem) -> m.WorkOrder:
         prompt = self._prompts[item.prompt]

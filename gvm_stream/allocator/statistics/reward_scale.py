@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from statistics import median
 
 import msgspec
@@ -33,9 +34,9 @@ class RecentRewards(msgspec.Struct):
     """The first three different pairs of success and reward."""
 
     def after(self, groups: Sequence[GroupRewards]) -> RecentRewards:
-        pairs = (pair for group in groups for pair in zip(group.successes, group.rewards, strict=True))
+        pairs = chain.from_iterable(zip(group.successes, group.rewards, strict=True) for group in groups)
         gaps = [*self.gaps, *(group.gap for group in groups)][-max(WINDOW, len(groups)) :]
-        return RecentRewards(gaps, [*dict.fromkeys([*self.levels, *pairs])][:3])
+        return RecentRewards(gaps, [*dict.fromkeys(chain(self.levels, pairs))][:3])
 
     def scale(self, batch: Sequence[GroupRewards], min_mixed: int = MIN_MIXED) -> RewardScale:
         """Return the scale for a batch. One with only successes or only failures has no gap, so that a reward which

@@ -100,6 +100,8 @@ class FlakyPrompts:
         (self._flaky if self._reason(record) else self._healthy)[prompt_id] = record
 
     def _reason(self, record: _VerdictCounts) -> str:
+        if self._share and not (record.disagreements or record.unscorable):
+            return ""
         reasons = []
         if record.disagreements:
             times = "once" if record.disagreements == 1 else f"{record.disagreements} times"
