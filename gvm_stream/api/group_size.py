@@ -15,7 +15,7 @@ from gvm_stream.config.trl_fields import GrpoArguments
 GROUP = "allocation.rollouts_per_prompt"
 
 
-class PlannedGroup(NamedTuple):
+class GroupOfCall(NamedTuple):
     mean: float
     """Expected number of rollouts of a prompt; 0 if a key is invalid."""
     varying: bool
@@ -42,7 +42,7 @@ def stated_group(args: object, own: Mapping[str, object]) -> dict[str, object]:
     return {"num_generations": size}
 
 
-def planned_group(given: Mapping[str, Any]) -> PlannedGroup:
+def planned_group(given: Mapping[str, Any]) -> GroupOfCall:
     """Return the groups of a run with these keys, whose values need not be valid."""
     recipe = recipe_keys(dotted(nested(given)))
     keys = {**recipe, **given}
@@ -51,10 +51,10 @@ def planned_group(given: Mapping[str, Any]) -> PlannedGroup:
     try:
         allocation = msgspec.convert(msgspec.to_builtins(sizes, enc_hook=float), AllocationSection)
     except (TypeError, ValueError):
-        return PlannedGroup(0, False, {})
+        return GroupOfCall(0, False, {})
     size = allocation.rollouts_per_prompt
     may_grow = keys.get("run.recipe") == "recommended" and GROUP not in given and size < LARGER_GROUP
-    return PlannedGroup(
+    return GroupOfCall(
         allocation.usual_group,
         bool(allocation.variance_target),
         {GROUP: recipe[GROUP]} if may_grow else {},
