@@ -388,7 +388,7 @@ class GroupScheduler:
     def _remember_rewards(self, groups: tuple[ClosedGroup, ...]) -> None:
         self._recent = self._recent.after([*map(_rewards_of, groups)])
         if self._planner.uses_reward_scale:
-            outcomes = ([outcome for _, _, outcome in self.groups[one.group].counted()] for one in groups)
+            outcomes = (self.groups[one.group].counted_outcomes() for one in groups)
             self._planner.reward_floor.add(real_rewards(scored, self._planner) for scored in outcomes)
 
     def _draw_again(self, batch: OpenBatch) -> None:

@@ -52,7 +52,7 @@ class CallRecord(msgspec.Struct, frozen=True):
     code: str
     """Checksum of the reward functions."""
     version: int = 0
-    """Version of the translation from arguments to keys: 0 for `Translated.earlier`, and else 1."""
+    """Version of the translation from arguments to keys: 0 or 1 for `Translated.earlier`, and else 2."""
     reward: Fingerprint | None = None
     """Takes the place of `code`; None in records of earlier releases."""
 
@@ -76,7 +76,7 @@ def call_of(keys: Mapping[str, object], code: str, wanted: Path) -> CallRecord:
             found[key] = f"{INPUTS}/{Path(value).name}"
         elif os.path.exists(value):
             found[key] = OF_FILE + file_checksum(Path(value), model=key == "model.path")
-    return CallRecord(wanted.name, found, code, version=1, reward=source_fingerprint(_code_paths(keys)))
+    return CallRecord(wanted.name, found, code, version=2, reward=source_fingerprint(_code_paths(keys)))
 
 
 def in_folder(keys: Mapping[str, object], folder: Path) -> dict[str, object]:

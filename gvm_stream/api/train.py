@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
@@ -26,6 +25,7 @@ from gvm_stream.api.calls import (
     in_folder,
     unfinished_run,
 )
+from gvm_stream.api.earlier_runs import earlier_run
 from gvm_stream.api.findings import print_notes
 from gvm_stream.api.inputs import Data, Reward
 from gvm_stream.api.script_check import script_check
@@ -38,6 +38,7 @@ from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.display.progress import ExtraOutput
+from gvm_stream.display.report.greedy import deciding_changes
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.fingerprints.run import FINGERPRINTS
@@ -85,7 +86,8 @@ class TrainResult:
         greedy_accuracy_after: The same after training.
         changes: The change of `accuracy`, `reward`, `greedy_accuracy` and `greedy_reward`, paired by prompt: its
             `mean`, and the `low` and `high` end of its 95 % interval.
-        only_sampled_rose: Whether the sampled score rose by more than its error and the greedy one did not.
+        only_sampled_rose: Whether the sampled score rose by more than its error and the greedy one did not. It is
+            False under a reward for variety, which greedy decoding cannot earn.
     """
 
     run_dir: Path
@@ -264,22 +266,8 @@ def _own_run(given: Translated, wanted: Path, staging: Path) -> tuple[CallRecord
     if not given.resume:
         given.notes += unfinished_run(call, given.keys, wanted).splitlines()
         return call, None
-    if given.earlier != given.keys:
-        earlier = msgspec.structs.replace(call_of(given.earlier, given.code, wanted), version=0)
-        with suppress(GvmStreamError):
-            match = find_run(call, given.keys, wanted, given.checkpoint)
-            if not match or (match.before and match.before.version):
-                return call, match
-        with suppress(GvmStreamError):
-            if (match := find_run(earlier, given.earlier, wanted, given.checkpoint)) and not (
-                match.before and match.before.version
-            ):
-                kept = ", ".join(key for key, value in given.keys.items() if given.earlier.get(key) != value)
-                given.notes.append(f"An earlier release has begun this run, which therefore keeps its own {kept}.")
-                given.keys = given.earlier
-                for unused in staging.glob("model-*-*"):
-                    shutil.rmtree(unused)
-                return earlier, match
+    if earlier := earlier_run(given, call, wanted, staging):
+        return earlier
     return call, find_run(call, given.keys, wanted, given.checkpoint)
 
 
@@ -366,7 +354,7 @@ def _result(folder: Path) -> TrainResult:
         greedy[0],
         greedy[1],
         changes,
-        only_sampled_rose(changes, measure_of(report)),
+        bool(changes) and only_sampled_rose(deciding_changes(report, measure_of(report)), measure_of(report)),
     )
 
 

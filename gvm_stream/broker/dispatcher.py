@@ -191,7 +191,7 @@ class Dispatcher:
                 peer.take(item, now)
             yield (
                 peer,
-                m.Work(orders=tuple(self._outgoing.order(item) for item in items), comparing=self.state.comparing),
+                m.Work(orders=self._outgoing.orders(items), comparing=self.state.comparing),
             )
             if peer.takes_work:
                 waiting.append(peer)
