@@ -268,7 +268,7 @@ class Evaluation:
                 part = self._part_of(item)
                 part.add(item.prompt, reward, success=outcome.accepted, stand_in=outcome.ranks_last(truncated_last))
                 part.tokens.append(outcome.tokens)
-                part.truncated += outcome.tokens >= self._max_tokens
+                part.truncated += outcome.truncated and outcome.tokens >= self._max_tokens
                 self._account.add(Disposition.EVALUATION, tokens)
             case Cancelled():
                 self._account.add(Disposition.CANCELLED, tokens)

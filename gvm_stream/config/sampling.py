@@ -14,6 +14,7 @@ ones."""
 DEFAULT_TOP_K = 256
 """Bound on the tokens that `top_p` and `min_p` keep at a position, unless `top_k` gives one."""
 MAX_TOP_K = 4096
+StopString = Annotated[str, Meta(min_length=1)]
 
 
 def max_kept(top_k: int) -> int:
@@ -46,6 +47,20 @@ class SamplingSection(Section, frozen=True, kw_only=True, forbid_unknown_fields=
             "min_p is applied first, then top_k, then top_p.",
         ),
     ] = 0.0
+    stop: Annotated[
+        tuple[StopString, ...] | StopString,
+        Meta(
+            description="Strings that end a response as an end token does, in training and evaluations. The token that "
+            "completes one is the last that is trained on."
+        ),
+    ] = ()
+    include_stop: Annotated[
+        bool, Meta(description="Whether the text that the reward gets ends with the stop string, and not before it.")
+    ] = False
+
+    @property
+    def stops(self) -> tuple[str, ...]:
+        return (self.stop,) if isinstance(self.stop, str) else self.stop
 
     @property
     def truncates(self) -> bool:

@@ -12,6 +12,7 @@ SYNONYMS = {
     "entropy_coeff": "entropy_bonus",
     "eval_steps": "every_steps",
     "group_size": "rollouts_per_prompt",
+    "include_stop_str_in_output": "include_stop",
     "input_key": "prompt_column",
     "kl_coef": "kl_coefficient",
     "kl_loss_coef": "kl_coefficient",
@@ -37,6 +38,8 @@ SYNONYMS = {
     "report_to": "trackers",
     "save_freq": "checkpoint_every",
     "save_steps": "checkpoint_every",
+    "stop_sequences": "stop",
+    "stop_strings": "stop",
     "target_modules": "lora_targets",
     "test_freq": "every_steps",
     "torch_dtype": "dtype",
@@ -50,9 +53,5 @@ PLAIN_SAMPLING = (
     "is not supported: the learner does not apply penalties to its log-probs; leave it out, or use sampling.top_p, "
     "top_k or min_p"
 )
-REFUSED = {
-    **dict.fromkeys(["sampling.repetition_penalty", "sampling.presence_penalty"], PLAIN_SAMPLING),
-    "sampling.stop": "is not supported: a response ends with an end token of the model, which learns when to stop; "
-    "name further end tokens as eos_token_id in its generation_config.json",
-}
+REFUSED = dict.fromkeys(["sampling.repetition_penalty", "sampling.presence_penalty"], PLAIN_SAMPLING)
 """Why some keys that other programs have do not exist here."""

@@ -40,6 +40,7 @@ class GrpoArguments(msgspec.Struct, frozen=True, kw_only=True):
     top_p: int | float = 1.0
     top_k: int = 0
     min_p: int | float | None = None
+    generation_kwargs: dict[str, Any] | None = None
     chat_template_kwargs: dict[str, Any] | None = None
     learning_rate: int | float = 1e-6
     lr_scheduler_type: Literal["linear", "cosine", "cosine_with_min_lr", "constant", "constant_with_warmup"] = "linear"
@@ -163,7 +164,6 @@ _OPTIMISER = 'name the optimiser as optimizer="module:Class", with optimizer_opt
 _TOOLS = "write the rollout as an agent, which gets a client for the model (docs/environments.md)"
 UNSUPPORTED: Mapping[str, tuple[tuple[object, ...], str]] = {
     "repetition_penalty": ((1,), _PLAIN),
-    "generation_kwargs": ((), _PLAIN),
     "vllm_structured_outputs_regex": ((), _PLAIN),
     "num_iterations": ((1,), "a rollout is trained on once; steps_per_generation gives several steps a batch"),
     "multi_objective_aggregation": (("sum_then_normalize",), "rewards are summed before they are normalised"),

@@ -58,6 +58,8 @@ def trained_files(config: Config, run: Path, source: str = "") -> Files:
         "prompt_prefix": "" if config.environment.id else _prompt_prefix(run, source),
         "eos_token_id": end_tokens_in(files),
     }
+    if config.sampling.stops:
+        record["stop_strings"] = [*config.sampling.stops]
     if source == config.model.source and config.model.quantized:
         record["base_quantization_config"] = bitsandbytes_arguments(config.model.quantized, config.model.dtype)
         stored = text_settings(source).get("quantization_config") or {}
@@ -105,6 +107,8 @@ def statements(record: dict[str, Any]) -> list[tuple[str, str]]:
     if quantized := record.get("base_quantization_config"):
         values["BitsAndBytesConfig for the base model of the adapter (not for a merged model)"] = json.dumps(quantized)
     values["End tokens (eos_token_id)"] = str(record["eos_token_id"])
+    if stops := record.get("stop_strings"):
+        values["Stop strings (stop_strings of generate(), stop of vLLM)"] = json.dumps(stops, ensure_ascii=False)
     return found + [(f"{label}:", value) for label, value in values.items() if value]
 
 

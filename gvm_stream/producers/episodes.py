@@ -336,5 +336,5 @@ class Episodes(Relay):
 
     async def _stop_strings(self) -> StopStrings:
         async with self._loading:
-            self._stops = self._stops or await trio.to_thread.run_sync(StopStrings, self._config)
+            self._stops = self._stops or await trio.to_thread.run_sync(StopStrings.of, self._config)
         return self._stops

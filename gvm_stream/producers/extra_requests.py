@@ -149,7 +149,7 @@ class WithExtraRequests(Relay):
             response,
             finish="abort" if rollout.aborted and response.finish in COMPLETE else response.finish,
             answers=tuple(reward for answers in rollout.answers for reward in answers.rewards),
-            extra_tokens=sum([answers.new_tokens() for answers in rollout.answers]),
+            extra_tokens=response.extra_tokens + sum([answers.new_tokens() for answers in rollout.answers]),
         )
         self._out.send_nowait(Completed([whole]))
 
@@ -179,7 +179,7 @@ class WithExtraRequests(Relay):
     ) -> None:
         """Wait for these answers and have them judged as responses."""
         found = [await end.receive() for end in ends]
-        answers.tokens = sum(completion.tokens.size for completion in found)
+        answers.tokens = sum(completion.tokens.size + completion.extra_tokens for completion in found)
         rewards: list[float | None] = [None] * len(found)
         complete = [number for number, completion in enumerate(found) if completion.finish in COMPLETE]
         ids = {number: [*prefixes[number].tolist(), *found[number].tokens.tolist()] for number in complete}

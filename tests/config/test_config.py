@@ -378,8 +378,8 @@ def test_a_temperature_that_vllm_does_not_sample_at_is_refused_before_a_run(engi
         parse_config(raw, "run.toml")
 
 
-@pytest.mark.parametrize("key", ["stop", "repetition_penalty"])
-def test_stop_texts_and_penalties_are_refused_with_the_reason(key):
+@pytest.mark.parametrize("key", ["presence_penalty", "repetition_penalty"])
+def test_penalties_are_refused_with_the_reason(key):
     raw = {"model": {"path": "-"}, "data": {"train": "-"}, "sampling": {key: 1}}
     with pytest.raises(ConfigError, match=rf"sampling.{key} in run.toml is not supported: "):
         parse_config(raw, "run.toml")

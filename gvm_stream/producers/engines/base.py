@@ -51,6 +51,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """Number of likeliest tokens to sample from; 0 for all."""
     min_p: float = 0.0
     """Least probability of a token, as a share of the highest. It is set only together with `top_k`."""
+    stop: tuple[str, ...] = ()
+    """Strings that end this response. Engines ignore them, since `StoppingEngine` sees to them."""
 
     @property
     def wants_kept(self) -> bool:
@@ -69,7 +71,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     spans: tuple[tuple[int, int, int], ...]
     """Tuples (policy version, start, end) that cover [0, T) in order."""
     finish: str
-    """Finish reason: `stop` (an end token), `length` (`max_tokens` was reached), `abort` or `error`."""
+    """Finish reason: `stop` (an end token or a stop string), `length` (at `max_tokens`), `abort` or `error`."""
     error: str = ""
     """Error message, if `finish` is `error`."""
     verdict: Verdict | None = None
@@ -79,7 +81,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
     answers: tuple[float | None, ...] = ()
     """Rewards of its extra requests; None for those without a verdict."""
     extra_tokens: int = 0
-    """Number of tokens generated for extra requests."""
+    """Number of tokens generated for extra requests, or after a stop string."""
     messages: str = ""
     """The messages of a response with tools or an agent, as a JSON list."""
     kept: KeptTokens | None = None
@@ -143,7 +145,10 @@ class Engine(Protocol):
 
     A slow engine may show that it works without new tokens: by `activity`, a number that grows while it computes and
     that another thread reads, or by `advancing()`, which returns the ids of the requests that have advanced since its
-    last call. `prefilling` is true while it has computed tokens that `prefilled_tokens` does not count yet."""
+    last call. `prefilling` is true while it has computed tokens that `prefilled_tokens` does not count yet.
+
+    With `tokens_from(starts)`, an engine generates nothing in vain after a stop string. It gets positions in responses
+    by request id, and returns a list of the tokens from there on for each of these requests that is running."""
 
     @property
     def version(self) -> int:

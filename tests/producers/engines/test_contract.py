@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,7 +20,9 @@ from transformers import AutoModelForCausalLM, MinPLogitsWarper, TopKLogitsWarpe
 
 from gvm_stream.errors import WeightsError
 from gvm_stream.producers.engines.base import Completion, Engine, Request
+from gvm_stream.producers.engines.stopping import StoppingEngine
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
+from gvm_stream.producers.stop_strings import StopStrings
 from gvm_stream.sample import SampleKind
 from tests.support.effort import effort
 from tests.support.tiny_models import (
@@ -568,3 +571,21 @@ def test_stop_tokens_of_a_request_end_that_request_alone(make_engine: Factory, m
     plain, stopping = requests_for([prompt(1, 2)] * 2, max_tokens=5)
     ended = run(make_engine(model), [plain, replace(stopping, stop_token_ids=stops)])
     assert [(ended[i].finish, len(ended[i].tokens)) for i in (0, 1)] == [("length", 5), ("stop", 1)]
+
+
+def test_a_response_ends_with_the_token_that_completes_a_stop_string(make_engine: Factory, model: Path) -> None:
+    def text(tokens: Iterable[int], **_: object) -> str:
+        return "".join(("a", "b", "c", "bc")[token % 4] for token in tokens)
+
+    inner = make_engine(model)
+    engine = StoppingEngine(StopStrings(SimpleNamespace(decode=text)), inner)
+    plain, *others = requests_for([prompt(1, 2)] * 9, max_tokens=200)
+    ended = run(engine, [replace(plain, max_tokens=30), *(replace(one, stop=("ab", "ccc")) for one in others)])
+    assert (ended[0].finish, len(ended[0].tokens)) == ("length", 30)
+    for request in others:
+        done = ended[request.id]
+        found = ["ab" in text(tokens) or "ccc" in text(tokens) for tokens in (done.tokens[:-1], done.tokens)]
+        assert (done.finish, found) == ("stop", [False, True])
+        assert_logprobs({0: model}, request, done)
+        assert done.extra_tokens <= 2 or hasattr(inner, "wants_weights")  # a server is ahead of what it has sent
+    assert engine.generated_tokens == sum(len(done.tokens) + done.extra_tokens for done in ended.values())

@@ -111,6 +111,9 @@ EXTRA = [
     Row("gpt-oss", "bfloat16", ranks=2, optimizer="adamw_8bit", extra="offload"),
     Row("Mistral", ranks=2, source="environment", extra="top_p"),
     Row("Qwen3", "bfloat16", "vllm", "lora", ranks=2, policy="target", extra="carry_over"),
+    Row("Gemma-3", "bfloat16", weights="lora", extra="stop"),
+    Row("Qwen3", "bfloat16", "vllm", policy="seconds", extra="stop"),
+    Row("Qwen2", engine="vllm-server", extra="stop"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -254,6 +257,8 @@ def write_config(row: Row, folder: Path) -> Path:
         config["producer"]["weights"] = "adapter"
     if row.weights == "qlora":
         config["model"]["quantization"] = QUANTIZATION
+    if row.extra == "stop":
+        config["sampling"]["stop"] = ["+", "7", "12"]
     if row.extra == "top_p":
         config["sampling"] |= {"top_p": 0.9, "top_k": 16, "min_p": 0.02}
     if row.policy == "target":

@@ -15,7 +15,7 @@ version of every token and must be able to compute running requests again after 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import accumulate, islice
@@ -145,6 +145,15 @@ class TransformersEngine(QueuedEngine):
     def progress(self) -> dict[int, int]:
         running = {one.id: tokens for _, branch, tokens in self._live() for one in branch.members}
         return dict.fromkeys(self._waiting, 0) | running
+
+    def tokens_from(self, starts: Mapping[int, int]) -> dict[int, list[int]]:
+        parts = {
+            one.id: (row, range(branch.prompt_length + starts[one.id], branch.prompt_length + tokens))
+            for row, branch, tokens in self._live()
+            for one in branch.members
+            if one.id in starts
+        }
+        return dict(zip(parts, self._rows.tokens_at([*parts.values()]), strict=True))
 
     @torch.inference_mode()
     def load_weights(self, path: Path, version: int) -> None:

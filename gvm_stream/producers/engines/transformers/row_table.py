@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
 import numpy as np
 import torch
@@ -53,6 +54,12 @@ class RowTable:
         tokens = self.tokens[index, : max(lengths)].to("cpu", torch.int32).numpy()
         logprobs = self.logprobs[index, : max(lengths)].cpu().numpy()
         return [(t[:length], p[:length]) for t, p, length in zip(tokens, logprobs, lengths, strict=True)]
+
+    def tokens_at(self, parts: Sequence[tuple[int, range]]) -> list[list[int]]:
+        """Return the tokens of each (row, positions), with one transfer from the device."""
+        width = self.tokens.shape[1]
+        tokens = iter(self.tokens.take(self.index([row * width + at for row, part in parts for at in part])).tolist())
+        return [list(islice(tokens, len(part))) for _, part in parts]
 
     def move(self, sources: Tensor, targets: Tensor) -> None:
         for table in (self.tokens, self.logprobs, self.length, self.limit, self.temperature, self.shift):

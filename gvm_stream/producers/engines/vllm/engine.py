@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -164,6 +164,9 @@ class VllmEngine(QueuedEngine):
     def progress(self) -> dict[int, int]:
         running = {sampled.request.id: len(sampled.tokens) for sampled in self._running.values()}
         return dict.fromkeys(self._waiting, 0) | running
+
+    def tokens_from(self, starts: Mapping[int, int]) -> dict[int, list[int]]:
+        return {id: self._running[key].tokens[starts[id] :] for id, key in self._keys.items() if id in starts}
 
     def load(self) -> EngineLoad:
         running = len(self._scheduler.running)

@@ -15,7 +15,7 @@ import secrets
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -227,6 +227,9 @@ class VllmServerEngine(QueuedEngine):
     def progress(self) -> dict[int, int]:
         running = {id: len(sent.tokens) for id, sent in self._by_id.items()}
         return dict.fromkeys(self._waiting, 0) | running
+
+    def tokens_from(self, starts: Mapping[int, int]) -> dict[int, list[int]]:
+        return {id: sent.tokens[starts[id] :] for id, sent in self._by_id.items() if id in starts}
 
     def advancing(self) -> set[int]:
         """Return the requests at servers that have computed since the last call, and those that wait for a slot."""
