@@ -69,7 +69,7 @@ def _of_rewards(config: Config, fields: GrpoArguments) -> Mapping[str, object]:
         "functions": functions,
         "unscored": functions,
         "group_sizes": functions and function_forms(config.verifier).take_lists and not fixed,
-        "held_out": not (config.data.heldout or config.data.heldout_sets),
+        "held_out": config.data.heldout_share and not (config.data.heldout or config.data.heldout_sets),
     }
 
 

@@ -57,6 +57,12 @@ def _data(config: Config) -> Iterator[Row]:
     yield "data.heldout_split", not heldout, "without data.heldout"
     yield "data.heldout_split", not hub_heldout, 'with {data.source}; it is for "hub"'
     yield "data.heldout_share", heldout and not environment, "beside held-out prompts of their own"
+    of_evaluations = "eval.prompts eval.temperature eval.top_p eval.max_tokens"
+    of_evaluations += " eval.every_steps" * bool(config.eval.every_steps)
+    of_evaluations += " eval.*samples" * (data.convention != "trl")  # a call for TRL sets them by itself
+    yield of_evaluations, not config.evaluates, "with {data.heldout_share}, which leaves nothing to evaluate on"
+    yield "data.heldout_by", environment or data.whole_rows, "with an agent or an environment, whose tasks count whole"
+    yield "sampling.include_stop", not config.sampling.stops, "without sampling.stop"
     yield "data.system", data.format == "raw", "with {data.format}, which takes prompts as they are"
     uses_solutions = config.learner.demonstrations != "none" or data.solution_starts or data.solution_after_failure
     yield (

@@ -38,12 +38,13 @@ from gvm_stream.diagnosis import lost_rewards
 from gvm_stream.display.report.file import report_file
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.environments.tools.functions import data_with_tools
-from gvm_stream.errors import ModelError, StreamError, plain
+from gvm_stream.errors import DataError, ModelError, StreamError, plain
 from gvm_stream.models.content import token_ids
 from gvm_stream.models.files import is_adapter
 from gvm_stream.processes.event_loop import run_process
 from gvm_stream.producers.engine_thread import Completed, EngineDied, Event, run_engine
 from gvm_stream.producers.engines.base import Completion, Engine, Request
+from gvm_stream.producers.engines.stopping import with_stop_strings
 from gvm_stream.producers.engines.vllm import environment
 from gvm_stream.producers.main import prepare_engine
 from gvm_stream.producers.tools import run_episodes
@@ -99,6 +100,12 @@ def _evaluate(
         config = replace(config, run=replace(config.run, dir=str(folder if stored else scratch)))
     else:
         prompts = prepare_prompts(data_with_tools(config), tokenizer, end_tokens=end_tokens, verifier=config.verifier)
+    if not prompts.heldout:
+        key = "environment.heldout_args" if config.environment.id else "data.heldout"
+        raise DataError(
+            f"data.heldout_share = {config.data.heldout_share:g} holds out no prompt, so there is nothing to evaluate "
+            f"on; expected --{key}=..."
+        )
     bad_rows = prompts.bad_rows
     if prompt_sources(config.data, "heldout"):  # or else the held-out prompts may be a share of the training rows
         bad_rows = tuple(bad for bad in bad_rows if bad.split.startswith("heldout"))
@@ -106,7 +113,7 @@ def _evaluate(
     prompts = replace(prompts, train=(), bad_rows=bad_rows, sampled=sampled)
     heldout, unused = measured(prompts, config.eval.prompts), left_out(prompts, config.eval.prompts)
     heldout = [replace(one, columns=with_local_images(config, one.columns, one.tokens)) for one in heldout]
-    make, decode = prepare_engine(config, "eval")
+    make, decode = with_stop_strings(config, *prepare_engine(config, "eval"))
     make = partial(with_weights, make, config, required=checkpoint is not None or is_adapter(run.model.source))
     comparing = () if config.environment.id else grouped_parts(config, heldout)
     asked = [prompt for prompt in heldout for _ in range(max(config.eval_samples(), MIN_GROUP * bool(comparing)))]
@@ -256,6 +263,7 @@ def request(config: Config, number: int, prompt: Prompt) -> Request:
         top_p=config.eval_sampling.top_p,
         top_k=config.eval_sampling.top_k,
         min_p=config.eval_sampling.min_p,
+        stop=config.sampling.stops,
         kind=SampleKind.EVALUATION,
         judged=VerifyItem(answer="", response="", columns=prompt.columns, kind=prompt.verifier, prompt=prompt.id),
     )

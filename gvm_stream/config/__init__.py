@@ -94,6 +94,12 @@ class Config(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return training.effective._replace(temperature=temperature, max_tokens=max_tokens)
 
     @property
+    def evaluates(self) -> bool:
+        """Whether any key asks for held-out prompts."""
+        data = self.data
+        return bool(data.heldout_share or data.heldout or data.heldout_sets or self.environment.heldout_args)
+
+    @property
     def evaluates_greedily_too(self) -> bool:
         return self.eval.greedy and self.eval.temperature != 0
 

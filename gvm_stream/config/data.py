@@ -112,12 +112,19 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     heldout_share: Annotated[
         float,
         Meta(
-            gt=0,
+            ge=0,
             lt=1,
             description="Share of the training rows that is held out (by a hash of the prompt) if there are no "
-            "held-out prompts of their own.",
+            "held-out prompts of their own. 0 gives a run without evaluations.",
         ),
     ] = 1 / 16
+    heldout_by: Annotated[
+        Literal["auto", "columns"],
+        Meta(
+            description="What makes a training row the same as a held-out one. columns: the prompt and the columns "
+            "that the reward reads. auto: the prompt alone, unless that leaves one of the splits empty."
+        ),
+    ] = "auto"
     name: Annotated[str, Meta(description="Configuration name of a hub dataset.")] = ""
     revision: Annotated[
         str,
@@ -260,10 +267,10 @@ class DataSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         ),
     ] = "drop"
     conflicts: Annotated[
-        Literal["error", "drop"],
+        Literal["error", "drop", "keep"],
         Meta(
-            description="What to do with a prompt whose rows have different answers: stop with an error, or leave out "
-            "all of these rows and report them."
+            description="What to do with a prompt whose rows have different answers: stop with an error, leave out "
+            "all of these rows and report them, or keep them as different tasks."
         ),
     ] = "error"
     reasoning_gym: ReasoningGymSection = ReasoningGymSection()
@@ -320,7 +327,7 @@ def prompt_sources(data: DataSection, split: Split) -> list[PromptSource]:
     named: Mapping[str, HeldoutSet] = data.train_sets if split == "train" else data.heldout_sets
     if named:
         return [_source(data, split, name, each) for name, each in named.items()]
-    alone = split == "train" or data.heldout or data.source == "reasoning_gym"
+    alone = split == "train" or data.heldout or (data.source == "reasoning_gym" and data.heldout_share)
     if split == "heldout" and data.heldout != data.train:
         data = msgspec.structs.replace(data, revision="")
     return [PromptSource("", f"data.{split}", data)] if alone else []

@@ -86,6 +86,11 @@ def _check_evaluation(config: Config) -> None:
         raise ValueError(
             f"eval.temperature = {own.temperature:g} must be 0 or lie between {low:g} and {high:g} for vLLM"
         )
+    if config.run.target_accuracy and not config.evaluates:
+        raise ValueError(
+            f"run.target_accuracy = {config.run.target_accuracy:g} needs held-out prompts, and data.heldout_share = 0 "
+            "means none; expected data.heldout, or another budget"
+        )
     if config.run.target_accuracy and not own.every_steps:
         raise ValueError(
             f"run.target_accuracy = {config.run.target_accuracy:g} needs evaluations during training, and "
@@ -116,6 +121,11 @@ def _check_environment(config: Config) -> None:
     environment, data = config.environment, config.data
     if problem := tools_problem(environment, data):
         raise ValueError(problem)
+    if config.sampling.stops:
+        raise ValueError(
+            f"sampling.stop = {[*config.sampling.stops]} is for plain prompts; expected none with tools, an agent or "
+            "an environment, of which the last two pass `stop` with their requests"
+        )
     for key in ("train", "heldout", "train_sets", "heldout_sets", "solution_column"):
         if environment.id and getattr(data, key):
             raise ValueError(

@@ -18,27 +18,32 @@ SEVERAL_ANSWERS = frozenset({"reasoning_gym", "code"})
 two sets of tests."""
 
 
+def repeat_key(prompt: Prompt, data: DataSection) -> tuple[str, str, str]:
+    """Return a value that is equal for rows that are duplicates, or in conflict."""
+    return prompt.text, prompt.columns, prompt.answer if data.conflicts == "keep" else ""
+
+
 class Repeats:
     """The rows that have the same prompt as an earlier row, each with the number of the first of these."""
 
-    def __init__(self, prompts: Mapping[int, Prompt], verifier: VerifierSection) -> None:
+    def __init__(self, prompts: Mapping[int, Prompt], verifier: VerifierSection, data: DataSection) -> None:
         """`prompts` are the usable ones of a set, by their row numbers."""
-        self._prompts = prompts
-        first: dict[tuple[str, str], int] = {}
-        pairs = [(row, first.setdefault((prompt.text, prompt.columns), row)) for row, prompt in prompts.items()]
+        self._prompts, self._data = prompts, data
+        first: dict[tuple[str, str, str], int] = {}
+        pairs = [(row, first.setdefault(repeat_key(prompt, data), row)) for row, prompt in prompts.items()]
         pairs = [(row, earlier) for row, earlier in pairs if row != earlier]
         agree = _agree([(prompts[row], prompts[earlier]) for row, earlier in pairs], verifier)
         self.duplicates = dict(pair for pair, same in zip(pairs, agree, strict=True) if same)
         self.conflicts = dict(pair for pair, same in zip(pairs, agree, strict=True) if not same)
 
-    def problems(self, data: DataSection) -> dict[int, Problem]:
+    def problems(self) -> dict[int, Problem]:
         """Return why rows are left out. Of rows with different answers none is kept, as any may be the wrong one."""
         problems = {}
-        for row, first in self.duplicates.items() if data.duplicates != "keep" else ():
+        for row, first in self.duplicates.items() if self._data.duplicates != "keep" else ():
             same = self._prompts[row].answer == self._prompts[first].answer
             problems[row] = Problem("duplicate", f"the same prompt{' and answer' * same} as row {first}")
         others = dict(self.conflicts)
-        if data.conflicts == "drop":
+        if self._data.conflicts == "drop":
             rivals = {first: row for row, first in reversed(self.conflicts.items())}
             others |= rivals | {row: rivals[first] for row, first in self.duplicates.items() if first in rivals}
         for row, other in others.items():

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,13 +23,15 @@ from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import MAX_CATEGORIES
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.context_window import end_token_ids, require_embeddings, require_room
+from gvm_stream.data.duplicates import repeat_key
 from gvm_stream.data.features import require_features, with_categories, with_estimates
 from gvm_stream.data.groups import grouped_parts
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.data.prompts import BadRow, Prompt, PromptSet, label, set_of
 from gvm_stream.data.rows.source import SourceRows
-from gvm_stream.data.rows.whole import task_of
 from gvm_stream.data.sources import Split
+from gvm_stream.data.split import count_trained_on, heldout_share, heldout_twins
+from gvm_stream.data.split import is_held_out as is_held_out
 from gvm_stream.data.store import describe_bad_rows, save_prompt_set
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.environments.tools.functions import data_with_tools
@@ -62,9 +63,9 @@ def prepare_prompts(
 ) -> PromptSet:
     """Read, check and encode the rows of both splits. Rows whose gold answer `verifier` cannot read are left out.
 
-    If there is no source of held-out prompts, a hash of its text decides whether a prompt is held out. The choice
-    therefore depends neither on the order of the rows nor on the other rows. If two sets of training prompts have the
-    same prompt, the first set keeps it. Raise DataError if a set has no usable row.
+    If there is no source of held-out prompts, a hash of its task decides whether a prompt is held out (`split.py`), so
+    the order of the rows has no influence. If two sets of training prompts have the same prompt, the first set keeps
+    it. Raise DataError if a set has no usable row.
 
     With `data.images`, the images are put into `store` if there is one. `source` is that of `PromptEncoder`.
     """
@@ -84,32 +85,35 @@ def _prepare(
     own_heldout = prompt_sources(data, "heldout")
     held_rows: list[tuple[SourceRows, dict[str, str]]] = []  # each with its rows' ids as held-out prompts
     for source in own_heldout:
-        rows = _read(source, verifier, "heldout", encoder, bad_rows, store)
+        rows = _read(source, verifier, "heldout", encoder, store)
+        bad_rows += rows.bad_rows()
         heldout += rows.prompts().values()
         held_rows.append((rows, {prompt.id: prompt.id for prompt in rows.prompts().values()}))
-    held = {task_of(prompt, data): prompt.id for prompt in heldout}
-    taken: dict[tuple[str, str], str] = {}
+    sets = [(source, _read(source, verifier, "train", encoder, store)) for source in prompt_sources(data, "train")]
+    share = set() if own_heldout else heldout_share([rows.prompts().values() for _, rows in sets], data)
+    taken: dict[tuple[str, str, str], str] = {}
     train: list[Prompt] = []
     categories: dict[str, dict[str, str | None]] = {}
-    for source in prompt_sources(data, "train"):
+    for source, rows in sets:
         before, reported = len(train), len(bad_rows)
-        rows = _read(source, verifier, "train", encoder, bad_rows, store)
+        bad_rows += rows.bad_rows()
+        twins = heldout_twins(rows.prompts().values(), heldout, data) if own_heldout else {}
         held_rows.append((rows, held_ids := dict[str, str]()))
         for name, labels in rows.categories.items():
             if name in categories or len(categories) < MAX_CATEGORIES:
                 categories.setdefault(name, {}).update(labels)
         for row, prompt in rows.prompts().items():
-            if other := held.get(task := task_of(prompt, data)) or taken.get((prompt.text, prompt.columns)):
-                problem = "heldout_in_train" if task in held else "duplicate"
+            if other := twins.get(prompt.id) or taken.get(repeat_key(prompt, data)):
+                problem = "heldout_in_train" if prompt.id in twins else "duplicate"
                 detail = f"the same prompt as {other}"
                 bad_rows.append(BadRow(split=label("train", source.name), row=row, problem=problem, detail=detail))
-            elif not own_heldout and is_held_out(task, data.heldout_share):
+            elif prompt.id in share:
                 heldout.append(msgspec.structs.replace(prompt, id=f"{label('heldout', source.name)}-{row}"))
                 held_ids[prompt.id] = heldout[-1].id
             else:
                 train.append(prompt)
         bad_rows[reported:] = sorted(bad_rows[reported:], key=lambda bad: bad.row)
-        taken |= {(prompt.text, prompt.columns): prompt.id for prompt in train[before:]}
+        taken |= {repeat_key(prompt, data): prompt.id for prompt in train[before:]}
     _require_prompts(data, train, heldout, bad_rows)
     require_features(train, data)
     if data.estimates:
@@ -122,6 +126,7 @@ def _prepare(
         sampled=True,
         tools=data.chat_template_kwargs.get("tools"),
         unused_images=sum(rows.unused_images.rows for rows, _ in held_rows),
+        trained_on=count_trained_on(train, heldout, data),
         categories=tuple(categories),
         heldout_labels={
             ids[prompt]: labels
@@ -139,10 +144,9 @@ def _require_prompts(data: DataSection, train: list[Prompt], heldout: list[Promp
         filled = {set_of(prompt.id) for prompt in prompts}
         if empty := next((source for source in sources if source.name not in filled), None):
             raise DataError(_none_usable(what, empty, bad_rows))
-    if not heldout:
-        raise DataError(
-            _none_usable(f"held-out (data.heldout_share = {data.heldout_share:g})", train_sources[0], bad_rows)
-        )
+    if not heldout and data.heldout_share not in (0, DataSection().heldout_share):
+        problem = _none_usable(f"held-out (data.heldout_share = {data.heldout_share:g})", train_sources[0], bad_rows)
+        raise DataError(f"{problem}; expected more different rows, or 0 for a run without evaluations")
     if data.solution_column and not any(prompt.solution for prompt in train):
         raise DataError(
             f"data.solution_column = {data.solution_column!r} names no column with a text in any of the {len(train)} "
@@ -158,27 +162,15 @@ def _require_prompts(data: DataSection, train: list[Prompt], heldout: list[Promp
         raise DataError(f"data.images = true, and no usable row has an image: {reasons}")
 
 
-def is_held_out(text: str, share: float) -> bool:
-    return checksum(text) < share * 2**32
-
-
-def checksum(text: str) -> int:
-    """Return the 32-bit hash that decides whether a prompt is held out."""
-    return zlib.crc32(text.encode())
-
-
 def _read(
     source: PromptSource,
     verifier: VerifierSection,
     split: Split,
     encoder: PromptEncoder,
-    bad_rows: list[BadRow],
     store: ImageStore | None,
 ) -> SourceRows:
-    """Return the rows of a source, and append those that are no prompts to `bad_rows`."""
     rows = SourceRows(source, verifier, split, encoder, store)
     rows.require_no_errors()
-    bad_rows += rows.bad_rows()
     return rows
 
 
@@ -230,6 +222,11 @@ def main(arguments: Sequence[str], *, own_process: bool = False) -> int:
             if problem := group_problem(config, comparing):
                 raise DataError(problem)
             prompt_set = msgspec.structs.replace(prompt_set, comparing=comparing)
+        if config.run.target_accuracy and not prompt_set.heldout:
+            raise DataError(
+                f"run.target_accuracy = {config.run.target_accuracy:g} needs held-out prompts, and there are too few "
+                "different tasks to hold some out; expected data.heldout, or another budget"
+            )
         require_embeddings(config, prompt_set.train + prompt_set.heldout)
         save_prompt_set(prompt_set, Path(out))
     except GvmStreamError as error:

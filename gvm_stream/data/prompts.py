@@ -70,6 +70,8 @@ class PromptSet(msgspec.Struct, frozen=True, kw_only=True):
     """The chat template's variable `tools`: the schemas that the prompts show."""
     unused_images: int = 0
     """Number of rows with images in a run without `data.images`."""
+    trained_on: int = 0
+    """Number of held-out prompts that are training prompts too."""
 
 
 def label(split: str, name: str) -> str:

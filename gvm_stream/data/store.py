@@ -22,7 +22,8 @@ class LeftOut(TypedDict):
     reason: str
     """For rows that are left out: `too_long`, `duplicate`, `conflict`, `missing_answer`, `unreadable_gold`,
     `heldout_in_train`, `environment_size` and others. For rows that are changed: `answer_removed`, `tests_removed` and
-    `images_removed`. For usable held-out rows beyond `eval.prompts`: `not_evaluated`."""
+    `images_removed`. For usable held-out rows beyond `eval.prompts`: `not_evaluated`. For those that are training
+    rows too: `trained_on`."""
     split: str
     """`train` or `heldout`, followed by the name of the set if there are several; `all` for changed rows."""
     rows: int
@@ -77,6 +78,9 @@ def _changed(prompt_set: PromptSet) -> Iterator[LeftOut]:
         yield LeftOut(reason="tests_removed", split="all", rows=len(tests), text=text)
     if rows := prompt_set.unused_images:
         yield LeftOut(reason="images_removed", split="all", rows=rows, text=describe_unused_images(rows)[0])
+    if rows := prompt_set.trained_on:
+        text = f"training has the prompts of {_counted(rows, 'heldout row')} too, so they do not measure generalisation"
+        yield LeftOut(reason="trained_on", split="heldout", rows=rows, text=text)
 
 
 def _refused(bad_rows: Sequence[BadRow]) -> Iterator[LeftOut]:

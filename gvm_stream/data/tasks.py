@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tokens: tuple[int, ...]) -> PromptSet:
-    """Load the environment and return its tasks as prompts. Raise DataError if it has none for a split.
+    """Load the environment and return its tasks as prompts. Raise DataError if a split has no usable one.
 
     Their tokens are those of the text with which a task begins. What the model sees is made by the environment when a
     rollout begins, for example with the descriptions of its tools.
@@ -38,6 +38,7 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
                 f'"{config.environment.id}" brings its own tasks'
             )
     tasks = read_tasks(config)
+    tasks = tasks if config.evaluates else msgspec.structs.replace(tasks, heldout=[])
     encoder = PromptEncoder(tokenizer, config.data)
     bad_rows: list[BadRow] = []
     train = list(_prompts(config, encoder, "train", tasks.train, bad_rows))
@@ -45,7 +46,10 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     same = _identities(tasks)
     taken = {same[prompt.id]: prompt.id for prompt in heldout}
     leaves_nothing = all(same[prompt.id] in taken for prompt in train)
-    if train and (leaves_nothing or not tasks.heldout):
+    one_task = len({same[prompt.id] for prompt in train}) == 1
+    if (one_task or not config.data.heldout_share) and (leaves_nothing or not tasks.heldout):
+        taken = {}
+    elif train and (leaves_nothing or not tasks.heldout):
         detail = "the evaluation set has every training task, so data.heldout_share of these is held out instead"
         bad_rows += [_left_out(prompt, detail) for prompt in heldout]
         share = _share(train, same, config.data.heldout_share)
@@ -56,17 +60,19 @@ def prepare_tasks(config: Config, tokenizer: PreTrainedTokenizerBase, *, end_tok
     bad_rows += [_left_out(p, f"the same task as {taken[same[p.id]]}") for p in twins]
     train = [prompt for prompt in train if same[prompt.id] not in taken]
     for split, prompts in (("training", train), ("held-out", heldout)):
-        if not prompts:
+        if not prompts and (split == "training" or tasks.heldout):
             reasons = "; ".join(describe_bad_rows(bad_rows)) or "it has too few tasks"
             raise DataError(f"environment.id = {config.environment.id!r} has no usable {split} task: {reasons}")
     if config.data.estimates:
         train = with_estimates(train, config.data.estimates)
+    trained = {same[prompt.id] for prompt in train}
     return PromptSet(
         train=tuple(train),
         heldout=tuple(heldout),
         bad_rows=tuple(bad_rows),
         end_tokens=end_tokens,
         sampled=True,
+        trained_on=0 if taken else sum(same[prompt.id] in trained for prompt in heldout),
         beyond_size=tasks.beyond_size,
     )
 

@@ -99,6 +99,12 @@ def test_games_that_begin_alike_are_told_apart_by_their_seed_or_number() -> None
     assert len(split(games[:1] * 8, []).train) == 6
 
 
+@pytest.mark.parametrize("heldout", [[], sums([1])])
+def test_a_single_task_is_trained_on(heldout: list[Task]) -> None:
+    found = split(sums([1]), heldout)
+    assert (len(found.train), len(found.heldout), found.trained_on) == (1, len(heldout), len(heldout))
+
+
 def test_the_share_does_not_depend_on_the_order() -> None:
     one, other = ({prompt.text for prompt in split(sums(range(40))[::step], []).heldout} for step in (1, -1))
     assert one == other

@@ -52,7 +52,7 @@ def other_measures(first: Values, second: Values) -> list[str]:
 def _prompts(config: Values) -> Values:
     values = {key: value for key, value in config.items() if key.startswith(PROMPTS)}
     if config.get("data.heldout") or config.get("data.heldout_sets"):
-        return values | {"data.heldout_share": None}
+        return values | {"data.heldout_share": None, "data.heldout_by": None}
     return values | {key: config.get(key) for key in ("data.train", "data.train_sets", "data.train_split")}
 
 
@@ -66,6 +66,8 @@ def _sampling(config: Values) -> Values:
     temperature = config.get("eval.temperature")
     return {
         "eval.temperature": config.get("sampling.temperature") if temperature == "auto" else temperature,
+        "sampling.stop": config.get("sampling.stop") or None,
+        "sampling.include_stop": config.get("sampling.include_stop"),
         "eval.top_p": config.get("eval.top_p"),
         "eval.max_tokens": config.get("eval.max_tokens") or config.get("sampling.max_tokens"),
     }

@@ -8,12 +8,14 @@ from gvm_stream.config import Config
 from gvm_stream.config.data import Split, prompt_sources
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
+from gvm_stream.data.duplicates import repeat_key
 from gvm_stream.data.features import require_features, with_estimates
 from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.rows.source import SourceRows
+from gvm_stream.data.split import heldout_twins
 from gvm_stream.verify.code import shared_sandbox
 
-KnownPrompts = dict[tuple[str, str], str]
+KnownPrompts = dict[tuple[str, str, str], str]
 """Maps a prompt and the columns that the reward takes to the set and row that have them first."""
 
 
@@ -45,7 +47,7 @@ def _check_rows(config: Config, encoder: PromptEncoder | None, *, strict: bool) 
     splits: tuple[Split, ...] = ("heldout", "train")
     sources = [(split, source) for split in splits for source in prompt_sources(data, split)]
     checked = Checked()
-    held: dict[str, str] = {}
+    heldout: list[Prompt] = []
     taken: KnownPrompts = {}
     train: list[Prompt] = []
     for split, source in sources:
@@ -53,9 +55,10 @@ def _check_rows(config: Config, encoder: PromptEncoder | None, *, strict: bool) 
         if strict:
             rows.require_no_errors()
         if split == "train":
+            twins = heldout_twins(rows.prompts().values(), heldout[::-1], data)  # names the first of equal rows
             for row, prompt in rows.prompts().items():
-                if other := held.get(prompt.text) or taken.get((prompt.text, prompt.columns)):
-                    problem = "heldout_in_train" if prompt.text in held else "duplicate"
+                if other := twins.get(prompt.id) or taken.get(repeat_key(prompt, data)):
+                    problem = "heldout_in_train" if prompt.id in twins else "duplicate"
                     rows.rows[row] = Problem(problem, f"the same prompt as {other}")
         checked.unused_images += rows.unused_images.rows
         checked.rows += len(rows.rows)
@@ -65,10 +68,10 @@ def _check_rows(config: Config, encoder: PromptEncoder | None, *, strict: bool) 
             checked.answered += prompt.answered
             checked.tests_left_out += prompt.tests_left_out
             if split == "train":
-                taken.setdefault((prompt.text, prompt.columns), f"{where} row {row}")
+                taken.setdefault(repeat_key(prompt, data), f"{where} row {row}")
                 train.append(prompt)
             else:
-                held.setdefault(prompt.text, f"{where} row {row}")
+                heldout.append(msgspec.structs.replace(prompt, id=f"{where} row {row}"))
     checked.first = next(iter(train), None)
     if train:
         require_features(train, data)

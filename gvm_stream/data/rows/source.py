@@ -58,8 +58,8 @@ class SourceRows:
         categories = self._columns.found() if split == "train" and not source.data.label_columns else {}
         self.categories = {name: dict(zip(self._ids, labels, strict=True)) for name, labels in categories.items()}
         """Maps each column that looks like a category, and the id of a prompt, to its value."""
-        self._repeats = Repeats(self.prompts(), verifier)
-        self.rows |= self._repeats.problems(source.data)
+        self._repeats = Repeats(self.prompts(), verifier, source.data)
+        self.rows |= self._repeats.problems()
 
     def labels(self, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str | None, ...]]]:
         """Return the id of each prompt with its values in these columns."""

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import json
 
-import xxhash
-
 from gvm_stream.config import DataSection
 from gvm_stream.data.check import Problem, before_answer, read_question
-from gvm_stream.data.prompts import Prompt
 from gvm_stream.data.rows.verbatim import verbatim_chat
 from gvm_stream.data.sources import RawRow
 from gvm_stream.verify.reward.columns import ROW, encode_columns
@@ -30,11 +27,3 @@ def as_prompt(row: RawRow, data: DataSection) -> str:
 def with_row(columns: str, row: RawRow) -> str:
     """Return `Prompt.columns` with the whole row."""
     return encode_columns(json.loads(columns or "{}") | {ROW: dict(row.columns)})
-
-
-def task_of(prompt: Prompt, data: DataSection) -> str:
-    """Return the text by which a prompt is held out, and is recognised in the other split."""
-    if not data.whole_rows:
-        return prompt.text
-    filled = {name: value for name, value in json.loads(prompt.columns)[ROW].items() if value is not None}
-    return xxhash.xxh3_128_hexdigest(json.dumps(filled, sort_keys=True).encode())

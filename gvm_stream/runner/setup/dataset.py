@@ -69,7 +69,7 @@ def _decide_splits(draft: Draft, data: str) -> None:
         )
     draft.decide("data.train_split", "train" if "train" in splits else splits[0], f"of {', '.join(splits)}")
     heldout = next((name for name in ("test", "validation") if name in splits), None)
-    if heldout and heldout != draft.config().data.train_split:
+    if heldout and draft.config().evaluates and heldout != draft.config().data.train_split:
         draft.decide("data.heldout", data, "accuracy is measured on prompts that are never trained on")
         draft.decide("data.heldout_split", heldout, f"of {', '.join(splits)}")
 

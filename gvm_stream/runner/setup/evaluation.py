@@ -72,6 +72,8 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
     """Decide those of `eval.prompts`, `eval.samples` and `eval.every_steps` that are not given, and note what they
     come to. `sets` has the number of prompts in each held-out set, or nothing if an environment will make them."""
     config, spaced = draft.config(), "eval.every_steps" in draft
+    if not config.evaluates:
+        return
     least = MIN_GROUP if _compares_responses(config) else 1
     plan = EvaluationPlan(
         work,

@@ -18,12 +18,12 @@ from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import Categories
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem, row_kinds
-from gvm_stream.data.duplicates import SEVERAL_ANSWERS
-from gvm_stream.data.prepare import checksum
+from gvm_stream.data.duplicates import SEVERAL_ANSWERS, repeat_key
+from gvm_stream.data.images.unused import UnusedImages
 from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.rows.prompt import read_prompt
-from gvm_stream.data.rows.whole import task_of
 from gvm_stream.data.sources import source_rows
+from gvm_stream.data.split import FEW_PROMPTS, checksum, task_of
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.verify.code.gold import read_tests
 
@@ -47,7 +47,7 @@ class Survey:
         self._verifier, self._limit_for = config.verifier, limit_for
         self._encoder = PromptEncoder(tokenizer, data_with_tools(config), source=config.model.source)
         self._tokens = lru_cache(4096)(lambda text: len(tokenizer(text, add_special_tokens=False)["input_ids"]))
-        self._answers = answers
+        self._tokenizer, self._answers = tokenizer, answers
         self.max_prompt_tokens = limit_for(1)
         self.prompts = self.too_long = 0
         """Number of rows whose prompt fits `max_prompt_tokens`, and of those that fit no limit."""
@@ -71,15 +71,36 @@ class Survey:
         """The checksums of each set, with the duplicates that the run keeps."""
         self.categories: list[str] = []
         """The columns of the training rows that look like categories."""
+        self.unused_images = 0
+        """Number of rows with images that the model does not get."""
+        self._golds: set[int] = set()
+        """Hashes of the training tasks with their gold answers, for those that have one."""
         for split in SPLITS:
             for source in prompt_sources(config.data, split):
                 self._read(source, split)
 
+    def again(self, config: Config) -> Survey:
+        """Return the survey of the same rows under another configuration."""
+        return Survey(config, self._tokenizer, self._limit_for, answers=self._answers)
+
+    @property
+    def differs_by_columns(self) -> bool:
+        """Whether training prompts occur twice or more on average, with other values for the reward. Questions that
+        each keep their gold answer do not count, since they are likely to be copies with an id."""
+        prompts = len(set(self.checksums))
+        return 2 * prompts <= len(self.checksums) and not FEW_PROMPTS < prompts == len(self._golds)
+
+    @property
+    def rows(self) -> int:
+        """Number of training rows before any is held out, with the duplicates that the run keeps."""
+        return sum(map(len, self._sets["train"]))
+
     def split_sizes(self, heldout_share: float) -> tuple[int, list[int]]:
         """Return the number of training prompts, and that of each held-out set that has any."""
-        train, heldout = sum(map(len, self._sets["train"])), [*map(len, self._sets["heldout"])]
+        train, heldout = self.rows, [*map(len, self._sets["heldout"])]
         if not heldout:
             heldout = [sum(one < heldout_share * 2**32 for one in checksums) for checksums in self._sets["train"]]
+            heldout = [size for size, own in zip(heldout, self._sets["train"], strict=True) if size < len(own)]
             train -= sum(heldout)
         return train, [size for size in heldout if size]
 
@@ -88,7 +109,7 @@ class Survey:
         data = msgspec.structs.replace(source.data, max_prompt_tokens=self._limit_for(1 << 62), solution_column="")
         shortest = encoder.encode([{"role": "user", "content": "1"}])
         answers: dict[int, int | None] = {}  # hash of a prompt with its checksum -> hash of its answer; None: conflict
-        categories, repeats = Categories(data), Counter[int]()
+        categories, repeats, images = Categories(data), Counter[int](), UnusedImages(getattr(data, split))
         for row in source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier):
             prompt = read_prompt(data, verifier, encoder if data.images else None, split, row, source.name)
             if (
@@ -109,16 +130,21 @@ class Survey:
                 continue
             if data.images:
                 self.image_tokens = max(self.image_tokens, int((np.frombuffer(prompt.tokens, "<i4") < 0).sum()))
+            else:
+                images.add(row.columns)
             if split == "train" and not data.label_columns:
                 categories.add(row.columns, prompt.answer)
             kinds = row_kinds(row, verifier)
             self._measure(prompt, code="code" in kinds)
-            key = hash((prompt.text, prompt.columns)) << 32 | checksum(task_of(prompt, data))
+            key = hash(repeat_key(prompt, data)) << 32 | checksum(task_of(prompt, data))
             answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
+            if split == "train" and prompt.answer:
+                self._golds.add(hash((key & 0xFFFFFFFF, answer)))
             if key in answers and data.duplicates == "keep":
                 repeats[key] += 1
             if answers.setdefault(key, answer) != answer:
                 answers[key] = None
+        self.unused_images += images.rows
         self.conflicts += sum(answer is None for answer in answers.values())
         if split == "train":
             self.categories += [name for name in categories.found() if name not in self.categories]

@@ -1,4 +1,4 @@
-"""Decides on the recipe, and on what a recipe leaves open: the held-out share, the batch size, the learning rate."""
+"""Decides on the recipe, and on what a recipe leaves open: the batch size and the learning rate."""
 
 from __future__ import annotations
 
@@ -8,15 +8,13 @@ from collections.abc import Collection, Sequence
 from gvm_stream.config import UNLIMITED_STEPS, LearnerSection
 from gvm_stream.config.recipes import LARGER_GROUP, RECIPES, SHORT_ANSWERS
 from gvm_stream.config.variance_target import TARGET
-from gvm_stream.errors import DataError
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import fit_to_gpus
 from gvm_stream.runner.setup.pipeline import decide_pipeline
+from gvm_stream.runner.setup.split import decide_share
 from gvm_stream.runner.setup.workload import estimate_workload
 
-HELD_OUT = 16
-"""Number of held-out prompts that is enough for a small data set."""
 CPU_STEPS = 2
 """Number of optimiser steps a batch for a pretrained model on a CPU."""
 TINY_RATE, PRETRAINED_RATE, RATE_STEPS = 7e-5, 5e-6, 8
@@ -61,27 +59,18 @@ def decide_training(
     gpu: bool,
     size: float = TUNED_SIZE,
     cards: Sequence[Gpu] = (),
+    rows: int = 0,
 ) -> None:
-    """Decide how to learn from the training prompts, of which each is given by its `data.prepare.checksum`."""
-    config, heldout = draft.config(), 0
-    if not (config.data.heldout or config.data.heldout_sets):
-        enough = max(1, min(HELD_OUT, len(checksums) // 8))
-        counts = {share: sum(one < share * 2**32 for one in checksums) for share in (1 / 16, 1 / 8, 1 / 4, 1 / 2)}
-        share = next((share for share, count in counts.items() if count >= enough), 1 / 2)
-        draft.decide("data.heldout_share", share, "of the prompts measure the accuracy and are never trained on")
-        heldout = counts[share]
-        if not 0 < heldout < len(checksums):
-            raise DataError(
-                f"{draft.wording.data(config.data.train)}: {len(checksums)} different prompts are too few to hold "
-                "some out; expected more, or other prompts as data.heldout (eval_data of train)"
-                + "".join(f". {note.rstrip('.')}" for note in draft.notes)
-            )
+    """Decide how to learn from the training prompts, of which each is given by its `data.split.checksum`. `rows` is
+    their number with the duplicates that the run keeps."""
+    heldout = decide_share(draft, checksums)
+    config, train = draft.config(), (len(checksums) - heldout) * (rows or len(checksums)) // len(checksums)
     allocation, recommended_on_cpu = config.allocation, config.run.recipe == "recommended" and not (gpu or tiny)
     if recommended_on_cpu and allocation.rollouts_per_prompt < LARGER_GROUP <= allocation.max_rollouts:
         draft.decide("allocation.rollouts_per_prompt", LARGER_GROUP, "on a CPU, a prompt costs more than a response")
         config = draft.config()
     group = config.allocation.rollouts_per_prompt
-    prompts = max(1, min(int((256 if gpu else 64) // group), len(checksums) - heldout))
+    prompts = max(1, min(int((256 if gpu else 64) // group), train))
     rollouts = prompts * config.allocation.usual_group
     draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {rollouts:g} rollouts")
     if not recommended_on_cpu:
@@ -93,6 +82,11 @@ def decide_training(
     if not (gpu or tiny) and config.producer.engine == "transformers" and draft.given("allocation.max_lag"):
         draft.decide("producer.kv_policy", "keep", "on a CPU, a recomputed token costs half as much as a new one")
     prompts = int(str(draft.given("allocation.prompts_per_step")))
+    if len(checksums) == 1 and train < max(2, prompts):
+        draft.notes.append(
+            f"A batch takes each row at most once, so it has only {train} x {group:g} rollouts. For more, repeat the "
+            "row, or raise allocation.rollouts_per_prompt."
+        )
     own_steps = "learner.lr" in draft or "learner.mini_batches" in draft
     short = config.sampling.max_tokens <= SHORT_ANSWERS and group >= LARGER_GROUP
     if one_step := recommended_on_cpu and short and config.learner.advantage == "posterior" and not own_steps:
@@ -106,14 +100,14 @@ def decide_training(
     tokens = max(16384 if gpu else 2048, shared)
     draft.decide("learner.micro_batch_tokens", tokens, "halved if the learner runs out of memory")
     if cards:
-        decide_pipeline(draft, cards, len(checksums) - heldout)
+        decide_pipeline(draft, cards, train)
         fit_to_gpus(draft, cards)
     _decide_rate(draft, size, SHORT_ANSWER_FACTOR if one_step else MAX_FACTOR, tiny=tiny)
     if size > LARGE_SIZE and "learner.lr" not in draft.fixed:
-        _decide_warmup(draft, len(checksums) - heldout, size)
+        _decide_warmup(draft, train, size)
         draft.notes.append(f"learner.lr = {draft.given('learner.lr')} is derived from published runs, and {UNTESTED}.")
     if config.run.recipe == "recommended" and not tiny:
-        _decide_decay(draft, len(checksums) - heldout)
+        _decide_decay(draft, train)
 
 
 def _decide_warmup(draft: Draft, prompts: int, size: float) -> None:

@@ -1,0 +1,78 @@
+"""Which rows are held out if they share their prompts, with the keys that `init` chooses and with the defaults."""
+
+import json
+import zlib
+
+import pytest
+from msgspec.structs import replace
+
+from gvm_stream.commands.verify.dataset import check_rows
+from gvm_stream.errors import ConfigError
+from gvm_stream.runner.setup.decisions import decide
+from tests.support.code_data import prepared
+from tests.support.init_command import MODEL
+
+
+@pytest.fixture
+def decided(tmp_path):
+    def written(name, rows):
+        (tmp_path / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+        return str(tmp_path / name)
+
+    def config(train, heldout=(), *given, column="secret"):
+        (tmp_path / "own.py").write_text(f"def reward(response, {column}):\n    return float(response == {column})\n")
+        keys = [f"verifier.function={tmp_path}/own.py:reward", *given]
+        keys += [f"data.heldout={written('heldout.jsonl', heldout)}"] if heldout else []
+        return decide(str(MODEL), written("train.jsonl", train), keys).config()
+
+    return config
+
+
+def rows(prompts, values, column="secret"):
+    return [{"prompt": f"{prompt}=", column: str(value)} for prompt in range(prompts) for value in values]
+
+
+def by_default(config):
+    return replace(config, data=replace(config.data, heldout_by="auto", heldout_share=1 / 16))
+
+
+@pytest.mark.parametrize("heldout", [0, 3])
+def test_one_repeated_prompt_fills_batches_and_is_evaluated_only_on_request(decided, heldout):
+    config = decided(rows(1, [1] * 100), rows(1, [1] * heldout))
+    assert config.evaluates == bool(heldout)
+    assert config.allocation.prompts_per_step * config.allocation.usual_group == 64
+    for found in map(prepared, (config, by_default(config))):
+        assert (len(found.train), len(found.heldout), found.trained_on) == (100, heldout, heldout)
+    assert not check_rows(config).refused
+
+
+@pytest.mark.parametrize(("prompts", "column"), [(1, "secret"), (2, "secret"), (1, "answer")])
+def test_rows_that_differ_in_what_the_reward_reads_are_split_by_it(decided, prompts, column):
+    found = prepared(decided(rows(prompts, range(100), column), column=column))
+    assert len(found.train) + len(found.heldout) == 100 * prompts
+    assert 12 <= len(found.heldout) <= 40
+    assert (len({one.text for one in found.train}), found.trained_on) == (prompts, 0)
+
+
+@pytest.mark.parametrize(("prompts", "keys"), [(1, by_default), (3, lambda config: config)])
+def test_only_the_rows_that_equal_held_out_ones_are_left_out(decided, prompts, keys):
+    config = keys(decided(rows(prompts, range(10)), rows(1, range(8, 14))))
+    assert [bad.row for bad in prepared(config).bad_rows] == [bad.row for bad in check_rows(config).refused] == [9, 10]
+
+
+def test_copies_of_questions_with_an_id_stay_on_one_side(decided):
+    found = prepared(decided([row | {"answer": "1"} for row in rows(40, range(3))]))
+    assert {one.text for one in found.train}.isdisjoint(one.text for one in found.heldout)
+
+
+def test_a_stored_configuration_keeps_its_split_by_prompt(decided):
+    found = prepared(by_default(decided(rows(64, range(3)))))
+    held = [row["prompt"] for row in rows(64, range(3)) if zlib.crc32(row["prompt"].encode()) < 2**28]
+    assert [one.text for one in found.heldout] == held != []
+
+
+def test_a_share_of_zero_holds_nothing_out_and_allows_no_target(decided):
+    found = prepared(decided(rows(64, [1]), (), "data.heldout_share=0"))
+    assert (len(found.train), found.heldout) == (64, ())
+    with pytest.raises(ConfigError, match=r"target_accuracy = 0\.5 needs held-out prompts"):
+        decided(rows(1, [1]), (), "run.target_accuracy=0.5")
