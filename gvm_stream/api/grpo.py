@@ -13,6 +13,7 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 from gvm_stream.api.findings import Findings, shown
+from gvm_stream.api.generation_kwargs import stop_keys
 from gvm_stream.api.group_size import GROUP, planned_group
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
 from gvm_stream.config.recipes import RECIPES
@@ -349,6 +350,8 @@ class GrpoTranslation:
         for name, value, off in (("top_p", a.top_p, 1), ("top_k", a.top_k, -1), ("min_p", a.min_p, None)):
             if value not in (off, getattr(SamplingSection(), name)):
                 self._put(f"sampling.{name}", value, name)
+        for key, setting in stop_keys(a.generation_kwargs or {}, self._findings).items():
+            self._put(key, setting, "generation_kwargs")
         if length := a.max_completion_length:
             fits = length if self._any("max_completion_length") or not context else min(length, context // 2)
             self._put("sampling.max_tokens", fits, "max_completion_length")

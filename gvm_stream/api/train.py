@@ -74,7 +74,8 @@ class TrainResult:
         run_dir: The run directory, which commands such as `gvm-stream eval` take.
         model_path: The last checkpoint, which transformers loads, or peft if it is an adapter. It has the float32
             master weights: load it in the run's `model.dtype`, or use `save_model`.
-        best_model_path: The model with the highest held-out accuracy, or reward where nothing is a success.
+        best_model_path: The model with the highest held-out accuracy, or reward where nothing is a success. Without
+            held-out prompts, it is the last.
         accuracy_before: The held-out accuracy before training, from 0 to 1, or None without a valid evaluation.
         accuracy_after: The same after training.
         report: The content of report.json.
@@ -192,7 +193,7 @@ def train(
         recipe: The training method, such as `"recommended"`, `"grpo"`, `"dapo"` or `"rloo"`. The default is
             `"recommended"`, or `"single"` for a tiny model. With arguments of TRL, the method is TRL's.
         eval_data: Held-out rows, in the forms of `data`. By default, they are its validation or test split, or else a
-            share of its rows.
+            share of its rows. With `heldout_share=0`, or a single task, there are none and nothing is evaluated.
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
         resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
             Budgets and settings such as `lr` may change; the model, the rows, the recipe, the seed, the list of rewards

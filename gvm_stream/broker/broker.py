@@ -261,7 +261,7 @@ class Broker:
             weights=self.weights,
             steps=steps,
             version=state.newest_version,
-            evaluate_every=self.config.eval.every_steps,
+            evaluate_every=self.config.eval.every_steps if state.evaluation.prompts else 0,
             run_id=self._identity.stored_id if self._identity else "",
             reward_code=state.reward_code,
         )
@@ -569,7 +569,9 @@ class Broker:
     def _begin_stop(self, reason: str, now: float, *, final: bool = False) -> None:
         state = self.dispatcher.state
         settled = final or state.allocator.committed_steps < state.steps  # the last evaluation may be repeated
-        stop = m.Stop(reason=reason, final=final, evaluated=state.record.best() if settled else None)
+        # Without evaluations, no weights are the best, and the learner need not hold the last ones.
+        best = state.record.best() if state.evaluation.prompts else m.Evaluated(newest=state.steps, best=0)
+        stop = m.Stop(reason=reason, final=final, evaluated=best if settled else None)
         self.stopping, self._stopped_at = stop, now
         self._repeated_at = now
         self._broadcast(stop)
@@ -615,7 +617,7 @@ class Broker:
 
     def report(self, now: float) -> RunReport:
         """Return the content of report.json. Call this once the run is done."""
-        return status.report(self, now)
+        return status.report(self, now) | {"heldout_prompts": len(self.dispatcher.state.evaluation.prompts)}
 
     def _send(self, identity: bytes, message: m.ToPeer) -> None:
         self.outbox.append((identity, message))

@@ -17,4 +17,5 @@ def reward_settings(config: Config) -> tuple[object, ...]:
     """Return those of the `evaluation_settings` that also change the rewards in training."""
     verifier, environment = config.verifier, config.environment
     rewards = verifier.overlong, verifier.code, verifier.judge.options, urlsplit(verifier.http.url).path
-    return *rewards, environment.options, environment.max_tool_calling_iterations
+    stops = config.sampling.stops, config.sampling.include_stop
+    return *rewards, *stops, environment.options, environment.max_tool_calling_iterations

@@ -604,6 +604,8 @@ class RunState:
             del self.owners[rollout_id]
 
     def _evaluate_if_due(self, step: int, version: int) -> None:
+        if not self.evaluation.prompts:
+            return
         evaluate, least = self._config.eval, MIN_GROUP if self.comparing else 1
         if step in (0, self.steps):
             samples = max(least, self._config.eval_samples())

@@ -24,6 +24,7 @@ from gvm_stream.display.completions import RecentCompletions, completions_table,
 from gvm_stream.display.report.greedy import greedy_note
 from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
+from gvm_stream.display.training_reward import training_reward
 from gvm_stream.errors import ConfigError, GvmStreamError, plain
 from gvm_stream.verify.reward.history import RewardHistory
 from gvm_stream.wire.measure import (
@@ -213,6 +214,10 @@ class Progress:
 
 def _heldout(report: RunReport) -> Iterator[tuple[str, str]]:
     """Yield the rows of the summary that are about evaluations."""
+    if report.get("heldout_prompts") == 0:
+        yield "held-out", "no prompts, so nothing was evaluated"
+        yield "training reward", training_reward(report)
+        return
     measure, rewards = measure_of(report), report.get("heldout_reward", [])
     values = rewards if measure == "reward" else [report["heldout_before"], report["heldout_after"]]
     yield f"held-out {measure}", "{} before, {} after".format(*map(_mean_of, values, report["heldout_samples"]))

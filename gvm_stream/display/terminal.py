@@ -28,7 +28,7 @@ SHARES, UNBOUNDED = (0.0, 1.0), (-math.inf, math.inf)
 """Ranges of values, to which their intervals are cut."""
 SELECTED_REWARD = (
     "The training reward can stay flat while the model improves, because prompt selection favours prompts with mixed "
-    "outcomes. Held-out evaluations show the progress."
+    "outcomes. Only held-out evaluations show the progress."
 )
 
 

@@ -27,6 +27,7 @@ from gvm_stream.processes.event_loop import leaf_error, meanwhile, run_process, 
 from gvm_stream.processes.system import keep_freed_memory
 from gvm_stream.producers.engine_thread import EngineThread, Event, run_engine
 from gvm_stream.producers.engines.base import Engine, own_engine
+from gvm_stream.producers.engines.stopping import with_stop_strings
 from gvm_stream.producers.extra_requests import run_extra_requests
 from gvm_stream.producers.first_weights import first_weights, with_learners_dtype
 from gvm_stream.producers.head_start import HeadStart
@@ -111,6 +112,7 @@ async def _take_part(config: Config, name: str, membership: Membership, metrics:
                 from gvm_stream.metrics.gpu import watch_gpu  # imports torch, so only where it is needed
 
                 watch_gpu(metrics, config.producer.device)
+            make, decode = with_stop_strings(config, make, decode)
             test = partial(head_start.self_test, config) if config.producer.self_test else None
             async with (
                 weights_source(config, name, partial(_count_fetched, metrics)) as weights,

@@ -245,6 +245,7 @@ class Session:
                     top_p=sampling.top_p,
                     top_k=sampling.top_k,
                     min_p=sampling.min_p,
+                    stop=config.sampling.stops,
                     keep_prompt=order.rounds,
                     kind=kind,
                     attempt=order.attempt,

@@ -86,6 +86,8 @@ def export(
     empty folder, unless the files of a model in it are to be overwritten."""
     from gvm_stream.models.files import is_adapter
 
+    if best and not config.evaluates:
+        raise ConfigError(f"--best: the run in {run} has no evaluations (data.heldout_share = 0); leave it out")
     averaged = bool(config.learner.average or config.learner.bema)
     source, out = checkpoint_of(run, best=best, averaged=averaged), target.absolute()
     if out.exists() and (not out.is_dir() or (any(out.iterdir()) and not overwrite)):

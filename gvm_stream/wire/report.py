@@ -345,6 +345,8 @@ class RunReport(TypedDict):
     """Checksum of the code and constants of your rewards, tools and agent; empty without any."""
     reward_since: NotRequired[int]
     """Number of batches before the last change of the reward. Their rewards are not comparable with later ones."""
+    heldout_prompts: NotRequired[int]
+    """Number of prompts in an evaluation; 0 in a run without evaluations."""
     heldout_sampled: NotRequired[bool]
     """True if `eval.prompts` is a random sample of each held-out set; false or missing if it is the first rows."""
     left_out: NotRequired[list[LeftOut]]

@@ -44,6 +44,7 @@ SHARED_KEYS = (
 OPTIONAL_KEYS = (
     *("environment.tools", "environment.agent", "data.images", "model.quantization", "producer.weights"),
     *("sampling.top_p", "sampling.top_k", "sampling.min_p", "allocation.variance_target"),
+    *("sampling.stop", "sampling.include_stop"),
 )
 """Shared keys that a process names only if it uses them, since those of earlier releases do not know them."""
 OF_TARGET = ("allocation.variance_target", "allocation.rollouts_per_prompt")
@@ -69,6 +70,8 @@ def shared_config_of(config: Config) -> dict[str, str]:
             values |= {f"verifier.{kind}.{name}": str(own[name]) for name in names}
     if config.sampling.truncates:
         values |= {f"sampling.{name}": str(built["sampling"][name]) for name in ("top_p", "top_k", "min_p")}
+    if stops := config.sampling.stops:
+        values |= {"sampling.stop": toml_value([*stops]), "sampling.include_stop": str(config.sampling.include_stop)}
     if config.allocation.variance_target:
         values |= {key: str(built["allocation"][key.partition(".")[2]]) for key in OF_TARGET}
     if config.model.quantized:

@@ -71,7 +71,7 @@ class ComparedRun(msgspec.Struct, frozen=True):
     """Evaluations that have an accuracy."""
     config: dict[str, Any]
     """Values by dotted keys. A key that the run's version did not have has its default."""
-    heldout_rows: Literal["all", "sample", "first"] = "all"
+    heldout_rows: Literal["all", "sample", "first", "none"] = "all"
     """Rows of the held-out sets that were evaluated. With `first`, these may have been all."""
     success_guessed: bool = False
     reward_code: str = ""
@@ -113,6 +113,8 @@ def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
             left_out.append(f"{name} is left out: its first evaluation is of another measure, or lacks verdicts.")
         elif len(run.evaluations) > 1:
             runs.append(run)
+        elif run.heldout_rows == "none":
+            left_out.append(f"{name} is left out: it has no held-out prompts, and so no evaluations.")
         else:
             left_out.append(f"{name} is left out: it has fewer than two evaluations ({run.outcome}).")
     if not runs:
@@ -145,6 +147,8 @@ def _read(path: Path, name: str) -> ComparedRun:
 
 
 def _heldout_rows(report: RunReport) -> str:
+    if report.get("heldout_prompts") == 0:
+        return "none"
     if not report.get("heldout_sampled"):
         return "first"
     with suppress(TypeError, KeyError):  # a damaged entry only loses a note

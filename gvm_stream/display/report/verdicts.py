@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 from gvm_stream.broker.history.entropy import ADVICE, COLLAPSED_SHARE, MEANING, WINDOW, entropy_trend
 from gvm_stream.display.report.greedy import deciding_changes, greedy_note
 from gvm_stream.display.terminal import count, share, without_verdict
+from gvm_stream.display.training_reward import training_reward
 from gvm_stream.wire.measure import Z95 as Z95
 from gvm_stream.wire.measure import (
     change_in_words,
@@ -61,6 +62,10 @@ def learned(report: RunReport) -> Conclusion:
     """Compare the first and the last evaluation. Greedy decoding decides, if it was measured and can judge."""
     question, measure, evaluations = "Did it learn?", measure_of(report), valid_evaluations(report)
     rows = [(row, value) for row in evaluations if (value := estimate(row, measure)[0]) is not None]
+    if report.get("heldout_prompts") == 0:
+        text = f"The run has no held-out prompts. Its training reward was {training_reward(report)}."
+        advice = "`gvm-stream eval` with --data.heldout measures the model and its checkpoints."
+        return Conclusion(question, "Not evaluated", "unclear", text, advice)
     if len(rows) < 2:
         return Conclusion(
             question, "Cannot be told", "unclear", "There are no two evaluations to compare.",

@@ -50,6 +50,7 @@ from gvm_stream.runner.setup.dataset import decide_source
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.images import decide_by_keys, note_images
+from gvm_stream.runner.setup.split import decide_tasks
 from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
 from gvm_stream.runner.setup.training import decide_recipe, decide_training
 from gvm_stream.runner.setup.workload import estimate_workload
@@ -147,10 +148,9 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         note_images(draft, survey)
     note_unused_columns(draft, columns, prompts, survey.categories)
     draft.notes.extend(f"{line}." for line in describe_bad_rows(survey.totals))
-    if survey.conflicts:
-        draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
+    survey = decide_tasks(draft, survey)
     cards = visible_gpus() if gpus else ()
-    decide_training(draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0, cards=cards)
+    decide_training(draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
     if not single_for_size:
         _describe_recipe(draft)
     if size >= TINY:  # a tiny model is merged in no time

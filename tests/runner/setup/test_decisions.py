@@ -122,10 +122,9 @@ def test_a_folder_of_files_is_a_dataset(tmp_path):
     assert (load_config(out).data.source, load_config(out).data.heldout_split) == ("hub", "test")
 
 
-@pytest.mark.parametrize("name", ["missing.csv", "sums.txt", "single.csv", "no_options.csv"])
+@pytest.mark.parametrize("name", ["missing.csv", "sums.txt", "no_options.csv"])
 def test_data_that_cannot_be_used_are_one_sentence(tmp_path, capsys, name):
     (tmp_path / "sums.txt").write_text("1+1=,2\n")
-    (tmp_path / "single.csv").write_text("question,answer\n1+1=,2\n")
     (tmp_path / "no_options.csv").write_text("question,answer\nWhich is even?,A\nWhich is odd?,B\n")
     status, out = init(tmp_path, tmp_path / name)
     assert (status, out.exists()) == (2, False)
