@@ -1,7 +1,11 @@
-"""Calls the user's rollout function, and tells a bad prompt from a dead engine.
+"""Calls the user's rollout function, and tells a bad prompt from a busy or dead engine.
 
-A count of failures in a row cannot do that: at the end of a batch, only the bad prompts are left. So a rollout is given
-up only if another one has returned in the meantime. If none has, the engine is probed with a prompt that has worked.
+A count of failures cannot do that: a busy engine turns good prompts away, and at the end of a batch only the bad ones
+are left. So a repeated failure is followed at once by a control, which is a call with another prompt.
+
+- The prompt is bad if controls return while none of its own calls does. Only then is a rollout given up.
+- The engine is busy if a control fails, or a prompt returns that has failed. Calls then back off.
+- The engine is dead if nothing returns for `patience_s`, and the calls that were running by then fail too.
 """
 
 from __future__ import annotations
@@ -10,15 +14,17 @@ import inspect
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterator
-from typing import SupportsFloat
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, SupportsFloat
 
 import anyio
 
 from gvm_stream.allocator.driver.clock import WaitingClock
 from gvm_stream.allocator.driver.records import RolloutResult
+from gvm_stream.allocator.driver.window import FIRST_PAUSE_S, LONGEST_PAUSE_S, CongestionWindow
 from gvm_stream.allocator.online import OnlineAllocator
-from gvm_stream.allocator.types import Expired, Failed, PromptId, WorkItem
+from gvm_stream.allocator.types import Failed, PromptId, WorkItem
 from gvm_stream.errors import DeadEngineError
 
 log = logging.getLogger(__name__)
@@ -27,8 +33,19 @@ RolloutFunction = Callable[[PromptId], Awaitable[RolloutResult | SupportsFloat |
 
 MIN_PROBES = 3
 """Number of probes that must fail before the engine is dead, however long they take: one may hit a bad prompt."""
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 2.0
-"""The pause between probes doubles from the first to the second."""
+CONTROLS, CONTROLS_AFTER_TIMEOUTS = 12, 4
+"""Number of controls that a busy engine must return before a prompt is bad. If it refuses calls at random, each at
+least halves the chance of blaming a good prompt. Timeouts take too long for as many."""
+BUSY_CALLS = 256
+"""Number of returned calls for which an engine counts as busy after the last sign of it."""
+
+
+class Returned(NamedTuple):
+    """The result of a call, its duration, and the policy version at its start."""
+
+    result: RolloutResult
+    seconds: float
+    version: int
 
 
 class RolloutCaller:
@@ -38,9 +55,13 @@ class RolloutCaller:
         self._allocator, self._timeout_s, self._patience_s = allocator, timeout_s, patience_s
         self._rollout: Callable[[PromptId], object] = rollout
         self.clock = WaitingClock()
-        self._probing = anyio.Lock()
-        self._returned = self._outages = 0
-        """Numbers of calls that have returned, and of outages that have ended."""
+        self._window, self._probing, self._random = CongestionWindow(), anyio.Lock(), random.Random(0)
+        self._returned = self._busy_until = 0
+        """Number of calls that have returned, and the number from which the engine no longer counts as busy."""
+        self._failing_since = math.inf
+        """Time on `clock` of the first failure since a call has returned."""
+        self._suspects: dict[PromptId, Counter[int]] = {}
+        """Number of returned controls by group, for each prompt that has failed and not returned since."""
         self._good: PromptId | None = None
         """Prompt of the last call that has returned."""
         self._logged: int | None = None
@@ -48,31 +69,64 @@ class RolloutCaller:
         self.last_error: BaseException | None = None
         """Why that rollout was given up."""
 
-    async def attempt(self, item: WorkItem) -> RolloutResult | Failed | Expired:
-        """Make one attempt at a rollout. It lasts through an outage, or raises `DeadEngineError`."""
-        returned, outages = self._returned, self._outages
-        result = await self._call(item.prompt)
-        if isinstance(result, RolloutResult):
-            return result
-        last = item.attempt + 1 >= self._allocator.settings.max_attempts
-        if last or isinstance(result, TimeoutError):  # a probe takes less time than further timeouts
-            async with self._probing:
-                if self._returned == returned:
-                    await self._probe(item.prompt)
-        if last and self._outages > outages:
-            return Expired(reason=repr(result), interrupted=True)
-        if last and self._logged != item.group:
-            self._logged, self.last_error = item.group, result
-            log.warning("giving up a rollout of %r after %d attempts: %r", item.prompt, item.attempt + 1, result)
-        return Failed(reason=repr(result))  # not `Expired`, which the ledger remembers for a late report
+    async def attempt(self, item: WorkItem) -> Returned | Failed:
+        """Make one attempt at a rollout. The last one is repeated until it returns or its prompt is found bad. Raise
+        `DeadEngineError` if the engine is dead."""
+        attempts_left = self._allocator.settings.max_attempts - item.attempt
+        while True:
+            await self._window.wait_for_room()
+            returned, result = self._returned, await self._call(item.prompt)
+            if isinstance(result, Returned):
+                return result
+            attempts_left -= 1
+            controls, timed_out = self._suspects[item.prompt], isinstance(result, TimeoutError)
+            needed = (CONTROLS_AFTER_TIMEOUTS if timed_out else CONTROLS) if self._busy else 1
+            if controls[item.group] >= needed:
+                if attempts_left <= 0 and self._logged != item.group:
+                    self._logged, self.last_error = item.group, result
+                    log.warning("giving up a rollout of %r, while other prompts work: %r", item.prompt, result)
+                return Failed(reason=repr(result))
+            # Controls take room from rollouts, so a busy engine gets them later.
+            if attempts_left <= (0 if self._busy else 1) and await self._control(item.prompt):
+                controls[item.group] += 1
+            if timed_out or self._out_of_patience:  # a probe takes less time than further timeouts
+                async with self._probing:
+                    await self._probe(item.prompt, returned)
+            await anyio.sleep(FIRST_PAUSE_S)
+            if attempts_left > 0:
+                return Failed(reason=repr(result))  # not `Expired`, which the ledger remembers for a late report
 
-    async def _call(self, prompt: PromptId) -> RolloutResult | BaseException:
+    @property
+    def _busy(self) -> bool:
+        return self._returned < self._busy_until
+
+    @property
+    def _out_of_patience(self) -> bool:
+        return self.clock.now() - self._failing_since >= self._patience_s
+
+    async def _call(self, prompt: PromptId) -> Returned | BaseException:
+        began, version = anyio.current_time(), self._allocator.version
+        with self._window.call():
+            result = await self._result(prompt)
+        seconds = anyio.current_time() - began
+        if isinstance(result, BaseException):
+            self._failing_since = min(self._failing_since, self.clock.now())
+            self._suspects.setdefault(prompt, Counter())
+            if self._busy:
+                self._window.shrink(seconds)
+            return result
+        self._returned, self._good, self._failing_since = self._returned + 1, prompt, math.inf
+        self._window.raise_ceiling()
+        if self._suspects.pop(prompt, None) is not None:
+            self._busy_until = self._returned + BUSY_CALLS
+        return Returned(result, seconds, version)
+
+    async def _result(self, prompt: PromptId) -> RolloutResult | BaseException:
         try:
             with self.clock.move_on_after(self._timeout_s) as deadline:
                 pending = self._rollout(prompt)
                 if inspect.isawaitable(pending):
                     result = await pending
-                    self._returned, self._good = self._returned + 1, prompt
                     return result if isinstance(result, RolloutResult) else RolloutResult(result)
         except Exception as error:
             return error
@@ -84,32 +138,42 @@ class RolloutCaller:
             return TimeoutError(f"no result within timeout_s = {self._timeout_s:g}")
         raise TypeError(f"the rollout function returned {pending!r:.40}, expected an awaitable: use `async def`")
 
-    async def _probe(self, suspect: PromptId) -> None:
-        """Return once any call has returned. Probes use the slot of the failed rollout, and are not trained on."""
-        returned, began, pause_s = self._returned, self.clock.now(), FIRST_PAUSE_S
-        for probes, prompt in enumerate(self._probe_prompts(suspect), 1):
-            result = await self._call(prompt)
-            if isinstance(result, RolloutResult):
-                self._outages += probes > 1
+    async def _control(self, suspect: PromptId) -> bool:
+        """Return whether another prompt works in the place of the call that has just failed. It is not trained on."""
+        running = len(self._window.running) + 1
+        result = await self._call(self._other_prompt(suspect))
+        if isinstance(result, Returned):
+            return True
+        if not self._busy:
+            log.warning("the engine fails for several prompts; backing off: %r", result)
+        self._busy_until = self._returned + BUSY_CALLS
+        if isinstance(result, TimeoutError):
+            self._window.lower_ceiling(running)
+        return False
+
+    async def _probe(self, suspect: PromptId, returned: int) -> None:
+        """Call other prompts until more than `returned` calls have returned, or raise `DeadEngineError`."""
+        began, pause_s, probes = anyio.current_time(), FIRST_PAUSE_S, 0
+        while self._returned == returned:
+            result = await self._call(prompt := self._other_prompt(suspect))
+            if isinstance(result, Returned):
                 return
-            if probes == MIN_PROBES:
-                log.warning("all rollouts fail; trying for patience_s = %g: %r", self._patience_s, result)
+            if (probes := probes + 1) == MIN_PROBES:
+                log.warning("new rollouts fail; waiting for running ones, at least for patience_s: %r", result)
             await anyio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-            if self._returned > returned:
-                self._outages += 1
-                return
-            if probes >= MIN_PROBES and (waited_s := self.clock.now() - began) >= self._patience_s:
+            working = any(start < began for start in self._window.running)
+            if probes >= MIN_PROBES and self._out_of_patience and not working:
                 raise DeadEngineError(
-                    f"no rollout has returned for {waited_s:.1f} s (patience_s = {self._patience_s:g}); the last, of "
-                    f"prompt {prompt!r}, ended with {result!r}"
+                    f"no rollout has returned for {self.clock.now() - self._failing_since:.1f} s (patience_s = "
+                    f"{self._patience_s:g}); the last, of prompt {prompt!r}, ended with {result!r}"
                 ) from result
 
-    def _probe_prompts(self, suspect: PromptId) -> Iterator[PromptId]:
-        if self._good is not None:
-            yield self._good
+    def _other_prompt(self, suspect: PromptId) -> PromptId:
+        """Return the prompt that has worked last, or else a random one, if possible one that has not failed."""
+        if self._good is not None and self._good not in self._suspects:
+            return self._good
         prompts = self._allocator.prompts
-        others = [prompts.ids[i] for i in prompts.usable().tolist() if prompts.ids[i] != suspect] or [suspect]
-        random.Random(0).shuffle(others)  # bad prompts tend to be neighbours
-        while True:
-            yield from others
+        usable = prompts.usable()
+        drawn = [prompts.ids[usable[n]] for n in self._random.sample(range(len(usable)), min(len(usable), 64))]
+        return min(drawn, key=lambda prompt: (prompt in self._suspects, prompt == suspect), default=suspect)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Self
 import anyio
 import anyio.lowlevel
 
-from gvm_stream.allocator.driver.caller import RolloutCaller, RolloutFunction
-from gvm_stream.allocator.driver.records import RolloutResult, TrainingBatch, WeightedRollout, outcome_of
+from gvm_stream.allocator.driver.caller import Returned, RolloutCaller, RolloutFunction
+from gvm_stream.allocator.driver.records import TrainingBatch, WeightedRollout, outcome_of
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.types import Cancelled, ClosedGroup, Disposition, Outcome, WorkItem
 from gvm_stream.errors import DeadEngineError
@@ -72,13 +72,15 @@ async def stream_batches(
     Args:
         allocator: An allocator with prompts. Leave its `ask`, `tell` and `commit` to the stream.
         rollout: An async function that samples and scores one response to a prompt id. It returns a reward, None for no
-            verdict, or a `RolloutResult`. If it raises, it is called again, up to `Settings.max_attempts` times in all.
+            verdict, or a `RolloutResult`. If it raises, it is called again. It is given up after
+            `Settings.max_attempts` calls or more, once the prompt keeps failing while others work in its place. The
+            results of those control calls are discarded.
             Cancellation is anyio's: clean-up that awaits needs `anyio.CancelScope(shield=True)`.
-        concurrency: Greatest number of calls of `rollout` at a time.
+        concurrency: Greatest number of calls of `rollout` at a time. A busy engine gets fewer.
         timeout_s: Seconds after which a call is cancelled and counts as failed; `math.inf` for never. Only the time in
             which the loop waits for a batch counts.
         patience_s: Seconds of such waiting for which an engine that fails on all prompts may recover. It is probed
-            with at least three further calls, whose results are discarded.
+            with at least three further calls, whose results are discarded. Running calls get `timeout_s`.
 
     Yields:
         The batches, until `Settings.steps` is reached. Those without any verdict are skipped.
@@ -196,8 +198,7 @@ class BatchStream:
                 self._tasks.start_soon(self._run, item, scope)
 
     async def _run(self, item: WorkItem, scope: anyio.CancelScope) -> None:
-        began, version = anyio.current_time(), self._allocator.version
-        result: RolloutResult | Outcome = Cancelled(reason="its group has ended")
+        result: Returned | Outcome = Cancelled(reason="its group has ended")
         try:
             with scope:
                 if not scope.cancel_called:
@@ -205,9 +206,9 @@ class BatchStream:
             del self._running[item.rollout_id, item.attempt]
             if self._error is not None:
                 return  # told as cancelled, it would close its group with the fast rollouts only
-            if isinstance(result, RolloutResult):
-                seconds = anyio.current_time() - began
-                self._tell(item, outcome_of(result, seconds, version, self._allocator.version), result.response)
+            if isinstance(result, Returned):
+                rollout, seconds, version = result
+                self._tell(item, outcome_of(rollout, seconds, version, self._allocator.version), rollout.response)
             else:
                 self._tell(item, result)
             self._launch()

@@ -210,6 +210,81 @@ async def test_an_outage_loses_no_rollout(backend, fault, start):
     assert [len(batch.rollouts) for batch in batches] == [32] * 4
 
 
+class BusyEngine:
+    """Takes 1 to 5 times `seconds` for a rollout. It refuses `bad` prompts, and all while `full(self)` is true."""
+
+    def __init__(self, full, seconds=2, latency=0.002, bad=()):
+        self.full, self.seconds, self.latency, self.bad = full, seconds, latency, bad
+        self.random, self.calls, self.running, self.accepted = random.Random(0), 0, 0, 0
+
+    async def __call__(self, prompt):
+        self.calls += 1
+        await anyio.sleep(self.latency)
+        if prompt in self.bad or self.full(self):
+            raise ConnectionError("refused")
+        self.running, self.accepted = self.running + 1, self.accepted + 1
+        await anyio.sleep(self.seconds * self.random.uniform(1, 5))
+        self.running -= 1
+        return self.random.random() < 0.5
+
+
+BUSY = {
+    "full": {"full": lambda engine: engine.running >= 24},
+    "one at a time": {"full": lambda engine: engine.running, "seconds": 0.2},
+    "slow to refuse": {"full": lambda engine: engine.running >= 24, "latency": 0.3},
+    "slower than the patience": {"full": lambda engine: engine.running >= 24, "seconds": 40},
+    "draining": {"full": lambda _: anyio.current_time() % 20 > 8},
+    "rate limit": {"full": lambda engine: engine.accepted > 3 * anyio.current_time()},
+    "at random": {"full": lambda engine: engine.random.random() < 0.4},
+}
+
+
+@on_both
+@pytest.mark.parametrize("kind", BUSY)
+@pytest.mark.parametrize(("bad", "max_attempts"), [([], 1), (["0"], 3)])
+async def test_a_busy_engine_loses_no_rollout_and_hides_no_bad_prompt(backend, kind, bad, max_attempts):
+    allocator = new(24, policy="uniform", prompts_per_step=8, steps=3, max_attempts=max_attempts)
+    batches = await collect(allocator, engine := BusyEngine(**BUSY[kind], bad=bad))
+    assert sum(len(batch.rollouts) for batch in batches) == 8 * (24 - len(bad))
+    assert allocator.quarantined == bad
+    assert_at_rest(allocator, engine)
+
+
+@on_both
+@pytest.mark.parametrize("room_later", [16, 64])
+async def test_a_busy_engine_gets_few_calls_too_many_and_is_kept_full(backend, room_later):
+    engine = BusyEngine(lambda engine: engine.running >= (16 if engine.accepted < 128 else room_later))
+    await collect(new(64, policy="uniform", prompts_per_step=16), engine)
+    assert engine.calls < 1.7 * 512
+    assert anyio.current_time() < 6 * (128 / 16 + 384 / room_later) + 20
+
+
+@on_both
+async def test_an_engine_that_is_too_slow_for_so_many_calls_gets_fewer(backend):
+    running = []
+
+    async def rollout(prompt):
+        running.append(prompt)
+        try:
+            for _ in range(4):
+                await anyio.sleep(len(running) / 4)
+        finally:
+            running.remove(prompt)
+        return 1.0
+
+    batches = await collect(new(policy="uniform"), rollout, timeout_s=20)
+    assert [len(batch.rollouts) for batch in batches] == [32] * 4
+
+
+@on_both
+async def test_a_busy_engine_that_dies_is_found_dead(backend):
+    engine = BusyEngine(lambda engine: engine.running >= 8 or anyio.current_time() > 20)
+    with pytest.raises(DeadEngineError, match="refused"):
+        await collect(allocator := new(), engine)
+    assert 50 < anyio.current_time() < 70
+    assert allocator.quarantined == []
+
+
 @on_both
 @pytest.mark.parametrize("error", [KeyError("mine"), ExceptionGroup("mine", [KeyError()]), SystemExit(3)], ids=repr)
 async def test_an_error_of_the_loop_arrives_as_it_is_and_commits_nothing(backend, error):

@@ -1,0 +1,70 @@
+"""A congestion window for the calls of a busy engine.
+
+A failure shrinks the window to the calls that are still running. Further calls wait in line, and each takes the place
+of one that ends. After a pause, the window grows by one call. If that fails too, the pause doubles; otherwise the
+growth doubles. An engine that queues calls until they time out shows no failure in time, so it also gets a ceiling.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import anyio
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 2.0
+"""Bounds of the pause after a failure."""
+CEILING_GROWTH = 1 / 8
+"""Number of calls by which the ceiling rises with each call that returns."""
+
+
+class CongestionWindow:
+    def __init__(self) -> None:
+        self.running: list[float] = []
+        """Start times of the running calls, oldest first."""
+        self._size = self._ceiling = math.inf
+        self._growth, self._grows_at = 1, -math.inf
+        self._pause_s = self._least_pause_s = FIRST_PAUSE_S
+        self._line, self._ended = anyio.Lock(), anyio.Event()
+
+    async def wait_for_room(self) -> None:
+        if self._size == self._ceiling == math.inf:
+            return
+        async with self._line:
+            while (running := len(self.running)) >= min(self._size, self._ceiling):
+                self._ended = anyio.Event()
+                with anyio.CancelScope(deadline=self._grows_at if running < self._ceiling else math.inf) as pause:
+                    await self._ended.wait()
+                if pause.cancelled_caught:
+                    self._grow()
+
+    @contextmanager
+    def call(self) -> Iterator[None]:
+        self.running.append(began := anyio.current_time())
+        try:
+            yield
+        finally:
+            self.running.remove(began)
+            self._ended.set()
+
+    def shrink(self, seconds: float) -> None:
+        """Back off after a call that has failed in `seconds`. Pauses are long enough to see the next such failure."""
+        self._least_pause_s = min(max(FIRST_PAUSE_S, 2 * seconds), LONGEST_PAUSE_S)
+        if self._growth > 1 or self._size == math.inf:  # failures within one pause count once
+            self._pause(2 * self._pause_s)
+        self._size, self._growth = min(self._size, len(self.running)), 1
+
+    def lower_ceiling(self, too_many: int) -> None:
+        self._ceiling = min(self._ceiling, too_many / 2)
+
+    def raise_ceiling(self) -> None:
+        self._ceiling += CEILING_GROWTH
+
+    def _grow(self) -> None:
+        self._pause(self._pause_s / 4 if self._growth > 1 else self._pause_s)
+        self._size, self._growth = self._size + self._growth, 2 * self._growth
+
+    def _pause(self, seconds: float) -> None:
+        self._pause_s = min(max(seconds, self._least_pause_s), LONGEST_PAUSE_S)
+        self._grows_at = anyio.current_time() + self._pause_s
