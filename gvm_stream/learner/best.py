@@ -127,7 +127,8 @@ class BestModel:
             for file in sorted(partial.iterdir()):  # one by one, so that there is a whole model at every moment
                 shutil.rmtree(self._folder / file.name, ignore_errors=True)
                 file.replace(self._folder / file.name)
-            for stale in sorted(self._folder.glob("model.safetensors" if adapter else "adapter_*")):
+            other_form = ("config.json", "model.safetensors") if adapter else ("adapter_*",)
+            for stale in sorted(file for pattern in other_form for file in self._folder.glob(pattern)):
                 stale.unlink()  # `producer.weights` has changed since the last best model
             shutil.rmtree(partial)  # a link is not moved onto the same file
         except (OSError, SafetensorError) as error:

@@ -39,7 +39,7 @@ from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
 from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.models.description import Files, with_dtype, write_description
+from gvm_stream.models.description import Files, for_adapter, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of
 from gvm_stream.weights.adapter_file import is_adapter_file
 from gvm_stream.weights.files import checksum, checksum_like, let_read
@@ -109,6 +109,7 @@ class Saver:
         self._root, self._model, self._failed = root, model, failed
         self._keep, self._ranks, self._announce = keep, ranks, announce
         self._description = cache(description)  # so that no later save depends on the hub or on the folder of `source`
+        self._adapter_description = cache(lambda: for_adapter(self._description()))
         self._base = base_of(source) if has_adapter(model) else ""
         # transformers refuses to save some settings. `describe` overwrites the file with the original's.
         tokens = ("bos_token_id", "eos_token_id")
@@ -217,7 +218,7 @@ class Saver:
     def _write_model(self, folder: Path, weights: dict[str, Tensor]) -> None:
         if has_adapter(self._model):
             save_adapter(self._model, folder, weights, base=self._base)
-            write_description(self._description(), folder)
+            write_description(self._adapter_description(), folder)
         else:
             self._model.save_pretrained(folder, state_dict=weights)
             self.describe(folder, "float32")

@@ -49,13 +49,18 @@ def description(source: str, chat_template: str = "") -> Files:
     files = original_files(source)
     if (template := read_template(chat_template)) and template != own_template(source):
         files = _with_template(files, template)
-    if "transformers_weights" in fields(files, CONFIG):  # the name of the original's weights file
-        files[CONFIG] = to_json({k: v for k, v in fields(files, CONFIG).items() if k != "transformers_weights"})
-    with TemporaryDirectory(prefix="gvm-stream-") as folder:  # transformers picks some tokenizer classes by hub name
-        write_description(files, Path(folder))
-        if type(load_tokenizer(folder)) is not type(tokenizer):
-            files[TOKENIZER] = to_json(fields(files, TOKENIZER) | {"tokenizer_class": type(tokenizer).__name__})
+    files = _with_tokenizer_class(_without_weights_name(files), type(tokenizer).__name__)
     return _with_end_tokens(files, end_token_ids(tokenizer, source))
+
+
+def model_settings(source: str) -> bytes:
+    """Return the config.json of `description`."""
+    return _without_weights_name(original_files(source))[CONFIG]
+
+
+def for_adapter(files: Files) -> Files:
+    """Return the files without config.json, with which transformers would take an adapter for a whole model."""
+    return _with_tokenizer_class(_without(files, [CONFIG]), _tokenizer_class(files)) if CONFIG in files else files
 
 
 def original_files(source: str) -> Files:
@@ -115,6 +120,27 @@ def files_in(folder: Path) -> Files:
                 if _matches(name, SMALL) or path.stat().st_size <= MAX_OTHER_BYTES:
                     files[name] = path.read_bytes()
     return files
+
+
+def _without_weights_name(files: Files) -> Files:
+    """Remove the name of the original's weights file from config.json."""
+    config = fields(files, CONFIG)
+    return files | {CONFIG: to_json(config)} if config.pop("transformers_weights", None) else files
+
+
+def _tokenizer_class(files: Files) -> str:
+    """Return the name of the class that transformers loads from these files; empty if it loads none."""
+    with TemporaryDirectory(prefix="gvm-stream-") as folder, suppress(ModelError):
+        write_description(files, Path(folder))
+        return type(load_tokenizer(folder)).__name__
+    return ""
+
+
+def _with_tokenizer_class(files: Files, name: str) -> Files:
+    """Name the tokenizer's class if transformers would load another. It picks some by hub name or by config.json."""
+    if _tokenizer_class(files) == name:
+        return files
+    return files | {TOKENIZER: to_json(fields(files, TOKENIZER) | {"tokenizer_class": name})}
 
 
 def _with_template(files: Files, template: str) -> Files:

@@ -123,11 +123,9 @@ def export(
 
 def _export_adapter(config: Config, run: Path, source: Path, folder: Path) -> str:
     """Write the adapter of a checkpoint, and return the form of the export in a few words."""
-    from gvm_stream.models.description import CONFIG, write_description
+    from gvm_stream.models.description import for_adapter, write_description
 
-    files = _files(config, run, source)
-    files.pop(CONFIG, None)  # with it, transformers would take the folder for a whole model
-    write_description(files, folder)
+    write_description(for_adapter(_files(config, run, source)), folder)
     for file in source.glob("adapter_*"):
         shutil.copy(file, folder)
     return "as an adapter"
@@ -138,7 +136,7 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
     form of the export in a few words."""
     import torch
 
-    from gvm_stream.models.description import CONFIG, original_files, with_dtype, write_description
+    from gvm_stream.models.description import CONFIG, model_settings, original_files, with_dtype, write_description
     from gvm_stream.models.files import base_of, is_adapter, text_settings
     from gvm_stream.models.rounding import KeptUpdate, as_evaluated
     from gvm_stream.weights.original import OriginalWeights
@@ -151,7 +149,8 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
         raise ConfigError(f"the type of the weights of model.path = {config.model.path!r} is not known; give --dtype")
     kept, computed_in = KeptUpdate(), "float32" if adapter else config.model.dtype
     model = _merged(str(source), base, dtype, kept=kept) if adapter else _merged(str(source), str(source), "float32")
-    files = with_dtype(_files(config, run, source), dtype)
+    files = _files(config, run, source)
+    files = with_dtype(files if CONFIG in files else files | {CONFIG: model_settings(base)}, dtype)
     packed = "quantization_config" in settings  # its tensors are no pattern for whole weights
     if weights := {} if packed else original.replaced_by(model, wanted, computed_in, None if adapter else kept):
         unchanged = original_files(base)

@@ -37,6 +37,18 @@ def held(run: Path) -> list[int]:
     return sorted(int(path.name.split("-")[1]) for path in (run / "weights").glob("evaluated-*"))
 
 
+def test_an_adapter_leaves_no_file_by_which_it_would_pass_for_a_whole_model(tmp_path: Path) -> None:
+    def write_adapter(weights: Path, folder: Path) -> bool:
+        (folder / "adapter_config.json").touch()
+        return True
+
+    of_adapters = BestModel(tmp_path, EvalSection(every_steps=10), 25, id, write_adapter)
+    for best, step in (best_model(tmp_path), 10), (of_adapters, 20):
+        publish(best, tmp_path, step)
+        best.evaluated(Evaluated(newest=step, best=step))
+    assert {file.name for file in (tmp_path / "checkpoints/best").iterdir()} == {"adapter_config.json", "state.json"}
+
+
 def test_the_best_evaluated_model_is_kept_although_its_version_is_gone(tmp_path: Path) -> None:
     best = best_model(tmp_path)
     for step in (0, 5, 10, 15, 20):

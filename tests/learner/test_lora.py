@@ -56,6 +56,8 @@ def test_an_adapter_survives_a_death_and_is_what_engines_and_peft_compute_with(t
         AutoModelForCausalLM.from_pretrained(MODEL), whole / "checkpoints" / f"step-{STEPS:06d}"
     )
     torch.testing.assert_close(canary_logprobs(loaded, tokens), expected, atol=1e-5, rtol=0)
+    loaded = AutoModelForCausalLM.from_pretrained(whole / "checkpoints" / f"step-{STEPS:06d}")
+    torch.testing.assert_close(canary_logprobs(loaded, tokens), expected, atol=1e-5, rtol=0)
 
 
 def test_weights_with_an_adapter_have_the_names_and_shapes_of_those_without() -> None:
