@@ -285,7 +285,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
             gt=0,
             description="Largest mean difference, in nats per token, between the learner's log-probs of a batch and "
             "those at sampling. A batch above it is skipped. Off-policy rollouts get it once more for each batch of "
-            "lag, plus twice the measured drift of the policy.",
+            "lag, plus twice the measured drift of the policy. In bfloat16, the default rises to three times the "
+            "model's measured rounding if that is more.",
         ),
     ] = 1.0
     energies: Annotated[

@@ -35,6 +35,8 @@ KEEP = 4
 """Number of newest weights files that are kept: enough for a producer that is still loading an earlier one."""
 ROUNDING_EVERY = 20
 """Number of versions between two choices of the canary's text, each with a measurement of its rounding."""
+COARSE_ROUNDING = 0.5
+"""Rounding of log-probs, in nats, above which a run in bfloat16 advises float32."""
 
 
 class Publisher:
@@ -62,6 +64,8 @@ class Publisher:
         """Names the weights as producers expect them, whatever checkpoint the model was loaded from."""
         self._rounding, self._merged = 0.0, not config.sends_adapters
         self._text: list[int] = []
+        self.warning = ""
+        """Advice against the run's dtype, once its rounding has been found coarse."""
 
     def publish(self, version: int, step: int, *, copy: bool = True, groups: Sequence[TrainGroup] = ()) -> None:
         """Begin to publish the current weights, which were trained on `step` batches, last on `groups`.
@@ -78,8 +82,9 @@ class Publisher:
         if groups and (not self._text or version % ROUNDING_EVERY == 0):
             self._text, self._rounding = canary_text(groups, model), 0.0
         with fast_products(compute_device(model), dtype, model):
-            if dtype == "bfloat16" and (not self._rounding or version % ROUNDING_EVERY == 0):
+            if not self._rounding or version % ROUNDING_EVERY == 0:
                 self._rounding = self._ranks.share(rounding_of(model, weights, merged=self._merged, text=self._text))
+                self.warning = self.warning or rounding_warning(dtype, self._rounding)
             canary = canary_of(model, weights, self._rounding, merged=self._merged, text=self._text)
         if not self._merged:
             factors = adapter_weights(model)
@@ -161,6 +166,16 @@ def rounding_of(
     forward, device = partial(_forward, model, weights, merged), compute_device(model)
     with dithered(model, first_row=1):
         return max(canary_rounding(forward, _tokens(model, one).to(device)) for one in ([(), text] if text else [()]))
+
+
+def rounding_warning(dtype: str, rounding: float) -> str:
+    """Return advice if `rounding` is large enough to disturb training, or else an empty string."""
+    if dtype != "bfloat16" or rounding <= COARSE_ROUNDING:
+        return ""
+    return (
+        f'model.dtype = "bfloat16" rounds the log-probs of this model by {rounding:.2g} nats, which distorts sampling '
+        'and importance weights, and can hide wrong weights; "float32" avoids that'
+    )
 
 
 def _tokens(model: PreTrainedModel, text: Sequence[int]) -> Tensor:

@@ -1,4 +1,4 @@
-"""Rounding error of bfloat16, and the fastest matrix multiplication on a CPU for either type."""
+"""Rounding error of float32 and bfloat16, and the fastest matrix multiplication on a CPU for either type."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ _BLOCK = 1 << 22
 """Number of weights that are converted at a time. Larger copies would each need new pages from the system."""
 _ONEDNN_WIDTH = 256
 """Hidden size from which oneDNN makes up for the kernel that it generates for every new shape."""
+_TF32_EPS = 2.0**-10
+"""Relative size of the last bit of TF32, in which a learner on a GPU multiplies float32 matrices."""
 SHORT = 192
 """Number of queries below which sdpa on a CPU takes 32 at a time."""
 
 
 def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
-    """Return a context in which the embeddings of the rows from `first_row` on are moved by the last bit of bfloat16.
+    """Return a context in which the embeddings of the rows from `first_row` on are moved by their last bit.
 
     Every later rounding then falls differently, as it does in another correct program. The difference between a row and
     its dithered copy is therefore the size of rounding in this model with these weights.
@@ -35,7 +37,9 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
     def dither(module: nn.Module, inputs: object, output: Tensor) -> Tensor:
         noise = torch.rand(output.shape, generator=torch.Generator().manual_seed(0)) - 0.5
         noise[:first_row] = 0
-        return (output * (1 + torch.finfo(torch.bfloat16).eps * noise.to(output.device))).to(output.dtype)
+        dtype = torch.bfloat16 if torch.is_autocast_enabled(output.device.type) else output.dtype
+        eps = max(torch.finfo(dtype).eps, _TF32_EPS if output.is_cuda else 0.0)
+        return (output + output * (eps * noise.to(output.device))).to(output.dtype)
 
     return model.get_input_embeddings().register_forward_hook(dither)
 

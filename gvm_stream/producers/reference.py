@@ -41,9 +41,9 @@ def reference_logits(
     quantization: str = "",
 ) -> tuple[Tensor, float]:
     """Return the logits, float32 [rows, length, V], of the model at `source` with the file `weights`, and the mean
-    change in nats that rounding makes to the log-prob of a likely token, which is 0 in float32. The file is mapped into
-    memory, and the model's own weights are read only for an adapter, with the `quantization`. With `processor_kwargs`,
-    all rows have the built-in image in one place, and the logits begin at its last token."""
+    change in nats that rounding makes to the log-prob of a likely token. The file is mapped into memory, and the
+    model's own weights are read only for an adapter, with the `quantization`. With `processor_kwargs`, all rows have
+    the built-in image in one place, and the logits begin at its last token."""
     if "vllm.model_executor.models.transformers" not in sys.modules:
         return _forward(source, weights, dtype, rows, processor_kwargs, quantization)
     # vLLM runs some families by the classes of transformers, which it changes for the whole process.
@@ -84,8 +84,7 @@ def _forward(
     else:
         model, _ = load_base(source, getattr(torch, dtype), load_file(weights))
     tokens = pad_sequence([torch.tensor(row[:-1]) for row in rows], batch_first=True, padding_value=rows[0][0])
-    copies = tokens[::DITHERED] if dtype == "bfloat16" else tokens[:0]
-    inputs: dict[str, Any] = {"input_ids": torch.cat([tokens, copies]), "use_cache": False}
+    inputs: dict[str, Any] = {"input_ids": torch.cat([tokens, tokens[::DITHERED]]), "use_cache": False}
     if processor_kwargs is not None:
         hook_images(model, PromptImages(source, processor_kwargs))
         after_image = tokens.shape[1] - int((tokens[0] < 0).nonzero().max())
@@ -93,8 +92,6 @@ def _forward(
     with _threads(threads), dithered(model, first_row=len(rows)), fast_products(model.device, dtype, model):
         both = model(**inputs).logits.float()
     logits, again = both[: len(rows)], both[len(rows) :]
-    if not len(again):
-        return logits, 0.0
     changes = (logits[::DITHERED].log_softmax(-1) - again.log_softmax(-1)).abs()
     return logits, float((changes * (again / 2).softmax(-1)).sum(-1).mean())
 

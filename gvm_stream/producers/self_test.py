@@ -32,8 +32,8 @@ RESPONSES, TOKENS, PROMPT = 3, 16, 6
 """Number of responses at each temperature, tokens per response, and tokens of the prompt."""
 LIMIT = {"float32": 2e-3, "bfloat16": 0.05}
 """Mean log-prob difference in nats that always passes, by `model.dtype`."""
-ROUNDINGS = 2.5
-"""Multiple of the model's measured rounding error that also passes in bfloat16."""
+ROUNDINGS = {"float32": 5.0, "bfloat16": 2.5}
+"""Multiple of the model's measured rounding error that also passes, by `model.dtype`."""
 EVIDENCE = 3.0
 """Number of standard errors by which a fault must fit better. For a correct engine it fits worse."""
 UNEXPLAINED = 0.9
@@ -166,14 +166,15 @@ def judge(
     fault = min(evident, key=lambda name: float(errors[name].mean()), default="")
     advice = (
         "does it have the learner's weights, report log-probs after the temperature is applied, and sample without "
-        f"penalties, top-k or top-p of the checkpoint's generation_config.json?{suspect}"
+        f"penalties, top-k or top-p of the checkpoint's generation_config.json?{suspect} "
+        "(producer.self_test = false skips this test)"
     )
     temperatures = torch.tensor([request.temperature for request, end in samples for _ in end.tokens])
     for temperature in TEMPERATURES:
         here = plain[temperatures == temperature]
-        mean, limit = float(here.mean()), max(LIMIT[dtype], ROUNDINGS * rounding)
-        if dtype == "bfloat16":  # a low temperature enlarges the rounding of logits
-            limit /= min(temperature, 1)
+        scale = 1 / min(temperature, 1)  # a low temperature enlarges the rounding of logits
+        least = LIMIT[dtype] * (scale if dtype == "bfloat16" else 1)
+        mean, limit = float(here.mean()), max(least, ROUNDINGS[dtype] * rounding * scale)
         if not (here.clamp(max=2 * limit).mean() if experts else mean) < limit:
             raise ModelError(
                 f"the engine's log-probs at temperature {temperature:g} differ from the learner's by {mean:.3g} nats "

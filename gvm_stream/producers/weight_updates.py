@@ -25,12 +25,13 @@ LOAD_ATTEMPTS = 5
 or a fast learner would make a short fault the last."""
 NO_VERSION = "no version is in force: "
 TOLERANCE = {"float32": 1e-3, "bfloat16": 0.1}
-"""Largest accepted mean difference of the canary's log-probs in nats, by `model.dtype`. It is above the difference
-between two correct programs and below the difference that one wrong tensor makes."""
+"""Mean difference of the canary's log-probs in nats that always passes, by `model.dtype`."""
 TF32_TOLERANCE = 0.02
 """Canary tolerance in nats for float32 if the learner runs on a GPU, where it multiplies in TF32."""
 ROUNDINGS = 2.0
 """Multiple of `Canary.rounding` that is accepted if it exceeds the tolerance."""
+FLOAT32_ROUNDINGS = 5.0
+"""That multiple in float32, where the order of a sum matters too, and a wrong tensor makes a thousand times as much."""
 
 
 def canary_tolerance(config: Config, canary: m.Canary | None) -> float:
@@ -38,7 +39,8 @@ def canary_tolerance(config: Config, canary: m.Canary | None) -> float:
     device = canary.device if canary and canary.device else config.learner.device
     tf32 = config.model.dtype == "float32" and device.startswith("cuda")
     min_tolerance = TF32_TOLERANCE if tf32 else TOLERANCE[config.model.dtype]
-    return config.producer.canary_tolerance or max(min_tolerance, ROUNDINGS * canary.rounding if canary else 0.0)
+    roundings = FLOAT32_ROUNDINGS if config.model.dtype == "float32" and not tf32 else ROUNDINGS
+    return config.producer.canary_tolerance or max(min_tolerance, roundings * canary.rounding if canary else 0.0)
 
 
 class WeightUpdates:
@@ -164,7 +166,8 @@ class WeightUpdates:
             return ""
         reason = (
             f"with the weights of version {info.version} the engine's log-probs of the canary differ from the "
-            f"learner's by {outcome.difference:.3g} nats on average, at most {tolerance:.3g} are expected"
+            f"learner's by {outcome.difference:.3g} nats on average, at most {tolerance:.3g} are expected "
+            "(producer.canary_tolerance sets this limit)"
         )
         self.version, self._taking_work = -1, False
         self._metrics.set("gvm_engine_quarantined", 1)

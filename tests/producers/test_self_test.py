@@ -17,6 +17,7 @@ from gvm_stream.errors import ModelError
 from gvm_stream.producers.engines.base import Completion, Engine, Request
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 from gvm_stream.producers.self_test import TEMPERATURES, judge, sample_early, self_test, suspect_of
+from tests.support.families import save_family
 from tests.support.tiny_models import full_forward_logprobs, save_tiny_model
 
 MAX_LENGTH = 60
@@ -111,6 +112,13 @@ def test_an_engine_with_other_weights_is_refused(model: Path, tmp_path: Path) ->
     other = save_tiny_model(tmp_path / "other", "qwen2", seed=1)
     with pytest.raises(ModelError, match=r"less than 0.002 was expected"):
         check(engine_for(other), model)
+
+
+def test_the_rounding_of_large_logits_in_float32_is_no_fault(tmp_path: Path) -> None:
+    exact, large = (save_family("Llama", tmp_path / name, tie_word_embeddings=False) for name in ("exact", "large"))
+    weights = load_file(exact / "model.safetensors")
+    save_file(weights | {"lm_head.weight": weights["lm_head.weight"].float() + 1e4}, large / "model.safetensors")
+    check(engine_for(exact), large)
 
 
 def test_logprobs_that_are_no_numbers_are_refused(model: Path) -> None:

@@ -366,7 +366,7 @@ async def test_an_engine_that_does_not_give_the_learners_logprobs_hands_its_work
         outcomes = [rollout.outcome for rollout in (await stage.rollouts(2)).values()]
         reason = (
             "with the weights of version 1 the engine's log-probs of the canary differ from the learner's by "
-            "0.002 nats on average, at most 0.001 are expected"
+            "0.002 nats on average, at most 0.001 are expected (producer.canary_tolerance sets this limit)"
         )
         assert {(type(outcome), outcome.reason) for outcome in outcomes if isinstance(outcome, Failed)} == {
             (Failed, reason)

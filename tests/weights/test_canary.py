@@ -109,6 +109,19 @@ def test_a_model_that_rounds_much_gets_the_tolerance_that_it_needs_and_no_more(t
     assert canary_tolerance(config, None) < right < canary_tolerance(config, canary) < wrong
 
 
+def test_large_logits_get_the_tolerance_that_float32_needs_and_no_more(tmp_path: Path) -> None:
+    model = load_model(str(save_family("Llama", tmp_path, tie_word_embeddings=False)), "float32", "cpu")
+    exact, name = {name: one.clone() for name, one in weights_of(model).items()}, "model.layers.1.mlp.up_proj.weight"
+    model.lm_head.weight.data += 3000  # changes no probability
+    canary = canary_of(model, None, rounding_of(model, None))
+    config = Config(model=ModelSection(path="-"), data=DataSection(train="-"))
+    right, wrong = (
+        (logprobs_of(canary_of(model, one)) - logprobs_of(canary)).abs().mean()
+        for one in (exact, exact | {name: exact[name].flip(0)})
+    )
+    assert canary_tolerance(config, None) < right < canary_tolerance(config, canary) < wrong
+
+
 def test_no_text_lowers_the_tolerance_below_that_of_random_tokens() -> None:
     model = tiny_model("qwen2", seed=0)
     weights = weights_of(model, "bfloat16")

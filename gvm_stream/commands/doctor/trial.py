@@ -47,6 +47,8 @@ class TrialResult(msgspec.Struct, frozen=True):
     """Mean difference of the log-probs of engine and learner, in nats."""
     fast_paths: tuple[str, ...] = ()
     """Warnings about fast paths of the learner that failed or could not be checked."""
+    only_rounding: bool = False
+    """True if the model's rounding explains a mismatch above `learner.max_logprob_mismatch`."""
 
 
 def example() -> Finding:
@@ -77,6 +79,8 @@ def trial(config: Config) -> Finding:
         + f"; {'; '.join(result.fast_paths) or 'its fast paths agree with the plain one'}"
         + f"; {time.monotonic() - started:.0f} s"
     )
+    if result.only_rounding:
+        return Finding("warn", found, 'bfloat16 rounds this model coarsely; set model.dtype = "float32"')
     if not served and not result.mismatch <= config.learner.max_logprob_mismatch:
         return Finding("fail", found, f"engine and learner do not compute the same; {ADVICE}")
     if result.fast_paths:

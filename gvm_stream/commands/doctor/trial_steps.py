@@ -142,6 +142,7 @@ def learn(config: Config, small: str) -> TrialResult:
     import torch
 
     from gvm_stream.learner.fast_paths import check_fast_paths
+    from gvm_stream.learner.mismatch import on_policy_limit
     from gvm_stream.learner.model import load_and_shard
     from gvm_stream.learner.ranks import Ranks
     from gvm_stream.models.forward import response_logprobs
@@ -167,7 +168,8 @@ def learn(config: Config, small: str) -> TrialResult:
     if not 0 < norm < math.inf:
         raise ModelError(f"the gradient has the norm {norm}")
     mismatch = 0.0 if served else float((logprobs.detach() - batch.logprobs).abs().mean())
-    return TrialResult(len(tokens), rollout.verdict, rollout.scored, norm, mismatch, tuple(warnings))
+    only_rounding = learner.max_logprob_mismatch < mismatch <= on_policy_limit(config, model, mismatch)
+    return TrialResult(len(tokens), rollout.verdict, rollout.scored, norm, mismatch, tuple(warnings), only_rounding)
 
 
 _MADE_UP = Prompt(id="made-up", text="", answer="0", tokens=b"")
