@@ -404,7 +404,8 @@ class Learner:
             )
 
     def _report(self, batch: Batch, result: StepResult, waited_s: float) -> None:
-        stats = msgspec.structs.replace(result.stats, wait_seconds=waited_s, warning=self._warning)
+        warning = "; ".join(filter(None, (self._warning, self._publisher.warning)))
+        stats = msgspec.structs.replace(result.stats, wait_seconds=waited_s, warning=warning)
         self._feed.send(
             StepDone(
                 step=batch.step,

@@ -23,7 +23,7 @@ from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
 from gvm_stream.learner.loss import TrainingObjective
 from gvm_stream.learner.mini_batches import deal, deal_rollouts, parts_of, parts_to_measure
-from gvm_stream.learner.mismatch import MismatchLimit
+from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
@@ -292,6 +292,9 @@ class Trainer:
             rows, trained = [row for part in parts for row in part.rows], self.trained_steps > 0
             for_lag = self._mismatch.for_lag(rows, metrics.mismatch, trained=trained) if first else math.inf
             skipped = metrics.problem(learner.max_logprob_mismatch, for_lag)
+            if skipped and skipped.cause == "mismatch":
+                limit = self._ranks.share(on_policy_limit(self._config, self._model, metrics.mismatch))
+                skipped = skipped if metrics.problem(limit, for_lag) else None
             if not skipped:
                 norm, lr, skipped = self._step(metrics)
         finally:
