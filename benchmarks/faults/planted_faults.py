@@ -34,7 +34,7 @@ FAULTS = [
     Fault("broker/main.py", "write_atomically(path, content)", "pass", "end_to_end/test_run_with_images.py"),
     Fault(
         "data/prepare.py",
-        "{(prompt.text, prompt.columns): prompt.id",
+        "{repeat_key(prompt, data): prompt.id",
         "{(prompt.id, prompt.columns): prompt.id",
         "data/test_prompt_sets.py",
     ),

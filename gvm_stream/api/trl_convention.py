@@ -9,8 +9,9 @@ from os import PathLike
 from typing import Any
 
 from gvm_stream.api.findings import Findings
-from gvm_stream.api.functions import nested_codes, referred_to
+from gvm_stream.api.functions import referred_to
 from gvm_stream.api.reward_models import is_reward_model
+from gvm_stream.fingerprints.bytecode import nested_codes
 from gvm_stream.verify.reward.signature import is_for_trl, takes_lists
 from gvm_stream.verify.reward_function import signature_of
 

@@ -144,7 +144,7 @@ class _Walk:
         if not isinstance(value, dict | MappingProxyType):
             return repr(value) if isinstance(value, str | int | float) else None
         factory = value.default_factory if isinstance(value, defaultdict) else None
-        default = self._checksum(factory(), name) if factory in (int, float, str, list, set, dict) and factory else None
+        default = self._checksum(factory(), name) if factory in (int, float, str, list, set, dict) else None
         pairs = [
             (self._checksum(key, name), checksum)
             for key, item in value.items()
