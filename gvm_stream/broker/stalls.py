@@ -27,7 +27,7 @@ class Stalls:
         if idle_s > UNREACHABLE_HEARTBEATS * stream.heartbeat_s:
             what = " and ".join(f"a {role}" for role in self._missing())
         if not what and idle_s > stream.silence_s:
-            what = self._announced or "; ".join(wait.what for wait in waits() if wait.who == "run")
+            what = self._announced or " and ".join(wait.what.partition(":")[0] for wait in waits() if wait.who == "run")
         if what not in ("", self._announced):
             log.info("the run waits for %s %s, and then fails", what, until(stream.progress_s - idle_s))
         self._announced = what

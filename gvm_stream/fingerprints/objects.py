@@ -27,7 +27,9 @@ from gvm_stream.fingerprints.fingerprint import Fingerprint, References, checksu
 from gvm_stream.fingerprints.sources import find_module, named_files, telling_words
 from gvm_stream.user_code import is_local
 
-FUNCTIONS = "the script's functions with their values (Python {}.{})".format(*sys.version_info)
+FUNCTIONS = "the script's functions or the values that they read (as compiled by Python {}.{})".format(
+    *sys.version_info
+)
 LOOK_UPS = frozenset({"globals", "eval", "exec"})
 BY_VALUE = frozenset({
     "argparse", "array", "builtins", "collections", "datetime", "decimal", "fractions", "numpy", "operator", "re",

@@ -148,7 +148,7 @@ class Supervisor:
 
     async def _watch_producer(self, child: Child) -> None:
         await self._start_after_imports(child)
-        while status := await child.wait():
+        while (status := await child.wait()) not in (0, INTERRUPTED):  # one that is told to leave frees its GPU
             if status == ConfigError.exit_status or not self._may_restart(child, status):
                 left = f"{self._restarts_left} restarts left"
                 self._fail(f"{child.name} ended ({_status(status)}), {left}: {child.last_error()}", child)

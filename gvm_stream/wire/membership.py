@@ -42,7 +42,8 @@ class RunEnding(msgspec.Struct, frozen=True):
 
 
 def run_identity(config: Config, run_id: str = "") -> RunIdentity:
-    values = {"run.seed": config.run.seed, "run.recipe": config.run.recipe, "data.train": config.data.train}
+    values = {f"run.{name}": getattr(config.run, name) for name in ("seed", "recipe", "steps")}
+    values["data.train"] = config.data.train
     for section in ("learner", "allocation"):
         keys = msgspec.to_builtins(getattr(config, section))
         values |= {f"{section}.{name}": value for name, value in keys.items() if name not in OF_MACHINE}
@@ -98,8 +99,11 @@ class Membership:
         ending = self._ending()
         if ending is None or self._joined not in ("", _read_id(self._folder / RUN_ID)):
             return
-        if ending != self.earlier_ending or (ending.outcome, ending.budgets) == ("finished", _budgets(self._config)):
+        if ending != self.earlier_ending or self.is_final(ending):
             raise (RefusedError if ending.outcome == "refused" else RunOver)(self.in_words(ending))
+
+    def is_final(self, ending: RunEnding) -> bool:
+        return (ending.outcome, ending.budgets) == ("finished", _budgets(self._config))
 
     def in_words(self, ending: RunEnding) -> str:
         what = {"refused": "could not begin", "interrupted": "was stopped"}.get(ending.outcome, f"has {ending.outcome}")

@@ -30,9 +30,12 @@ class AllocatorWait:
         return max(0.0, self._ends_at - trio.current_time())
 
     def announce(self) -> None:
+        seconds = self.seconds_left
         if self._membership and (ending := self._membership.earlier_ending):
-            log.info("%s; it may be resumed", self._membership.in_words(ending))
-        log.info("waiting for the allocator at %s %s", self._stream.address, until(self.seconds_left))
+            log.info("%s", self._membership.in_words(ending))
+            if self._membership.is_final(ending):
+                seconds = min(seconds, self._stream.silence_s)
+        log.info("waiting for the allocator at %s %s", self._stream.address, until(seconds))
 
     def expired(self) -> bool:
         """Return whether the time is up. Raise what `Membership.check_not_over` raises."""

@@ -86,8 +86,9 @@ class RolloutCaller:
                     self._logged, self.last_error = item.group, result
                     log.warning("giving up a rollout of %r, while other prompts work: %r", item.prompt, result)
                 return Failed(reason=repr(result))
-            # Controls take room from rollouts, so a busy engine gets them later.
-            if attempts_left <= (0 if self._busy else 1) and await self._control(item.prompt):
+            # Controls take room from rollouts, so a busy engine gets them later, unless nothing else runs.
+            due = attempts_left <= 0 or not self._window.running if self._busy else attempts_left <= 1
+            if due and await self._control(item.prompt):
                 controls[item.group] += 1
             if timed_out or self._out_of_patience:  # a probe takes less time than further timeouts
                 async with self._probing:
@@ -111,8 +112,8 @@ class RolloutCaller:
         seconds = anyio.current_time() - began
         if isinstance(result, BaseException):
             self._failing_since = min(self._failing_since, self.clock.now())
-            self._suspects.setdefault(prompt, Counter())
-            if self._busy:
+            controls = self._suspects.setdefault(prompt, Counter())
+            if self._busy and not controls.total():  # once others have worked in its place, only they show congestion
                 self._window.shrink(seconds)
             return result
         self._returned, self._good, self._failing_since = self._returned + 1, prompt, math.inf
@@ -143,6 +144,7 @@ class RolloutCaller:
         running = len(self._window.running) + 1
         result = await self._call(self._other_prompt(suspect))
         if isinstance(result, Returned):
+            self._window.allow(running)
             return True
         if not self._busy:
             log.warning("the engine fails for several prompts; backing off: %r", result)

@@ -55,6 +55,11 @@ class CongestionWindow:
             self._pause(2 * self._pause_s)
         self._size, self._growth = min(self._size, len(self.running)), 1
 
+    def allow(self, calls: int) -> None:
+        """Undo the back-off from a failure that was no congestion: the engine has room for so many calls."""
+        self._size = max(self._size, calls)
+        self._pause(FIRST_PAUSE_S)
+
     def lower_ceiling(self, too_many: int) -> None:
         self._ceiling = min(self._ceiling, too_many / 2)
 

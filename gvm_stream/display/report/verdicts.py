@@ -67,8 +67,10 @@ def learned(report: RunReport) -> Conclusion:
         advice = "`gvm-stream eval` with --data.heldout measures the model and its checkpoints."
         return Conclusion(question, "Not evaluated", "unclear", text, advice)
     if len(rows) < 2:
+        since = report.get("reward_since")
+        why = f" The reward changed after batch {since}, so earlier ones do not count." if since else ""
         return Conclusion(
-            question, "Cannot be told", "unclear", "There are no two evaluations to compare.",
+            question, "Cannot be told", "unclear", f"There are no two evaluations to compare.{why}",
             "One is made before training, one after, and one every eval.every_steps batches.",
         )  # fmt: skip
     (first, before), (last, after) = rows[0], rows[-1]
@@ -199,6 +201,9 @@ def bottleneck(report: RunReport) -> Conclusion:
             "Raise verifier.workers, or lower verifier.timeout_s if a few responses take long.",
         )  # fmt: skip
     costs = report.get("costs")
+    if costs and waited >= TRAINER_BOUND and costs["pace"].get("verification", 0) > PACE_BOUND:  # it outlives a kill
+        text += f" Verification sets {costs['pace']['verification']:.0%} of the pace."
+        return Conclusion(question, "Verification", "bad", text, "Raise verifier.workers, or make the reward async.")
     pace = costs["pace"] if costs and TRAINER_BOUND <= waited <= GENERATION_BOUND else {}
     if waited > GENERATION_BOUND or pace.get("generation", 0) > PACE_BOUND:
         return Conclusion(

@@ -251,6 +251,24 @@ async def test_a_busy_engine_loses_no_rollout_and_hides_no_bad_prompt(backend, k
 
 
 @on_both
+async def test_a_bad_prompt_does_not_leave_a_busy_engine_idle(backend):
+    allocator, room = new(8, policy="uniform", prompts_per_step=4, steps=4), anyio.Semaphore(4)
+    bad = allocator.prompts.ids[0]
+
+    async def rollout(prompt):
+        if prompt == bad:
+            raise ValueError("too long")
+        room.acquire_nowait()
+        await anyio.sleep(0.1)
+        room.release()
+        return 1.0
+
+    await collect(allocator, rollout)
+    assert allocator.quarantined == [bad]
+    assert anyio.current_time() < 3 * (128 * 0.1 / 4)
+
+
+@on_both
 @pytest.mark.parametrize("room_later", [16, 64])
 async def test_a_busy_engine_gets_few_calls_too_many_and_is_kept_full(backend, room_later):
     engine = BusyEngine(lambda engine: engine.running >= (16 if engine.accepted < 128 else room_later))
