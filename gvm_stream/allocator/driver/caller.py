@@ -93,7 +93,7 @@ class RolloutCaller:
             if timed_out or self._out_of_patience:  # a probe takes less time than further timeouts
                 async with self._probing:
                     await self._probe(item.prompt, returned)
-            await anyio.sleep(FIRST_PAUSE_S)
+            await anyio.sleep(FIRST_PAUSE_S if item.attempt or attempts_left <= 0 else 0)
             if attempts_left > 0:
                 return Failed(reason=repr(result))  # not `Expired`, which the ledger remembers for a late report
 
@@ -107,14 +107,14 @@ class RolloutCaller:
 
     async def _call(self, prompt: PromptId) -> Returned | BaseException:
         began, version = anyio.current_time(), self._allocator.version
-        with self._window.call():
+        with self._window.call() as number:
             result = await self._result(prompt)
         seconds = anyio.current_time() - began
         if isinstance(result, BaseException):
             self._failing_since = min(self._failing_since, self.clock.now())
             controls = self._suspects.setdefault(prompt, Counter())
             if self._busy and not controls.total():  # once others have worked in its place, only they show congestion
-                self._window.shrink(seconds)
+                self._window.shrink(number, seconds)
             return result
         self._returned, self._good, self._failing_since = self._returned + 1, prompt, math.inf
         self._window.raise_ceiling()

@@ -1,13 +1,16 @@
 """A congestion window for the calls of a busy engine.
 
-A failure shrinks the window to the calls that are still running. Further calls wait in line, and each takes the place
-of one that ends. After a pause, the window grows by one call. If that fails too, the pause doubles; otherwise the
+Several failures in a row shrink the window to the calls that are still running; scattered ones are no congestion.
+Further calls wait in line, and each takes the place of one that ends.
+
+After a pause, the window grows by one call. If that fails too, the pause doubles; otherwise the
 growth doubles. An engine that queues calls until they time out shows no failure in time, so it also gets a ceiling.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -15,6 +18,9 @@ import anyio
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 2.0
 """Bounds of the pause after a failure."""
+IN_A_ROW = 5
+"""Number of calls, by the order of their starts, whose failure shows congestion."""
+REMEMBERED_FAILURES = 256
 CEILING_GROWTH = 1 / 8
 """Number of calls by which the ceiling rises with each call that returns."""
 
@@ -23,6 +29,9 @@ class CongestionWindow:
     def __init__(self) -> None:
         self.running: list[float] = []
         """Start times of the running calls, oldest first."""
+        self._started = 0
+        self._failed: deque[int] = deque(maxlen=REMEMBERED_FAILURES)
+        """Numbers of the calls that have failed last."""
         self._size = self._ceiling = math.inf
         self._growth, self._grows_at = 1, -math.inf
         self._pause_s = self._least_pause_s = FIRST_PAUSE_S
@@ -40,16 +49,22 @@ class CongestionWindow:
                     self._grow()
 
     @contextmanager
-    def call(self) -> Iterator[None]:
+    def call(self) -> Iterator[int]:
+        """Count a call as running, and give its number."""
+        self._started += 1
         self.running.append(began := anyio.current_time())
         try:
-            yield
+            yield self._started
         finally:
             self.running.remove(began)
             self._ended.set()
 
-    def shrink(self, seconds: float) -> None:
-        """Back off after a call that has failed in `seconds`. Pauses are long enough to see the next such failure."""
+    def shrink(self, number: int, seconds: float) -> None:
+        """Back off if a call that has failed in `seconds` ends a row. Pauses last until the next can be seen."""
+        self._failed.append(number)
+        first_probe = self._growth == 2 and len(self.running) + 1 >= self._size  # it only confirms the last row
+        if not (first_probe or all(number - earlier in self._failed for earlier in range(IN_A_ROW))):
+            return
         self._least_pause_s = min(max(FIRST_PAUSE_S, 2 * seconds), LONGEST_PAUSE_S)
         if self._growth > 1 or self._size == math.inf:  # failures within one pause count once
             self._pause(2 * self._pause_s)

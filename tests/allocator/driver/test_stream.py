@@ -251,6 +251,20 @@ async def test_a_busy_engine_loses_no_rollout_and_hides_no_bad_prompt(backend, k
 
 
 @on_both
+async def test_scattered_failures_do_not_slow_the_stream_down(backend):
+    rng = random.Random(0)
+
+    async def rollout(prompt):
+        if rng.random() < 0.05:
+            raise ConnectionResetError
+        await anyio.sleep(0.1)
+        return 1.0
+
+    await collect(new(64, policy="uniform", prompts_per_step=16, steps=12), rollout)
+    assert anyio.current_time() < 1.5 * (12 * 128 * 0.1 / 64)
+
+
+@on_both
 async def test_a_bad_prompt_does_not_leave_a_busy_engine_idle(backend):
     allocator, room = new(8, policy="uniform", prompts_per_step=4, steps=4), anyio.Semaphore(4)
     bad = allocator.prompts.ids[0]
