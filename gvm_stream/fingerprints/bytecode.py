@@ -79,4 +79,4 @@ def accesses(code: CodeType) -> list[Access]:
 
 def _is_subscript(steps: list[dis.Instruction]) -> bool:
     step = next((step for step in steps if step.opname != "COPY"), steps[0])
-    return step.opname.endswith("_SUBSCR") or (step.opname, step.argrepr) == ("BINARY_OP", "[]")
+    return step.opname.endswith("SUBSCR") or (step.opname, step.argrepr) == ("BINARY_OP", "[]")

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from gvm_stream.config import Config, VerifierSection
-from gvm_stream.errors import INTERRUPTED, RunOver
+from gvm_stream.errors import INTERRUPTED, RunOver, WaitInterrupted
 from gvm_stream.gpu_info import check_driver
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
@@ -64,15 +64,29 @@ async def produce(config: Config, name: str, membership: Membership | None = Non
     metrics, health = Metrics("producer"), Health(config.stream.silence_s)
     metrics.set_all("gvm_producer_info", {name: 1})
     health.waiting_for = "the allocator"
+    membership, leave = membership or Membership(config, "producer"), trio.Event()
+
+    async def interrupt_the_wait() -> None:
+        await leave.wait()
+        if health.waiting_for == "the allocator":  # later, it has to say goodbye
+            raise WaitInterrupted("interrupted while waiting for the allocator")
+
     with metrics.serve(config.metrics, health):
         try:
-            return await _take_part(config, name, membership or Membership(config, "producer"), metrics, health)
-        except* RunOver as over:
-            log.info("producer %s ends: %s", name, leaf_error(over))
-    return 0
+            async with trio.open_nursery() as nursery:
+                await nursery.start(set_on_signal, leave)
+                nursery.start_soon(interrupt_the_wait)
+                status = await _take_part(config, name, membership, metrics, health, leave)
+                nursery.cancel_scope.cancel()
+        except* (RunOver, WaitInterrupted) as group:
+            log.info("producer %s ends: %s", name, leaf_error(group))
+            status = 0 if group.subgroup(RunOver) else INTERRUPTED
+    return status
 
 
-async def _take_part(config: Config, name: str, membership: Membership, metrics: Metrics, health: Health) -> int:
+async def _take_part(
+    config: Config, name: str, membership: Membership, metrics: Metrics, health: Health, leave: trio.Event
+) -> int:
     to_session, events = trio.open_memory_channel[Event](math.inf)
     shared_config = shared_config_of(config)  # before there are tasks that it could hold up
     head_start = HeadStart()
@@ -92,8 +106,6 @@ async def _take_part(config: Config, name: str, membership: Membership, metrics:
         nursery.start_soon(link.beat)
         head_start.has_weights = link.welcome.weights is not None
         health.waiting_for = "its engine"
-        leave = trio.Event()
-        nursery.start_soon(set_on_signal, leave)
         verifier = VerifierSection(outage_s=config.verifier.outage_s) if config.environment.id else config.verifier
         prints = f"{config.run.dir}/logs/rewards-{name.replace('/', '-')}.log"
         async with VerifierPool(verifier, prints) as pool:  # it starts while the engine is prepared

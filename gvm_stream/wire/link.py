@@ -217,7 +217,8 @@ async def _join(
                     case Welcome():
                         return answer
                     case Refused():
-                        raise RefusedError(f"the allocator at {stream.address} refused this process: {answer.reason}")
+                        error = StreamError if hello.role == "observer" else RefusedError
+                        raise error(f"the allocator at {stream.address} refused this process: {answer.reason}")
                     case Alive() if hello.role != "observer":  # it is starting, or has accepted an earlier hello
                         _announce(answer, alive)
                         wait, alive = AllocatorWait(stream, membership, timeout_s), answer

@@ -218,7 +218,7 @@ def test_a_full_disk_at_the_start_is_one_sentence_and_leaves_nothing_half_writte
 
 @pytest.mark.stream
 @pytest.mark.parametrize(
-    ("key", "value", "status"), [("model.path", "/nowhere/model", 1), ("data.train", "/nowhere/train.jsonl", 2)]
+    ("key", "value", "status"), [("model.path", "/nowhere/model", 2), ("data.train", "/nowhere/train.jsonl", 2)]
 )
 def test_a_run_without_its_model_or_data_says_so_and_leaves_no_process(
     tmp_path: Path, key: str, value: str, status: int

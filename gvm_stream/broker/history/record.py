@@ -46,7 +46,7 @@ HOPELESS_SHARE = 0.9
 MIN_TIMEOUTS = 8
 SUPERSEDED = (
     "the evaluations up to batch {} do not compete with later ones, because the reward's code, the settings of "
-    "evaluations or the release has changed since; their best model, if they chose one, will be kept as checkpoints/best-N"
+    "evaluations or the release has changed since; their best model, if any, will be kept as checkpoints/best-N"
 )
 NEW_REWARD = (
     "the reward has changed after batch {}, so pass rates, stored successes and the diagnosis start afresh there"

@@ -73,8 +73,6 @@ class Survey:
         """The columns of the training rows that look like categories."""
         self.unused_images = 0
         """Number of rows with images that the model does not get."""
-        self._golds: set[int] = set()
-        """Hashes of the training tasks with their gold answers, for those that have one."""
         for split in SPLITS:
             for source in prompt_sources(config.data, split):
                 self._read(source, split)
@@ -85,10 +83,10 @@ class Survey:
 
     @property
     def differs_by_columns(self) -> bool:
-        """Whether training prompts occur twice or more on average, with other values for the reward. Questions that
-        each keep their gold answer do not count, since they are likely to be copies with an id."""
+        """Whether the training prompts are too few to hold some out, and occur twice or more on average, with other
+        values for the reward."""
         prompts = len(set(self.checksums))
-        return 2 * prompts <= len(self.checksums) and not FEW_PROMPTS < prompts == len(self._golds)
+        return 2 * prompts <= len(self.checksums) and prompts <= FEW_PROMPTS
 
     @property
     def rows(self) -> int:
@@ -138,8 +136,6 @@ class Survey:
             self._measure(prompt, code="code" in kinds)
             key = hash(repeat_key(prompt, data)) << 32 | checksum(task_of(prompt, data))
             answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
-            if split == "train" and prompt.answer:
-                self._golds.add(hash((key & 0xFFFFFFFF, answer)))
             if key in answers and data.duplicates == "keep":
                 repeats[key] += 1
             if answers.setdefault(key, answer) != answer:

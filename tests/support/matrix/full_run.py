@@ -80,7 +80,8 @@ def full_run(row: Row, folder: Path) -> None:
             assert min(stats["padding_share"] for stats in trained) == 0
         checkpoints = sorted((run / "checkpoints").glob("[bs]*"))
         assert len(checkpoints) >= 3
-        assert bool(content["tokens"]["extra"]) == (row.extra == "own_method" or row.source == "agent")
+        if row.extra != "stop":  # an engine may generate on until it hears of a stop string
+            assert bool(content["tokens"]["extra"]) == (row.extra == "own_method" or row.source == "agent")
         assert (folder / "called").exists() == (row.source == "tools")
         if row.extra == "budget":
             stack.enter_context(Fork(folder / "export.log", "export", run, folder / "out", "--dtype=float32")).output()
