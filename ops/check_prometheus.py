@@ -99,7 +99,7 @@ async def process(name: str, given: list[str], port: int, task_status: trio.Task
         check=False,
         task_status=task_status,
     )
-    if done.returncode != (-signal.SIGKILL if name == "killed" else 0):
+    if done.returncode != {"killed": -signal.SIGKILL, "leaves": 130}.get(name, 0):
         raise SystemExit(f"the process `{name}` ended early, with status {done.returncode}")
 
 
