@@ -41,7 +41,8 @@ FAMILIES = (
     *("tests/models/test_adapters.py", "tests/models/test_families.py", "tests/data/test_data_forms.py"),
     *("tests/compat/test_stored_runs.py", "tests/wire/test_wire.py"),
 )
-SHORT = "(train_resume_reload and not environment) or not test_matrix.py"
+OF_OTHER_EXTRAS = "environment or agent or tools or qlora or adamw_8bit"
+SHORT = f"(train_resume_reload and not ({OF_OTHER_EXTRAS})) or not test_matrix.py"
 IMAGES = ("tests/data/test_images.py", "tests/data/test_image_files.py")
 SYSTEMS = (*LIVES, "tests/end_to_end/test_installed_systems.py")
 TESTS = {

@@ -20,7 +20,7 @@ class Splits(NamedTuple):
 
 
 def slots(folder: Path) -> Splits:
-    def rows(request: str, values: Row) -> Iterator[Row]:
+    def rows(intent: str, request: str, values: Row) -> Iterator[Row]:
         for slot, value in values.items():
             question = f'Request: "{request}"\nWhat is the {slot.replace("_", " ")}?'
             yield {"prompt": question, "answer": value, "slot": slot}
@@ -28,16 +28,23 @@ def slots(folder: Path) -> Splits:
     return _from_snips(folder, rows)
 
 
-def _from_snips(folder: Path, rows: Callable[[str, Row], Iterator[Row]]) -> Splits:
+def calls(folder: Path) -> Splits:
+    def rows(intent: str, request: str, values: Row) -> Iterator[Row]:
+        yield {"prompt": request, "answer": json.dumps({"name": intent, "arguments": values}), "intent": intent}
+
+    return _from_snips(folder, rows)
+
+
+def _from_snips(folder: Path, rows: Callable[[str, str, Row], Iterator[Row]]) -> Splits:
     """Requests that have a slot twice are left out. One of the original files has bytes that are not UTF-8."""
 
     def read(pattern: str) -> Iterator[Row]:
         for file in _files(folder, pattern):
-            (requests,) = json.loads(file.read_bytes().decode("utf-8-sig", "ignore")).values()
+            ((intent, requests),) = json.loads(file.read_bytes().decode("utf-8-sig", "ignore")).items()
             for parts in (request["data"] for request in requests):
                 values = [(part["entity"], part["text"].strip()) for part in parts if "entity" in part]
                 if len(dict(values)) == len(values):
-                    yield from rows(" ".join("".join(part["text"] for part in parts).split()), dict(values))
+                    yield from rows(intent, " ".join("".join(part["text"] for part in parts).split()), dict(values))
 
     return _apart(read("snips/*/train_*_full.json"), list(read("snips/*/validate_*.json")))
 

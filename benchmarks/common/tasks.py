@@ -1,7 +1,8 @@
-"""A task that SmolLM2-135M-Instruct can learn on two cores: its instruction, examples and reward."""
+"""Tasks that SmolLM2-135M-Instruct can learn on two cores: their instructions, examples and rewards."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,6 +37,20 @@ def same_words(response: str, answer: str) -> float:
     return float(response.strip().strip('."').lower() == answer.lower())
 
 
+def call_score(response: str, answer: str) -> float:
+    """Return a half for the right name, plus half the F1 score of the arguments."""
+    try:
+        calls = json.loads(response), json.loads(answer)
+        given, wanted = ({(key, str(value).lower()) for key, value in one["arguments"].items()} for one in calls)
+        return (calls[0]["name"] == calls[1]["name"]) / 2 + len(given & wanted) / (len(given) + len(wanted))
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return 0.0
+
+
+def _call(name: str, **arguments: str) -> str:
+    return json.dumps({"name": name, "arguments": arguments})
+
+
 TASKS = {
     "slots": Task(
         sources.slots,
@@ -46,5 +61,32 @@ TASKS = {
         },
         12,
         same_words,
+    ),
+    "calls": Task(
+        sources.calls,
+        "Turn the request into a function call in JSON.",
+        {
+            "Add Ida Berg to my study playlist": _call(
+                "AddToPlaylist", artist="Ida Berg", playlist_owner="my", playlist="study"
+            ),
+            "Reserve a diner for six in Lima": _call(
+                "BookRestaurant", restaurant_type="diner", party_size_number="six", city="Lima"
+            ),
+            "Is there snow in Chile today?": _call(
+                "GetWeather", condition_description="snow", country="Chile", timeRange="today"
+            ),
+            "Play an album by Tom Reed on Spotify": _call(
+                "PlayMusic", music_item="album", artist="Tom Reed", service="Spotify"
+            ),
+            "Give Cold Lake 2 of 6 points": _call(
+                "RateBook", object_name="Cold Lake", rating_value="2", best_rating="6", rating_unit="points"
+            ),
+            "Look for the novel Salt Road": _call("SearchCreativeWork", object_type="novel", object_name="Salt Road"),
+            "Is Long Night showing at Park Theatre?": _call(
+                "SearchScreeningEvent", movie_name="Long Night", location_name="Park Theatre"
+            ),
+        },
+        56,
+        call_score,
     ),
 }

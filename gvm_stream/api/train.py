@@ -89,6 +89,8 @@ class TrainResult:
             `mean`, and the `low` and `high` end of its 95 % interval.
         only_sampled_rose: Whether the sampled score rose by more than its error and the greedy one did not. It is
             False under a reward for variety, which greedy decoding cannot earn.
+        harm: A notice if the last model is worse on the held-out prompts than the first, beyond the interval of the
+            change. It gives the likely cause and says where the best model is. Otherwise it is empty.
     """
 
     run_dir: Path
@@ -104,9 +106,12 @@ class TrainResult:
     greedy_accuracy_after: float | None = None
     changes: dict[str, HeldoutChange] = field(default_factory=dict)
     only_sampled_rose: bool = False
+    harm: str = ""
 
     def save_model(self, output_dir: str | PathLike[str] | None = None, dtype: str | torch.dtype | None = None) -> Path:
         """Export the last model with its tokenizer, or its adapter if it was trained with LoRA.
+
+        If training has harmed the model, the notice in `harm` is printed as a warning.
 
         Example:
             ```python
@@ -204,7 +209,7 @@ def train(
         show_prints: Whether to show what reward functions print.
         show_completions: The number of rollouts of recent batches to show during the run.
         **keys: Keys of the configuration without their section. The usual ones are `steps` (batches; 100 unless
-            `epochs`, `max_seconds` or another budget ends the run), `lr`, `max_tokens` (of a response),
+            `epochs`, `max_seconds` or another budget ends the run), `lr` (measured if not given), `max_tokens`,
             `prompts_per_step`, `rollouts_per_prompt`, `temperature`, `lora_rank` and `seed`. `variance_target=0.5`
             samples each prompt until the gradient has half the sampling variance of equal groups. The fields of
             `GRPOConfig` are taken too, and so are these arguments of `GRPOTrainer`: `train_dataset`, `eval_dataset`,
@@ -356,6 +361,7 @@ def _result(folder: Path) -> TrainResult:
         greedy[1],
         changes,
         bool(changes) and only_sampled_rose(deciding_changes(report, measure_of(report)), measure_of(report)),
+        report.get("harm", ""),
     )
 
 

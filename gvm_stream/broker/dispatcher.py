@@ -369,5 +369,7 @@ class Dispatcher:
                 log.warning("prompt %s: none of its %d rollouts has a verdict", group.prompt, group.planned)
         for row in effects.evaluated:
             show_evaluation(self._metrics, row)
+        if effects.evaluated and (harm := self.state.harm):
+            log.warning("%s", harm)
         if effects.problem:
             log.warning("likely wrong: %s", effects.problem)

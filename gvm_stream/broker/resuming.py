@@ -232,9 +232,10 @@ def _rescheduled(before: Config, now: Config) -> Iterator[str]:
     """Yield a text if another length of the run moves a decaying learning rate."""
     lengths = (key for key in ("steps", *BUDGETS) if key != "target_accuracy")
     if now.learner.schedule != "constant" and any(getattr(before.run, key) != getattr(now.run, key) for key in lengths):
+        peak = "the measured rate" if now.learner.lr == "auto" else f"learner.lr = {now.learner.lr:g}"
         yield (
             f'the learning rate, since learner.schedule = "{now.learner.schedule}" spans the whole run; '
-            f"in a longer run it rises again, to at most learner.lr = {now.learner.lr:g}"
+            f"in a longer run it rises again, to at most {peak}"
         )
 
 

@@ -36,6 +36,7 @@ from gvm_stream.broker.first_prior import samples_alike, take_prior
 from gvm_stream.broker.history.categories import CategoryShares
 from gvm_stream.broker.history.entropy import ADVICE, MEANING
 from gvm_stream.broker.history.flaky import FlakyPrompts
+from gvm_stream.broker.history.harm import harm
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.history.rejected import RejectedAnswers
 from gvm_stream.broker.history.rewards import watch_reward, watch_verdict
@@ -287,6 +288,9 @@ class RunState:
         )
         if problem and not again:
             log.warning("likely wrong: %s", problem)
+        warned = self.record.steps[-2].stats.lr_warning if len(self.record.steps) > 1 else ""
+        if done.stats.lr_warning not in ("", warned) and not again:
+            log.warning("%s", done.stats.lr_warning)
         self._evaluate_if_due(allocator.committed_steps, done.version)
 
     # --- queries ---
@@ -295,6 +299,11 @@ class RunState:
     def steps(self) -> int:
         """Number of batches after which the run ends, as far as it is known."""
         return min(self._config.run.steps, self.last.steps) if self.last else self._config.run.steps
+
+    @property
+    def harm(self) -> str:
+        """Sentences on a held-out score that has fallen beyond its interval; empty if it has not."""
+        return harm(self.record, judged_in_groups=bool(self.comparing))
 
     @property
     def expected_steps(self) -> int:

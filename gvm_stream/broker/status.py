@@ -160,6 +160,7 @@ def status(broker: Broker, now: float) -> Status:
         pace_s=(recent[-1].seconds - recent[0].seconds) / (len(recent) - 1) if len(recent) > 1 else 0.0,
         variance=record.steps[-1].variance if record.steps else None,
         reward_note=record.rewards.note(broker.config),
+        harm=state.harm,
     )
 
 
@@ -227,6 +228,7 @@ def report(broker: Broker, now: float) -> RunReport:
         heldout_sampled=broker.sampled,
     )
     found["judged_in_groups"] = bool(state.comparing)
+    found["harm"] = state.harm
     return found
 
 
@@ -270,6 +272,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
         metrics.total("gvm_rollouts", sum(ledger.ended[outcome] for ledger in ledgers), label=outcome)
     metrics.set("gvm_rollouts_running", state.num_running)
     metrics.set("gvm_ledger_conserved", float(state.conserved))
+    metrics.set("gvm_heldout_fallen", float(bool(state.harm)))
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
     metrics.set("gvm_producers_missing", broker.expected_producers - len(broker.peers.of("producer")))
     metrics.set("gvm_batches_settled", allocator.committed_steps)

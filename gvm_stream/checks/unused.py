@@ -139,7 +139,9 @@ def _learner(config: Config) -> Iterator[Row]:
     learner = config.learner
     muon, weights = learner.optimizer == "muon", learner.loss_options.get("weights", "token")
     yield "learner.muon_*", not muon, 'with {learner.optimizer}; it is for "muon"'
-    yield "learner.lr learner.betas", muon and learner.lora_rank, "with Muon, which trains all of an adapter at muon_lr"
+    yield "learner.muon_lr", learner.lr == "auto", "with {learner.lr}, which measures Muon's rate too"
+    of_adamw = "learner.betas" if learner.lr == "auto" else "learner.lr learner.betas"
+    yield of_adamw, muon and learner.lora_rank, "with Muon, which trains all of an adapter at muon_lr"
     yield "learner.betas", ":" in learner.optimizer, "with {learner.optimizer}, which takes learner.optimizer_options"
     yield "learner.lora_alpha learner.lora_targets", not learner.lora_rank, "with {learner.lora_rank}"
     yield "learner.min_lr_ratio", learner.schedule == "constant", "with {learner.schedule}"

@@ -39,7 +39,7 @@ extra_answers = property(lambda config: _methods(config).advantage.extra_answers
 def learning_rate(learner: LearnerSection, step: int, steps: int) -> float:
     from gvm_stream.learner.optimizers.lr_schedule import rate_scale
 
-    return learner.lr * rate_scale(learner, step, steps)
+    return learner.base_lr * rate_scale(learner, step, steps)
 
 
 def parameter_energies(logprobs: Tensor, parameters: Sequence[Tensor]) -> Tensor:

@@ -13,6 +13,8 @@ from gvm_stream.models.files import with_revision
 
 Aggregate = Literal["seq_sum", "seq_mean", "seq_const", "token_mean", "delta_l"]
 DEVICE = r"^(auto|cpu|cuda(:\d+)?)$"
+MUON_FACTOR = 10
+"""Rate of Muon over that of AdamW at which their updates are about equally large, at a hidden size of thousands."""
 
 
 def available_device() -> str:
@@ -170,9 +172,15 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         ),
     ] = {}
     lr: Annotated[
-        float, Meta(gt=0, description="Learning rate of AdamW, or of the optimiser given as module:Class.")
+        Annotated[float, Meta(gt=0)] | Literal["auto"],
+        Meta(
+            description="Learning rate of AdamW, or of the optimiser given as module:Class. auto: the learner measures "
+            "it, from how far its updates move the policy; `train` and `init` choose that."
+        ),
     ] = 1e-6
-    muon_lr: Annotated[float, Meta(gt=0, description="Learning rate of Muon.")] = 1e-4
+    muon_lr: Annotated[
+        float, Meta(gt=0, description='Learning rate of Muon. With lr = "auto", it is ten times the measured rate.')
+    ] = 1e-4
     muon_momentum: Annotated[float, Meta(ge=0, lt=1, description="Momentum of Muon.")] = 0.95
     lora_rank: Annotated[
         int,
@@ -389,6 +397,15 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
             "finished if the model has learned all that it can, or else with an error that gives the reason.",
         ),
     ] = 20
+
+    @property
+    def base_lr(self) -> float:
+        """The rate with which optimisers are created, and of which each step takes a multiple."""
+        return 1e-6 if self.lr == "auto" else self.lr
+
+    @property
+    def base_muon_lr(self) -> float:
+        return MUON_FACTOR * self.base_lr if self.lr == "auto" else self.muon_lr
 
     @property
     def teacher_source(self) -> str:

@@ -104,10 +104,14 @@ class TopView:
         return f"no answer since {since}, {terminal.duration(now - self.answered_at)} ago{reason}"
 
 
+def _problem(status: Status) -> str:
+    return status.diagnosis or status.harm or (status.last_step.lr_warning if status.last_step else "")
+
+
 def picture(view: TopView, now: float, width: int, height: int) -> RenderableType:
     """Return the whole screen, in `width` columns and `height` rows. Processes and waits get the rows that the other
     parts leave."""
-    problem = view.connection_error(now) or (view.status.diagnosis if view.status else "")
+    problem = view.connection_error(now) or (_problem(view.status) if view.status else "")
     complaint = terminal.one_line(problem, "bold red")
     if view.help:
         return Group(Text("gvm-stream top", "bold"), "", Text(HELP))

@@ -140,6 +140,10 @@ class ForwardBackward:
         self._note_size([step])
         return step
 
+    def pack_rows(self, rows: list[Sample]) -> PackedStep:
+        """Return rows that are not trained on as micro-batches."""
+        return self._pack([Part(rows, 1.0, 0, shadow=False)])
+
     def reset(self) -> None:
         """Free what an interrupted pass has left."""
         self.model.zero_grad()
@@ -190,7 +194,7 @@ class ForwardBackward:
         sampled, distance = [row for row in rows if row.kind is SampleKind.TRAINING], 0.0
         if not sampled:
             return 0.0
-        step = self._pack([Part(sampled, 1.0, 0, shadow=False)])
+        step = self.pack_rows(sampled)
         for batch in step.micro_batches:
             with torch.no_grad(), self._autocast():
                 logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)
@@ -202,7 +206,7 @@ class ForwardBackward:
     def add_score(self, sample: Sample, on_progress: Callable[[], None]) -> None:
         """Add grad log pi of one response to the gradient, with the importance weight of each token. Without these,
         its mean would not be 0 for off-policy rollouts."""
-        step = self.within_limit(self._pack([Part([*sample.contexts()], 1.0, 0, shadow=False)]))
+        step = self.within_limit(self.pack_rows([*sample.contexts()]))
         for batch in step.micro_batches:
             with self._autocast():
                 logprobs = response_logprobs(self.model, batch, self._config.sampling.temperature)

@@ -446,6 +446,10 @@ class Learner:
         metrics.set("gvm_effective_sample_size", stats.effective_sample_size)
         metrics.set("gvm_entropy", stats.entropy)
         metrics.set("gvm_kl", stats.kl)
+        metrics.set("gvm_learning_rate_too_high", float(bool(stats.lr_warning)))
+        if stats.update_kl is not None and stats.update_kl_target is not None:
+            metrics.set("gvm_update_kl", stats.update_kl)
+            metrics.set("gvm_update_kl_target", stats.update_kl_target)
         if stats.noise is not None:
             metrics.set("gvm_gradient_variance", stats.noise.variance)
             metrics.set("gvm_gradient_signal", stats.noise.signal)

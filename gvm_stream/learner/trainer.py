@@ -28,6 +28,7 @@ from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_ave
 from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.rate_control import RateControl
 from gvm_stream.learner.sampling_variance import affordable_responses, measure_variance
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.success_replay import SuccessReplay
@@ -100,6 +101,7 @@ class Trainer:
         self._device = compute_device(model)
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
+        self._control = RateControl(config, self._gradient, self._guard, self._ranks)
         self._average = make_average(model, config.learner)
         self._replay = self._empty_replay()
         self.trained_steps = 0
@@ -135,15 +137,20 @@ class Trainer:
         parts = self._replay.added_to(parts, decoded, step)
         variance = self._measure_variance(decoded, plan, step, on_progress) if measured and plan.rows else None
         done: list[_Done] = []
-        for prepared in (packed := self._guard.run(lambda: self._gradient.prepare(parts, on_progress))):
+        packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
+        self._control.begin_batch(step, steps or self._config.run.steps, decoded)
+        for mini_batch, prepared in zip(dealt, packed, strict=True):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
                 break  # the log-probs of the other mini-batches would be as wrong
             first = not done
             self._rates.move_to(step + len(done) / len(packed), steps)
+            self._control.before_update(mini_batch.groups, on_progress)
             done.append(self._mini_batch(step, prepared, plan, on_progress, measured=measured and first, first=first))
+            self._control.after_update(done[-1].lr, self.trained_steps - 1)
         for method in self._methods.learner:
             method.after_batch()
         metrics = StepMetrics.joined([d.metrics for d in done])
+        update = self._control.end_batch(metrics.mismatch)
         skips = [d for d in done if d.skipped]
         learned = {rollout_id for d in done if not d.skipped for rollout_id in d.rollout_ids}
         skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
@@ -180,6 +187,10 @@ class Trainer:
             computed_tokens=computed,
             lowered_tokens=self._gradient.lowered_tokens,
             gpu_memory=torch.cuda.max_memory_reserved(self._device) if self._device.type == "cuda" else 0,
+            update_kl=update.kl,
+            update_kl_target=update.target,
+            update_kl_seconds=update.seconds,
+            lr_warning=self._control.peak.warning,
         )
         grad_sq_norms = {}
         if learner.energies == "lm_head" and not skipped:
@@ -201,16 +212,16 @@ class Trainer:
         self._replay, self.skipped_in_a_row = self._empty_replay(), 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the optimiser's moments (the tensors in use, not copies), the counters, from which the learning rate
-        follows, and the random states of this rank. With an average, the state includes the weights that are not in the
-        model: the average, or the trained weights while `averaged`. The states of the methods are in it, too."""
+        """Return the optimiser's moments (the tensors in use, not copies), the counters and measurements from which the
+        learning rate follows, and the random states of this rank. With an average, the state includes the weights that
+        are not in the model: the average, or the trained weights while `averaged`. So are the states of the methods."""
         state = {
             "optimizer": self._optimizers.state_dict(dict(self._model.named_parameters())),
             "trained_steps": self.trained_steps,
             "skipped_in_a_row": self.skipped_in_a_row,
             f"random_{self._ranks.rank}": random_states.capture(self._device),
         }
-        state |= self._methods.state_dict(LearnerMethod) | self._replay.state_dict()
+        state |= self._methods.state_dict(LearnerMethod) | self._replay.state_dict() | self._control.state_dict()
         return state | self._rates.state_dict() | (self._average.state_dict() if self._average else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -221,6 +232,7 @@ class Trainer:
         if content := state.get(f"random_{self._ranks.rank}"):
             random_states.restore(content, self._device)
         self._rates.load_state_dict(state)
+        self._control.load_state_dict(state)
         self._replay.load_state_dict(state)
         self._methods.load_state_dict(LearnerMethod, state)
         if self._average is not None:
@@ -313,11 +325,12 @@ class Trainer:
         if not math.isfinite(norm) or not norm:  # momentum and weight decay would still move the weights
             cause: SkipCause = "not_finite" if norm else "zero_gradient"
             return norm, 0.0, Skip(cause, f"the gradient norm is {norm} over {named(metrics.group_ids)}")
-        self._optimizers.step(scale := self._rates.scale(self.trained_steps, metrics))
+        peak, scale = self._control.peak.rate(self.trained_steps), self._rates.scale(self.trained_steps, metrics)
+        self._optimizers.step(scale * (peak / self._config.learner.base_lr))
         self.trained_steps += 1
         if self._average is not None:
             self._average.update()
-        return norm, scale * self._config.learner.lr, None
+        return norm, scale * peak, None
 
     def _warn(self, step: int, metrics: StepMetrics, skipped: Skip | None, skips: Sequence[_Done]) -> None:
         clamped, tokens = int(metrics.clamped.sum()), int(metrics.tokens.sum())

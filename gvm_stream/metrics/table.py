@@ -183,6 +183,12 @@ TABLE: tuple[Spec, ...] = (
     Spec(
         "allocator",
         "gauge",
+        "gvm_heldout_fallen",
+        "1 if the last held-out evaluation is worse than the first, beyond its 95 % interval.",
+    ),
+    Spec(
+        "allocator",
+        "gauge",
         "gvm_reward_part_mean",
         "Mean of each part of the reward in the last batch, before its weight.",
         "part",
@@ -519,6 +525,23 @@ TABLE: tuple[Spec, ...] = (
     Spec("learner", "counter", "gvm_tokens_clamped", "Tokens whose log-ratio was clamped.", unit="tokens"),
     Spec("learner", "gauge", "gvm_loss", "Loss of the last batch.", start=UNKNOWN),
     Spec("learner", "gauge", "gvm_learning_rate", "Mean learning rate of the last batch; 0 if skipped.", start=UNKNOWN),
+    Spec("learner", "gauge", "gvm_learning_rate_too_high", "1 once the run has warned of a given `learner.lr`."),
+    Spec(
+        "learner",
+        "gauge",
+        "gvm_update_kl",
+        "KL divergence between the policy before and after one optimiser step, per token, at the last measurement.",
+        unit="nats",
+        start=UNKNOWN,
+    ),
+    Spec(
+        "learner",
+        "gauge",
+        "gvm_update_kl_target",
+        "The `gvm_update_kl` that a measured learning rate aims at.",
+        unit="nats",
+        start=UNKNOWN,
+    ),
     Spec("learner", "gauge", "gvm_grad_norm", "Gradient norm of the last batch, before clipping.", start=UNKNOWN),
     Spec(
         "learner",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -42,6 +42,30 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
         return (output + output * (eps * noise.to(output.device))).to(output.dtype)
 
     return model.get_input_embeddings().register_forward_hook(dither)
+
+
+@contextmanager
+def weights_in_float32(model: nn.Module) -> Iterator[None]:
+    """Return a context in which each module has its bfloat16 weights in float32 during its own forward pass, so that
+    there is never a copy of them all."""
+    originals: dict[nn.Parameter, Tensor] = {}
+
+    def low(module: nn.Module) -> list[nn.Parameter]:
+        return [one for one in module.parameters(recurse=False) if one.dtype == torch.bfloat16]
+
+    def convert(module: nn.Module, inputs: object) -> None:
+        for parameter in low(module):
+            originals[parameter], parameter.data = parameter.data, parameter.data.float()
+
+    def restore(module: nn.Module, inputs: object, output: object) -> None:
+        for parameter in module.parameters(recurse=False):
+            parameter.data = originals.pop(parameter, parameter.data)
+
+    with ExitStack() as hooks:
+        for module in filter(low, model.modules()):
+            hooks.enter_context(module.register_forward_pre_hook(convert))
+            hooks.enter_context(module.register_forward_hook(restore, always_call=True))
+        yield
 
 
 def fast_products(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -119,6 +120,15 @@ def export(
     except OSError as error:
         raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from error
     sys.stdout.write(f"{source} is written to {target}, {form}\n{_usage(out, adapter=adapter)}")
+    if not best and (harm := _harm(run)):
+        sys.stderr.write(f"warning: {plain(harm)} The run directory is {run}.\n")
+
+
+def _harm(run: Path) -> str:
+    """Return what the run's report says about a last model that is worse than the first."""
+    with suppress(OSError, ValueError, AttributeError):
+        return str(json.loads((run / "report.json").read_bytes()).get("harm", ""))
+    return ""
 
 
 def _export_adapter(config: Config, run: Path, source: Path, folder: Path) -> str:

@@ -369,13 +369,22 @@ class StepStats(Message, frozen=True, kw_only=True):
     lowered_tokens: int = 0
     """Largest number of tokens in a pass since the learner ran out of memory; 0 if it has not."""
     lr: float = 0.0
-    """Learning rate: the mean of the scaled `learner.lr` over the batch's optimiser steps; 0 without one."""
+    """Learning rate: the mean over the batch's optimiser steps; 0 without one."""
     gpu_memory: int = 0
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: str = ""
     """Fast paths that the learner has turned off or could not check, with the reasons."""
     variance: MeasuredVariance | None = None
     """None without a variance target, and for batches on which it is not measured."""
+    update_kl: float | None = None
+    """KL(before || after) of one optimiser step, per token of responses that it did not train on; None for batches on
+    which it is not measured."""
+    update_kl_target: float | None = None
+    """The KL that a measured learning rate aims at."""
+    update_kl_seconds: float = 0.0
+    """The part of `seconds` that went into measuring it."""
+    lr_warning: str = ""
+    """Sentence on a given learning rate that is far too high, with a rate that would do."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):
@@ -707,6 +716,8 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """Mean time from one recent batch to the next; 0 before the second batch, and None from an earlier release."""
     reward_note: str = ""
     """A sentence about how the rewards are read, which names no fault; empty if there is nothing to say."""
+    harm: str = ""
+    """Sentences on a held-out score that has fallen beyond its interval; empty if it has not."""
     variance: RelativeVariance | None = None
     """Relative variance of the recent batches; None without a variance target."""
 

@@ -162,13 +162,21 @@ class LearnerReport(TypedDict):
     lowered_tokens: NotRequired[int]
     """Largest number of tokens in a pass since the learner ran out of memory; 0 if it has not."""
     lr: NotRequired[float]
-    """Learning rate: the mean of the scaled `learner.lr` over the batch's optimiser steps; 0 without one."""
+    """Learning rate: the mean over the batch's optimiser steps; 0 without one."""
     gpu_memory: NotRequired[int]
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: NotRequired[str]
     """Fast paths that the learner has turned off or could not check, with the reasons."""
     variance: NotRequired[dict[str, float] | None]
     """One measurement under a variance target, in squared gradient: `sampling`, `uniform` and `between_prompts`."""
+    update_kl: NotRequired[float | None]
+    """KL divergence of [one update](training.md#the-learning-rate) in nats per token; null if it was not measured."""
+    update_kl_target: NotRequired[float | None]
+    """KL divergence that a measured learning rate aims at."""
+    update_kl_seconds: NotRequired[float]
+    """Part of `seconds` that went into measuring it."""
+    lr_warning: NotRequired[str]
+    """Warning about a given learning rate that is far too high, with a rate that would do."""
 
 
 class CensusReport(TypedDict):
@@ -390,6 +398,9 @@ class RunReport(TypedDict):
     """Number of responses without a verdict, by reason."""
     judge: NotRequired[dict[str, int]]
     """Numbers of `calls` to `verifier.judge` and of its `tokens`."""
+    harm: NotRequired[str]
+    """Notice that the last held-out score has fallen beyond its interval, with the likely cause and the best model.
+    Empty if it has not."""
     diagnosis: NotRequired[str]
     """Likely problem of the last batches; empty if there is none."""
     seconds: float

@@ -48,6 +48,10 @@ tests:
         values: 400x180
       - series: gvm_prompts{acceptance="0.3-0.7", run="a"}
         values: 600x180
+      - series: gvm_learning_rate_too_high{run="a"}
+        values: 0x180
+      - series: gvm_heldout_fallen{run="a"}
+        values: 0x180
     alert_rule_test:
       - {alertname: GvmNoProgress, eval_time: 3h}
       - {alertname: GvmRewardDown, eval_time: 3h}
@@ -59,6 +63,8 @@ tests:
       - {alertname: GvmUnscorableSurge, eval_time: 3h}
       - {alertname: GvmLedgerNotConserved, eval_time: 3h}
       - {alertname: GvmNotFinite, eval_time: 3h}
+      - {alertname: GvmLearningRateTooHigh, eval_time: 3h}
+      - {alertname: GvmModelGotWorse, eval_time: 3h}
       - {alertname: GvmDiskFull, eval_time: 3h}
       - {alertname: GvmHardPromptsStarved, eval_time: 3h}
       - {alertname: GvmHardPromptsStarved, eval_time: 2m}
@@ -208,6 +214,31 @@ tests:
             exp_annotations:
               summary: A loss or a gradient was not a finite number; its batch was skipped
               runbook_url: docs/operating.md#gvmnotfinite
+
+  - name: a learning rate that is too high harms the model, which recovers later
+    interval: 1m
+    input_series:
+      - series: gvm_learning_rate_too_high{run="a"}
+        values: 0x2 1x30
+      - series: gvm_heldout_fallen{run="a"}
+        values: 0x10 1x10 0x10
+    alert_rule_test:
+      - alertname: GvmLearningRateTooHigh
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a}
+            exp_annotations:
+              summary: The given learning rate moves the policy far more than an update should
+              runbook_url: docs/operating.md#gvmlearningratetoohigh
+      - {alertname: GvmModelGotWorse, eval_time: 4m}
+      - alertname: GvmModelGotWorse
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a}
+            exp_annotations:
+              summary: The last held-out evaluation is worse than the first, beyond its interval
+              runbook_url: docs/operating.md#gvmmodelgotworse
+      - {alertname: GvmModelGotWorse, eval_time: 30m}
 
   - name: a disk that is full in two hours, and one that is full now
     interval: 1m

@@ -92,6 +92,20 @@ groups:
           summary: A loss or a gradient was not a finite number; its batch was skipped
           runbook_url: docs/operating.md#gvmnotfinite
 
+      - alert: GvmLearningRateTooHigh
+        expr: gvm_learning_rate_too_high == 1
+        labels: {severity: warning}
+        annotations:
+          summary: The given learning rate moves the policy far more than an update should
+          runbook_url: docs/operating.md#gvmlearningratetoohigh
+
+      - alert: GvmModelGotWorse
+        expr: gvm_heldout_fallen == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The last held-out evaluation is worse than the first, beyond its interval
+          runbook_url: docs/operating.md#gvmmodelgotworse
+
       - alert: GvmDiskFull
         # The first weights and checkpoints of a run are no trend.
         expr: |

@@ -97,6 +97,26 @@ def test_no_reader_claims_sharpening_against_the_figures(
     assert "sharpening" not in capsys.readouterr().out + learned(report).advice
 
 
+@pytest.mark.parametrize(
+    ("sampled", "greedy", "fall"),
+    [
+        ((17, 16), (40, 20), "greedy held-out accuracy fell from 0.800 to 0.400"),
+        ((17, 31), (40, 20), "greedy held-out accuracy fell from 0.800 to 0.400"),
+        ((40, 20), (40, 39), "its held-out accuracy fell from 0.800 to 0.400"),
+        ((30, 10), (20, 40), ""),
+        ((17, 16), (40, 39), ""),
+    ],
+)
+def test_result_summary_and_log_say_if_the_model_got_worse(finished, sampled, greedy, fall, tmp_path, capsys, caplog):
+    report = finished(sampled, greedy)
+    (tmp_path / "checkpoints" / "step-000002").mkdir(parents=True)
+    (tmp_path / "report.json").write_bytes(msgspec.json.encode(report))
+    Progress(peers.config(), tmp_path, plain=True).summary(report, tmp_path)
+    for text in (_result(tmp_path).harm, " ".join(capsys.readouterr().out.split()), caplog.text):
+        assert fall in text
+        assert ("The best model is the one that the run began with" in text) == bool(fall)
+
+
 @pytest.mark.parametrize("solved", [(0, 3), (4, 0)])
 def test_the_interval_of_a_change_in_accuracy_ends_at_one(finished, solved):
     for change in finished(solved, solved, prompts=4)["history"]["evaluations"][-1]["changes"].values():

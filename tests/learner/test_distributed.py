@@ -152,6 +152,13 @@ def reductions(when: str, ranks: Ranks) -> tuple[int, int]:
     return len(passes), sum("op" in call.kwargs for call in calls.call_args_list)  # a gather has none
 
 
+def measured_rates(ranks: Ranks) -> list[float]:
+    model = make_model("qwen2")
+    learner = LearnerSection(lr="auto", mini_batches=2, micro_batch_tokens=128, max_logprob_mismatch=20.0)
+    trainer = Trainer(make_config(learner), shard(model, ranks, "cpu", "float32"), ranks)
+    return [trainer.train(step, make_groups(step), lambda: None).stats.lr for step in range(STEPS)]
+
+
 def as_a_rank(task: str, folder: Path) -> None:
     torch.set_num_threads(1)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it as soon as one rank has failed
@@ -173,6 +180,7 @@ def as_a_rank(task: str, folder: Path) -> None:
             if ranks.first:
                 torch.save(change.weights, folder / f"{name}.pt")
         torch.save({when: reductions(when, ranks) for when in ("step", "pass")}, folder / f"reductions-{ranks.rank}.pt")
+        torch.save(measured_rates(ranks), folder / f"rates-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
             if ranks.first:
@@ -194,6 +202,12 @@ def two_ranks(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert statuses == [1, -signal.SIGKILL]
     (folder / "said").write_text(said)
     return folder
+
+
+def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:
+    first, second = (torch.load(two_ranks / f"rates-{rank}.pt") for rank in range(2))
+    assert first == second == pytest.approx(measured_rates(Ranks()), rel=0.02)
+    assert first[-1] > 10 * first[0]
 
 
 @pytest.mark.parametrize("loss", FAMILIES)

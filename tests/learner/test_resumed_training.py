@@ -31,6 +31,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "exponential average": {"average": 0.9},
     "bias-corrected average": {"bema": 0.5},
     "signal of the gradient": {"snr_scaling": 1.0, "measure_every": 2},
+    "measured rate": {"lr": "auto", "schedule": "linear"},
+    "measured rate of several steps": {"lr": "auto", "mini_batches": 2},
 }
 STEPS, SAVED = 6, 3
 
@@ -46,7 +48,7 @@ def make_groups(step: int) -> list[TrainGroup]:
 
 @pytest.mark.parametrize("method", METHODS)
 def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(method: str, tmp_path: Path, tokenizer: str) -> None:
-    config = make_config(LearnerSection(lr=1e-3, warmup_steps=5, weight_decay=0.1, **METHODS[method]))
+    config = make_config(LearnerSection(**{"lr": 1e-3, "warmup_steps": 5, "weight_decay": 0.1} | METHODS[method]))
     model = make_model()
     start = model.lm_head.weight.detach().clone()
     trainer = Trainer(config, model)

@@ -67,8 +67,7 @@ def drafted(gpus, engine, *given, prompts=8192):
     earlier |= {"producer.engine": engine, "producer.device": "cuda", "learner.device": "cuda"}
     for key, value in (earlier | {"learner.gradient_checkpointing": True}).items():
         draft.decide(key, value, "")
-    size = gpu_settings.shape_of("").parameters
-    decide_training(draft, range(0, 2**32, 2**32 // prompts), size=size, tiny=False, gpu=True, cards=gpus)
+    decide_training(draft, range(0, 2**32, 2**32 // prompts), tiny=False, gpu=True, cards=gpus)
     return draft
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import msgspec
 import numpy as np
 import torch
@@ -97,3 +99,16 @@ def first_gradient(trainer: Trainer) -> Tensor:
     """After one step the first moment is (1 - beta1) times the gradient."""
     state = trainer.state_dict()["optimizer"]
     return torch.cat([state[name]["exp_avg"].flatten() for name in sorted(state)]) / (1 - LearnerSection().betas[0])
+
+
+def varied_groups(seed: int, groups: int = 16, **of_rollouts) -> list[TrainGroup]:
+    """Pairs of random responses with the log-probs of the untrained model, of which the second is rewarded."""
+    random, model = np.random.default_rng(seed), _untrained()
+
+    def one(work: int) -> TrainRollout:
+        return rollout(model, work, random.integers(0, 12, 6).tolist(), float(work % 2), **of_rollouts)
+
+    return [group(n, one(2 * n), one(2 * n + 1)) for n in range(groups)]
+
+
+_untrained = cache(make_model)

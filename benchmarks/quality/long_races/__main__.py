@@ -14,6 +14,7 @@ import hashlib
 import json
 import os
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -61,7 +62,7 @@ def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     return spent | accuracies(task, getattr(splits, trial.split), model)
 
 
-def run_once(trial: Trial, folder: Path, keep: Path) -> None:
+def run_once(trial: Trial, folder: Path, keep: Path, make: Callable[..., dict[str, object]] = result_of) -> None:
     """Append the result of a trial, unless there is one or another process is making it."""
     own = keep / hashlib.sha256(str(trial).encode()).hexdigest()[:12]
     with suppress(Timeout), FileLock(f"{own}.lock", timeout=0), (keep / "results.jsonl").open("a+") as results:
@@ -71,7 +72,7 @@ def run_once(trial: Trial, folder: Path, keep: Path) -> None:
         shutil.rmtree(own, ignore_errors=True)
         own.mkdir()
         try:
-            results.write(json.dumps({"trial": str(trial)} | result_of(trial, folder, own)) + "\n")
+            results.write(json.dumps({"trial": str(trial)} | make(trial, folder, own)) + "\n")
         except GvmStreamError as error:
             say(f"{trial} has failed: {error}")
         for large in ("model", "run/checkpoints", "run/weights"):

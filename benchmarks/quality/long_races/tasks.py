@@ -47,6 +47,13 @@ def slots(folder: Path) -> Splits:
     return Splits(train, heldout[-800:], heldout[:400], [])
 
 
+def calls(folder: Path) -> Splits:
+    train, heldout = (
+        [row | {"kind": row["intent"], "solution": row["answer"]} for row in rows] for rows in CALLS.rows(folder)
+    )
+    return Splits(train, heldout[-128:], heldout[:128], [])
+
+
 def spans(folder: Path) -> Splits:
     """Return the questions of `slots` without instruction and examples."""
     return _by_request(folder, "{slot}: {request}", "{span}")
@@ -93,7 +100,7 @@ def same_result(response: str, answer: str) -> float:
     return float(chains.is_right(response, answer))
 
 
-SLOTS = real.TASKS["slots"]
+SLOTS, CALLS = real.TASKS["slots"], real.TASKS["calls"]
 SMALL = {"producer.slots": 128, "producer.kv_policy": "keep", "allocation.max_lag": 1}
 SPANS = Task(spans, same_text, 14, SMALL, warm_up=(200, 5e-4), pool=12_000)
 TASKS = {
@@ -102,4 +109,5 @@ TASKS = {
     "roles": Task(roles, same_text, 6, SMALL, warm_up=(55, 5e-4), pool=12_000),
     "arithmetic": Task(arithmetic, same_result, 80, SMALL, str(Path(chains.__file__).with_name("model"))),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, {}, real.MODEL),
+    "calls": Task(calls, CALLS.reward, CALLS.max_tokens, {}, real.MODEL),
 }

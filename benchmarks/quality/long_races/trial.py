@@ -12,6 +12,7 @@ from gvm_stream.config.resolve import with_options
 FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
 ORACLE = "benchmarks.quality.long_races.oracle:Oracle"
+UNTUNED = "train"
 COMMON = {
     "producer.engine": "transformers",
     "learner.kl_coefficient": 0.0,
@@ -31,7 +32,8 @@ class Trial(NamedTuple):
     tokens: int
     """Budget in generated tokens, within which the rate decays; 0 if the arm has another budget or none."""
     arm: str
-    """A recipe, `oracle`, `trl`, `start` or `supervised`, followed by KEY=JSON for each key that differs from it."""
+    """A recipe, `oracle`, `trl`, `start`, `supervised` or `train`, followed by KEY=JSON for each key that differs from
+    it. `train` is the untuned call, with none of the keys that the other arms have in common."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
@@ -55,8 +57,10 @@ class Trial(NamedTuple):
 
     def config(self, model: str, folder: str) -> dict[str, Any]:
         task = TASKS[self.task]
-        run = {"run.recipe": self.recipe, "run.seed": self.seed, "run.max_generated_tokens": self.tokens}
-        keys = COMMON | run | task.keys | {"sampling.max_tokens": task.max_tokens} | self.own_keys
+        run = {"run.seed": self.seed, "run.max_generated_tokens": self.tokens, "sampling.max_tokens": task.max_tokens}
+        if self.recipe == UNTUNED:
+            return run | {"metrics.port": 0} | self.own_keys
+        keys = COMMON | run | {"run.recipe": self.recipe} | task.keys | self.own_keys
         if self.recipe != "oracle":
             return keys
         keys = keys | {"run.recipe": "recommended"}

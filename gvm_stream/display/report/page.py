@@ -151,6 +151,7 @@ def _curves(report: RunReport) -> list[Chart]:
         ),
         curve("Loss", ("loss", "loss")),
         charts.line_chart("Learning rate", "batches", batch, [Series("rate", rates)]),
+        _update_kl(steps),
         curve("Gradient norm", ("norm", "grad_norm"), note="Before clipping."),
         curve("Effective sample size", ("share", "effective_sample_size"), note="1 is on-policy.", shares=True),
         curve("Mismatch", ("nats", "mismatch"), note="Mean |log-prob of the learner - log-prob at sampling|."),
@@ -168,6 +169,20 @@ def _curves(report: RunReport) -> list[Chart]:
         _throughput(batch, steps),
         _times(batch, steps),
     ]  # fmt: skip
+
+
+def _update_kl(steps: list[BatchReport]) -> Chart:
+    rows = [row for row in steps if row["stats"].get("update_kl") is not None]
+    return charts.line_chart(
+        "KL of an update",
+        "batches",
+        [row["step"] + 1 for row in rows],
+        [
+            Series("measured", floats(row["stats"]["update_kl"] for row in rows)),
+            Series("target", floats(row["stats"].get("update_kl_target") for row in rows)),
+        ],
+        note="In nats per token, before against after one optimiser step. It falls as the learning rate decays.",
+    )
 
 
 def _throughput(batch: list[int], steps: list[BatchReport]) -> Chart:

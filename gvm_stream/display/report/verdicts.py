@@ -10,6 +10,7 @@ import math
 from typing import Literal, NamedTuple
 
 from gvm_stream.broker.history.entropy import ADVICE, COLLAPSED_SHARE, MEANING, WINDOW, entropy_trend
+from gvm_stream.display.learning_rate import rate_warning
 from gvm_stream.display.report.greedy import deciding_changes, greedy_note
 from gvm_stream.display.terminal import count, share, without_verdict
 from gvm_stream.display.training_reward import training_reward
@@ -112,9 +113,8 @@ def learned(report: RunReport) -> Conclusion:
             "Training follows the reward. `gvm-stream rollouts` shows what earns it without being a success.",
         )  # fmt: skip
     if high < 0:
-        return Conclusion(
-            question, "It got worse", "bad", text, "Look at loss, gradient norm and mismatch; try a lower learner.lr."
-        )
+        advice = report.get("harm") or "Look at loss, gradient norm and mismatch; try a lower learner.lr."
+        return Conclusion(question, "It got worse", "bad", text, advice)
     advice = "More held-out prompts (eval.prompts) or more batches would tell."
     return Conclusion(question, "Cannot be told", "unclear", text, advice)
 
@@ -232,6 +232,8 @@ def sound(report: RunReport) -> Conclusion:
         problems.append(f"There is no verdict for {missing}.")
     if problem := report.get("diagnosis"):
         problems.append(f"In the last batches, {problem}.")
+    if warning := rate_warning(report):
+        problems.append(f"{warning[0].upper()}{warning[1:]}.")
     skipped = sum(not row["trained"] for row in steps)
     if skipped:
         problems.append(f"{skipped} of {len(steps)} batches were skipped.")

@@ -20,7 +20,7 @@ def make_optimizer(
     the same tensors.
     """
     groups = parameter_groups(model, learner.weight_decay, without)
-    optimizer = torch.optim.AdamW(groups, lr=learner.lr, betas=learner.betas, fused=True)
+    optimizer = torch.optim.AdamW(groups, lr=learner.base_lr, betas=learner.betas, fused=True)
     for parameter in [parameter for group in groups for parameter in group["params"]]:
         optimizer.state[parameter] = {
             "step": torch.zeros((), dtype=torch.float32, device=parameter.device),

@@ -30,7 +30,7 @@ class AdamW8bit(torch.optim.Optimizer):
     def __init__(self, model: nn.Module, learner: LearnerSection) -> None:
         group, _ = parameter_groups(model, learner.weight_decay)
         group["params"] = [matrix for matrix in group["params"] if matrix.shape[1:].numel() >= MIN_8BIT_ROW]
-        super().__init__([group], {"lr": learner.lr, "betas": learner.betas})
+        super().__init__([group], {"lr": learner.base_lr, "betas": learner.betas})
         self._codes = create_dynamic_map(signed=True), create_dynamic_map(signed=False)
         for matrix in group["params"]:
             blocks = -(-matrix.shape[1:].numel() // MOMENT_BLOCK)

@@ -103,7 +103,7 @@ def _make(model: nn.Module, learner: LearnerSection) -> torch.optim.Optimizer:
             raise ConfigError(f"learner.optimizer_options.{key} = {options[key]}: set learner.{key} instead")
     make: Callable[..., torch.optim.Optimizer] = found
     try:
-        return make(parameter_groups(model, learner.weight_decay), lr=learner.lr, **options)
+        return make(parameter_groups(model, learner.weight_decay), lr=learner.base_lr, **options)
     except Exception as error:  # the code is the user's, which may raise anything
         known = [name for name in inspect.signature(found).parameters if name not in ("params", "kwargs", *OWN_KEYS)]
         fields = ", ".join(known) or "no options"

@@ -19,7 +19,7 @@ def make_muon(model: nn.Module, learner: LearnerSection) -> torch.optim.Muon:
     matrices = [p for p in model.parameters() if p.requires_grad and p.ndim == 2 and id(p) not in outside]
     muon = torch.optim.Muon(
         matrices,
-        lr=learner.muon_lr,
+        lr=learner.base_muon_lr,
         momentum=learner.muon_momentum,
         weight_decay=learner.weight_decay,
         adjust_lr_fn="original",

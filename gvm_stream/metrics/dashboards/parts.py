@@ -120,6 +120,13 @@ LEARNER = dashboard(
         "Numbers": [
             graph("Loss", "Of the last batch.", "none", Curve("gvm_loss", "loss")),
             graph("Learning rate", "0 for a skipped batch.", "sci", Curve("gvm_learning_rate", "rate")),
+            graph(
+                "KL of an update",
+                "Per token, at the last measurement. It falls below its target as the learning rate decays.",
+                "sci",
+                Curve("gvm_update_kl", "measured"),
+                Curve("gvm_update_kl_target", "target"),
+            ),
             graph("Gradient norm", "Before clipping.", "none", Curve("gvm_grad_norm", "norm")),
             VARIANCE,
             MISMATCH,

@@ -87,7 +87,8 @@ def division_advice(
 def _memory_advice(config: Config, shape: Shape, gpus: Sequence[Gpu], fixed: Container[str]) -> str:
     for other in _fallback_settings(config, shape, len(gpus)):
         if (keys := fit(changed(config, other), shape, gpus, total_memory(), fixed)) is not None and other | keys:
-            adapter = "as an adapter, which takes about ten times the learner.lr, " * ("learner.lora_rank" in keys)
+            rate = ", which takes about ten times the learner.lr," * (config.learner.lr != "auto")
+            adapter = f"as an adapter{rate} " * ("learner.lora_rank" in keys)
             return f"{adapter}it fits with {_listed(other | keys)}"
     advice = f"; QLoRA takes less: {install_advice('qlora')}" * (find_spec("bitsandbytes") is None)
     for memory in (total_memory(), *(gib << 30 for gib in (32, 64, 256, 1024) if gib << 30 > total_memory())):

@@ -63,8 +63,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 TINY = 10_000_000
-"""Number of parameters below which a model is a toy: it follows no instructions, vLLM takes longer to start than it
-saves, and the learning rate of pretrained models is too low."""
+"""Number of parameters below which a model is a toy: it follows no instructions, and vLLM takes longer to start than
+it saves."""
 SHORT_RESPONSES = 64
 """Largest `sampling.max_tokens` with which the transformers engine keeps up with vLLM on a CPU. It starts sooner."""
 FIRST = {
@@ -150,7 +150,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     draft.notes.extend(f"{line}." for line in describe_bad_rows(survey.totals))
     survey = decide_tasks(draft, survey)
     cards = visible_gpus() if gpus else ()
-    decide_training(draft, survey.checksums, size=size, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
+    decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
     if not single_for_size:
         _describe_recipe(draft)
     if size >= TINY:  # a tiny model is merged in no time

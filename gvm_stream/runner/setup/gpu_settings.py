@@ -77,5 +77,5 @@ def fit_to_gpus(draft: Draft, gpus: Sequence[Gpu]) -> None:
     if config.learner.offload_state:
         threads = max(1, (int(usable_cpus()) - config.run.producers) // (config.learner.ranks or 1))
         draft.decide("learner.threads", threads, "the optimiser steps on the processors that producers leave")
-    if "learner.lora_rank" in keys and "learner.lr" in draft.fixed:
+    if "learner.lora_rank" in keys and draft.given("learner.lr") not in ("", "auto"):
         draft.notes.append("learner.lr stays as given; an adapter usually takes ten times the rate of whole weights.")

@@ -5,31 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
-from gvm_stream.config import UNLIMITED_STEPS, LearnerSection
-from gvm_stream.config.recipes import LARGER_GROUP, RECIPES, SHORT_ANSWERS
+from gvm_stream.config import UNLIMITED_STEPS
+from gvm_stream.config.learner import MUON_FACTOR
+from gvm_stream.config.recipes import LARGER_GROUP, RECIPES
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import fit_to_gpus
 from gvm_stream.runner.setup.pipeline import decide_pipeline
 from gvm_stream.runner.setup.split import decide_share
-from gvm_stream.runner.setup.workload import estimate_workload
 
-CPU_STEPS = 2
-"""Number of optimiser steps a batch for a pretrained model on a CPU."""
-TINY_RATE, PRETRAINED_RATE, RATE_STEPS = 7e-5, 5e-6, 8
-"""Learning rates for this many optimiser steps a batch, or more."""
-MAX_FACTOR, SHORT_ANSWER_FACTOR = 4, 6
-"""Greatest factor on these rates for fewer steps, and that for the one step of `recommended` on short answers."""
-TUNED_SIZE = 135e6
-"""Number of parameters of the model for which that factor was found. It shrinks for larger ones."""
-LARGE_SIZE, PUBLISHED_SIZE, PUBLISHED_RATE = 1e9, 7e9, 1e-6
-"""Between these sizes, the rate falls by a power of the size to that of verl's GRPO example for Qwen2-7B."""
-WARMUP_STEPS = 20
-"""Number of optimiser steps of a large model's warm-up: the memory of AdamW's second moment, 1 / (1 - 0.95)."""
-LONG_RUN, LONG_WARMUP_STEPS = 50, 10
-"""Number of batches from which the rate of `recommended` decays, and the optimiser steps of its warm-up then."""
-UNTESTED = "untested at this size"
+LONG_RUN, WARMUP_STEPS = 50, 10
+"""Number of batches from which a given rate of `recommended` decays, and the optimiser steps of its warm-up then."""
 
 
 def decide_recipe(draft: Draft, *, tiny: bool) -> bool:
@@ -57,7 +44,6 @@ def decide_training(
     *,
     tiny: bool,
     gpu: bool,
-    size: float = TUNED_SIZE,
     cards: Sequence[Gpu] = (),
     rows: int = 0,
 ) -> None:
@@ -87,13 +73,7 @@ def decide_training(
             f"A batch takes each row at most once, so it has only {train} x {group:g} rollouts. For more, repeat the "
             "row, or raise allocation.rollouts_per_prompt."
         )
-    own_steps = "learner.lr" in draft or "learner.mini_batches" in draft
-    short = config.sampling.max_tokens <= SHORT_ANSWERS and group >= LARGER_GROUP
-    if one_step := recommended_on_cpu and short and config.learner.advantage == "posterior" and not own_steps:
-        draft.decide("learner.mini_batches", 1, "with short answers, a step costs as much as several groups on a CPU")
-    elif not (gpu or tiny or own_steps) and min(prompts, config.learner.mini_batches) >= RATE_STEPS:
-        draft.decide("learner.mini_batches", CPU_STEPS, "each step computes common instructions again, so few on a CPU")
-    elif prompts < config.learner.mini_batches:
+    if prompts < config.learner.mini_batches:
         draft.decide("learner.mini_batches", prompts, "no more than there are prompts in a batch")
     prompt = config.data.max_prompt_tokens
     shared = prompt + min(prompt, math.ceil(group) * config.sampling.max_tokens)  # several responses to a long prompt
@@ -102,50 +82,33 @@ def decide_training(
     if cards:
         decide_pipeline(draft, cards, train)
         fit_to_gpus(draft, cards)
-    _decide_rate(draft, size, SHORT_ANSWER_FACTOR if one_step else MAX_FACTOR, tiny=tiny)
-    if size > LARGE_SIZE and "learner.lr" not in draft.fixed:
-        _decide_warmup(draft, train, size)
-        draft.notes.append(f"learner.lr = {draft.given('learner.lr')} is derived from published runs, and {UNTESTED}.")
-    if config.run.recipe == "recommended" and not tiny:
-        _decide_decay(draft, train)
+    _decide_rate(draft)
+    if draft.given("learner.lr") == "auto":
+        _decide_decay(draft)
+    elif config.run.recipe == "recommended" and not tiny:
+        _decide_given_schedule(draft, train)
 
 
-def _decide_warmup(draft: Draft, prompts: int, size: float) -> None:
-    config = draft.config()
-    batches = estimate_workload(config, prompts=prompts, prompt_tokens=0, size=size, gpu=True).steps
-    steps = min(WARMUP_STEPS, batches * config.learner.mini_batches // 10)
-    if steps > 1 and not config.learner.warmup_steps:
-        draft.decide("learner.warmup_steps", steps, f"optimiser steps, while AdamW's moments settle; {UNTESTED}")
+def _decide_rate(draft: Draft) -> None:
+    learner = draft.config().learner
+    if learner.optimizer != "muon" or "learner.muon_lr" not in draft:
+        draft.decide("learner.lr", "auto", "the learner measures it, from how far its first updates move the policy")
+    elif not learner.lora_rank:  # Muon trains all of an adapter
+        draft.decide("learner.lr", learner.muon_lr / MUON_FACTOR, "for the weights that Muon does not train")
 
 
-def _decide_decay(draft: Draft, prompts: int) -> None:
-    """Let the rate decay unless the run is known to be short, or has no end to decay towards."""
-    config = draft.config()
-    run = config.run
-    batches = min(run.steps, run.epochs * prompts / config.allocation.prompts_per_step or math.inf)
-    endless = batches == UNLIMITED_STEPS and not (run.max_seconds or run.max_generated_tokens)
-    if batches >= LONG_RUN and not endless and "learner.schedule" not in draft:
+def _decide_decay(draft: Draft) -> None:
+    """Let the rate decay, unless the run has no end to decay towards."""
+    run = draft.config().run
+    if run.steps != UNLIMITED_STEPS or run.epochs or run.max_seconds or run.max_generated_tokens:
         draft.decide("learner.schedule", "linear", "at a constant rate, the noise of the last steps stays in the model")
-        if batches < UNLIMITED_STEPS:  # a budget may end after a few batches
-            draft.decide("learner.warmup_steps", LONG_WARMUP_STEPS, "optimiser steps, while AdamW's moments settle")
 
 
-def _decide_rate(draft: Draft, size: float, max_factor: float, *, tiny: bool) -> None:
-    """Decide on the learning rate. Fewer steps a batch take larger ones, and large models smaller ones."""
+def _decide_given_schedule(draft: Draft, prompts: int) -> None:
+    """Decide on the schedule with which users have tuned their rates in all releases."""
     config = draft.config()
-    learner, steps = config.learner, config.learner.mini_batches
-    factor = min(RATE_STEPS / steps, max_factor) * min(TUNED_SIZE / size, 1) ** 0.5
-    if config.allocation.coefficient == "rloo" and _trains_on_failures(learner) and steps > 1:
-        factor /= 2
-    rate = (TINY_RATE if tiny else PRETRAINED_RATE) * max(factor, 1) * (10 if learner.lora_rank else 1)
-    if size > LARGE_SIZE:
-        rate *= (PUBLISHED_RATE / PRETRAINED_RATE) ** min(1, math.log(size / LARGE_SIZE, PUBLISHED_SIZE / LARGE_SIZE))
-    what = f"{'the adapter of ' * bool(learner.lora_rank)}a {'tiny' if tiny else 'pretrained'} model"
-    draft.decide(
-        "learner.lr", float(f"{rate:.2g}"), f"for {what}, with {steps} optimiser step{'s' * (steps > 1)} a batch"
-    )
-
-
-def _trains_on_failures(learner: LearnerSection) -> bool:
-    """Return whether failures have more than half the weight of successes."""
-    return bool(learner.advantage_options.get("failed", learner.advantage != "raft") > 1 / 2)
+    batches = min(config.run.steps, config.run.epochs * prompts / config.allocation.prompts_per_step or math.inf)
+    if batches >= LONG_RUN and "learner.schedule" not in draft:
+        _decide_decay(draft)
+        if batches < UNLIMITED_STEPS:  # a budget may end after a few batches
+            draft.decide("learner.warmup_steps", WARMUP_STEPS, "optimiser steps, while AdamW's moments settle")

@@ -61,13 +61,13 @@ def test_the_docs_have_the_table():
     assert table() in PAGE.read_text(), "python -m tests.support.described_cards"
 
 
-def test_choices_are_explained_and_an_adapter_gets_its_own_rate():
+def test_choices_are_explained():
     with machine("T4", 1, "1.5B", gib=32) as gpus:
         draft = drafted(gpus, "vllm", "producer.engine=vllm")
     notes = " ".join(draft.notes)
     assert 'For 1 x Tesla T4 (15 GiB): model.dtype = "float32"; compute capability 7.5 has no bfloat16.' in notes
     assert "learner.lora_rank = 16; training all weights does not fit" in notes
-    assert (draft.config().learner.lr, draft.config().producer.engine) == (4.1e-5, "vllm")
+    assert (draft.config().learner.lr, draft.config().producer.engine) == ("auto", "vllm")
 
 
 @pytest.mark.parametrize(("name", "size", "engine"), [("T4", "3B", "transformers"), ("24 GB", "7B", "vllm")])
@@ -93,14 +93,13 @@ def test_without_bitsandbytes_a_refusal_names_its_extra(monkeypatch):
         drafted(gpus, "vllm")
 
 
-def test_a_large_model_on_many_gpus_gets_a_low_rate_a_warm_up_and_a_batch_for_all_engines():
+def test_a_large_model_on_many_gpus_gets_a_measured_rate_and_a_batch_for_all_engines():
     with machine("80 GB", 8, "7B") as gpus:
         draft = drafted(gpus, "vllm")
         own = drafted(gpus, "vllm", "learner.lr=3e-6", "allocation.prompts_per_step=16").config()
     config = draft.config()
-    assert (config.learner.lr, config.learner.warmup_steps) == (1e-6, 20)
+    assert (config.learner.lr, config.learner.warmup_steps) == ("auto", 0)
     assert 256 < config.run.producers * config.producer.slots <= step_budget(config.allocation) <= 2048
-    assert "untested at this size" in " ".join(draft.notes)
     assert (own.learner.lr, own.learner.warmup_steps, own.allocation.prompts_per_step) == (3e-6, 10, 16)
 
 

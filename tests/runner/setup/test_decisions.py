@@ -273,7 +273,6 @@ def test_what_is_given_changes_what_depends_on_it(tmp_path, monkeypatch):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     plain = drafted(tmp_path, PLAIN).config()
     assert (plain.run.recipe, plain.run.steps) == ("recommended", 100)
-    assert drafted(tmp_path, PLAIN, "learner.lora_rank=8").config().learner.lr == pytest.approx(10 * plain.learner.lr)
     assert drafted(tmp_path, PLAIN, "run.max_seconds=60").config().run.steps > 100
     for given, words in (("kind=math", "\\boxed{}"), ("kind=exact", "nothing but"), ("answer_marker=A:", "with A: ")):
         assert words in drafted(tmp_path, PLAIN, f"verifier.{given}").config().data.system
@@ -293,23 +292,20 @@ def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question
 @pytest.mark.parametrize(
     ("family", "given", "expected"),
     [
-        ("Llama", [], ("transformers", 2, 2e-5)),
-        ("Llama", ["sampling.max_tokens=16"], ("transformers", 1, 3e-5)),
+        ("Llama", [], ("transformers", 2, "auto")),
+        ("Llama", ["sampling.max_tokens=16"], ("transformers", 2, "auto")),
         ("Llama", ["sampling.max_tokens=16", "learner.lr=1e-5"], ("transformers", 2, 1e-5)),
-        ("Llama", ["sampling.max_tokens=16", "allocation.variance_target=1"], ("transformers", 2, 1e-5)),
-        ("Llama", ["learner.lora_rank=4"], ("transformers", 2, 2e-4)),
+        ("Llama", ["learner.lora_rank=4"], ("transformers", 2, "auto")),
         ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 2, 1e-6)),
-        ("Llama", ["run.recipe=single"], ("transformers", 2, 2e-5)),
-        ("Llama", ["run.recipe=single", "learner.lr=1e-6"], ("transformers", 8, 1e-6)),
-        ("Llama", ["producer.engine=vllm", "learner.mini_batches=8"], ("vllm", 8, 5e-6)),
-        ("Llama", ["run.recipe=rloo"], ("transformers", 1, 2e-5)),
-        ("Llama", ["run.recipe=grpo"], ("transformers", 1, 2e-5)),
-        ("Llama", ["run.recipe=grpo", "learner.mini_batches=2"], ("transformers", 2, 1e-5)),
-        ("Llama", ["run.recipe=grpo", "learner.mini_batches=8"], ("transformers", 8, 5e-6)),
-        ("Mistral", [], ("vllm", 2, 2e-5)),
+        ("Llama", ["run.recipe=single"], ("transformers", 8, "auto")),
+        ("Llama", ["producer.engine=vllm", "learner.mini_batches=8"], ("vllm", 8, "auto")),
+        ("Llama", ["run.recipe=grpo"], ("transformers", 1, "auto")),
+        ("Llama", ["learner.optimizer=muon"], ("transformers", 2, "auto")),
+        ("Llama", ["learner.optimizer=muon", "learner.muon_lr=0.01"], ("transformers", 2, 1e-3)),
+        ("Mistral", [], ("vllm", 2, "auto")),
     ],
 )
-def test_a_cpu_gets_the_faster_engine_and_fewer_steps_unless_they_are_given(
+def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measured_rate(
     family, given, expected, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.vllm_release", lambda: "vllm 0.32.0")
@@ -326,18 +322,19 @@ def test_a_cpu_gets_the_faster_engine_and_fewer_steps_unless_they_are_given(
     assert config.producer.kv_policy == {"transformers": "keep", "vllm": "recompute"}[expected[0]]
 
 
-@pytest.mark.parametrize(("size", "rate"), [(540e6, 1e-5), (7e9, 1e-6), (70e9, 1e-6)])
-def test_a_larger_model_gets_less_of_the_higher_rate_for_few_steps(size, rate):
-    draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", "run.recipe=grpo"])
-    decide_training(draft, range(0, 2**32, 2**22), size=size, tiny=False, gpu=True)
-    assert draft.config().learner.lr == rate
+@pytest.mark.parametrize("given", ["run.steps=20", "run.max_seconds=600", "run.recipe=grpo", "run.target_accuracy=0.8"])
+@pytest.mark.parametrize(("tiny", "gpu"), [(True, False), (False, False), (False, True)])
+def test_a_measured_rate_decays_on_every_machine_if_the_run_has_an_end(given, tiny, gpu):
+    draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", given])
+    decide_training(draft, range(0, 2**32, 2**22), tiny=tiny, gpu=gpu)
+    learner, schedule = draft.config().learner, "constant" if "target" in given else "linear"
+    assert (learner.lr, learner.schedule, learner.warmup_steps) == ("auto", schedule, 0)
 
 
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
         ("run.steps=100", ("linear", 10)),
-        ("learner.lr=1e-5", ("linear", 10)),
         ("run.epochs=3", ("linear", 10)),
         ("run.max_seconds=600", ("linear", 0)),
         ("learner.warmup_steps=3", ("linear", 3)),
@@ -348,8 +345,9 @@ def test_a_larger_model_gets_less_of_the_higher_rate_for_few_steps(size, rate):
         ("run.recipe=grpo", ("constant", 0)),
     ],
 )
-def test_the_rate_of_the_recommended_recipe_decays_in_long_runs_that_have_an_end(given, expected):
-    draft = Draft("run.toml", ["model.path=model", "data.train=rows.jsonl", "run.recipe=recommended", given])
+def test_a_given_rate_of_the_recommended_recipe_decays_in_long_runs_that_have_an_end(given, expected):
+    keys = ["model.path=model", "data.train=rows.jsonl", "run.recipe=recommended", "learner.lr=1e-5"]
+    draft = Draft("run.toml", [*keys, given])
     decide_training(draft, range(0, 2**32, 2**22), tiny=False, gpu=False)
     assert (draft.config().learner.schedule, draft.config().learner.warmup_steps) == expected
 

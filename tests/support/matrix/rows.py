@@ -114,6 +114,9 @@ EXTRA = [
     Row("Gemma-3", "bfloat16", weights="lora", extra="stop"),
     Row("Qwen3", "bfloat16", "vllm", policy="seconds", extra="stop"),
     Row("Qwen2", engine="vllm-server", extra="stop"),
+    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="seconds", extra="auto_lr"),
+    Row("Gemma-3", "bfloat16", weights="lora", optimizer="muon", extra="auto_lr"),
+    Row("gpt-oss", source="environment", optimizer="adamw_8bit", extra="auto_lr"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -294,6 +297,9 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.extra == "schedule":
         config["learner"] |= {"schedule": "linear", "warmup_steps": 0.002, "mask_truncated": True}
         config["learner"] |= {"mini_batches": 6, "split_groups": True}
+    if row.extra == "auto_lr":
+        config["learner"] |= {"lr": "auto", "schedule": "linear"}
+        del config["learner"]["muon_lr"]
     if row.extra == "prefix":
         config["data"] |= {"system": "+".join(map(str, range(40))), "max_prompt_tokens": 160}
     if row.extra == "encoder":

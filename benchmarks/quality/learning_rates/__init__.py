@@ -1,0 +1,1 @@
+"""The learning rate that `train` measures, against the best of three fixed ones."""

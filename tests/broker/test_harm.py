@@ -1,0 +1,67 @@
+"""The notice of a model that got worse names the likely cause and the best model."""
+
+import pytest
+from msgspec.structs import replace
+
+from gvm_stream.allocator.account import TokenAccount
+from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.history.harm import harm
+from gvm_stream.broker.history.record import Record, StepRow
+from gvm_stream.wire.messages import StepStats
+
+PROMPTS, BATCHES = 100, 10
+USUAL = StepStats(
+    loss=0.0,
+    grad_norm=1.0,
+    reward_mean=0.5,
+    zero_signal_groups=0,
+    groups=8,
+    mean_lag=0.0,
+    max_lag=0,
+    mismatch=0.0,
+    effective_sample_size=1.0,
+    seconds=1.0,
+    padding_share=0.0,
+    entropy=0.5,
+    lr=3e-4,
+)
+
+
+def record_of(*solved, failure_rewards=(0.0, 0.0, 0.0), **late):
+    """Evaluations that solve so many prompts, with `BATCHES` between them. Those after the second have `late` stats."""
+    record = Record()
+    for number, count in enumerate(solved):
+        result = EvalRound(number * BATCHES, number, PROMPTS, 0, [])
+        for prompt in range(PROMPTS):
+            success = prompt < count
+            result.add(f"heldout-{prompt}", 1.0 if success else failure_rewards[number], success=success)
+        stats = replace(USUAL, **late) if number > 1 else USUAL
+        record.steps += [StepRow(k, k, True, 0.0, 0, 0, stats) for k in range(len(record.steps), result.step)]
+        record.evaluated(result, 1.0, TokenAccount())
+    return record
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ({"lr_warning": "the learning rate is too high", "cut_share": 0.9}, "the learning rate is too high."),
+        ({"failure_rewards": (0.0, 0.0, 0.9)}, "the reward rose meanwhile"),
+        ({"cut_share": 0.5}, "more and more responses are truncated"),
+        ({"entropy": 0.001}, "the policy's entropy has collapsed; try learner.lr = 0.0001"),
+        ({}, "the updates are too large for their noise"),
+    ],
+)
+def test_the_cause_follows_from_the_figures(keys, cause):
+    assert f"Likely cause: {cause}" in harm(record_of(50, 70, 20, **keys))
+
+
+def test_the_best_model_is_a_checkpoint_only_if_that_beats_the_start():
+    assert "checkpoints/best in the run directory, from batch 10, with 0.700" in harm(record_of(50, 70, 20))
+    assert "the one that the run began with" in harm(record_of(50, 40, 20))
+
+
+def test_a_recovery_or_another_reward_ends_the_notice():
+    assert harm(record_of(50, 20))
+    assert not harm(record_of(50, 20, 50))
+    (record := record_of(50, 20)).forget_rewards()
+    assert not harm(record)

@@ -1,0 +1,149 @@
+"""The peak learning rate, for a policy whose KL is a known function of the rate."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
+from gvm_stream.learner.optimizers.peak_rate import FIRST_MEASUREMENTS, Movement, PeakRate, target_share
+
+ROLLOUTS, BATCHES = 64, 100
+
+
+class Run:
+    """One update a batch. At the rate `fitting`, its KL meets the target once AdamW's momentum has settled."""
+
+    def __init__(self, fitting, lr="auto", *, parameters=10**8, tokens=30, noise=0.0, seed=0, **keys):
+        self.learner = LearnerSection(lr=lr, schedule="linear", **keys)
+        self.peak, self.fitting, self.entropy = PeakRate(self.learner), fitting, 0.5
+        self.bounds = rate_bounds(self.learner, parameters, tokens, ROLLOUTS)
+        self.share = target_share(self.learner, ROLLOUTS, BATCHES)
+        self.noise, self.random, self.rates, self.measured = noise, np.random.default_rng(seed), [], 0
+
+    def train(self, batches, mismatch=0.01):
+        for step in range(len(self.rates), len(self.rates) + batches):
+            self.peak.begin_batch(self.bounds, self.share)
+            self.rates.append(lr := self.peak.rate(step))
+            if self.peak.is_due(step, first=True):
+                momentum = (1 + 0.9 ** (step + 1)) / (1 - 0.9 ** (step + 1))
+                kl = self.share * 0.5 * (lr / self.fitting) ** 2 * momentum * self.random.lognormal(0, self.noise)
+                kl = self.entropy * (math.sqrt(1 + 4 * kl / self.entropy) - 1) / 2  # it saturates
+                self.peak.observe(Movement(kl, self.entropy), lr, step)
+                self.measured += 1
+            self.peak.saw_mismatch(mismatch)
+        return self
+
+
+@pytest.mark.parametrize("fitting", [2e-7, 5e-6, 1e-4, 3e-3])
+def test_the_rate_is_found_within_four_updates_and_never_overshoots(fitting):
+    rates = Run(fitting).train(BATCHES).rates
+    assert rates[3] > 0.4 * fitting  # the rest is the warm-up
+    assert rates[-1] == pytest.approx(fitting, rel=1e-3)
+    assert max(rates[1:]) <= 1.001 * fitting
+
+
+def test_noisy_measurements_give_a_rate_within_a_factor_of_two_from_few_of_them():
+    runs = [Run(1e-4, noise=0.8, seed=seed).train(BATCHES) for seed in range(200)]
+    assert all(0.5e-4 < run.rates[-1] < 2e-4 for run in runs)
+    assert np.mean([run.measured for run in runs]) < 12
+
+
+def test_a_policy_that_loses_its_entropy_gets_no_higher_rate():
+    late = Run(1e-4).train(20)
+    late.fitting, late.entropy = 1e-3, 0.005
+    assert late.train(80).rates[-1] == pytest.approx(1e-4, rel=1e-3)
+    early = Run(1e-4).train(3)
+    early.fitting, early.entropy = 1e-3, 0.005
+    assert early.train(97).rates[-1] == pytest.approx(1e-4, rel=1e-3)
+
+
+def test_the_brake_acts_on_the_next_update_after_a_jump_of_the_mismatch_and_stays():
+    run = Run(1e-4).train(45)
+    run.fitting = 1e-5
+    assert run.train(3, mismatch=0.1).rates[-3:] == pytest.approx([1e-4, 1e-4, 1e-5], rel=0.02)
+    run.fitting = 1e-4
+    assert run.train(50).rates[-1] == pytest.approx(1e-5, rel=0.02)
+
+
+def test_a_single_outlier_slows_one_batch_only():
+    run = Run(1e-4).train(60)
+    run.fitting = 1e-5
+    run.train(1)
+    run.fitting = 1e-4
+    assert run.train(2).rates[-2:] == pytest.approx([1e-5, 1e-4], rel=0.02)
+
+
+def test_a_kl_that_is_not_finite_lowers_the_rate():
+    run = Run(1e-4).train(60)
+    run.fitting = math.nan
+    assert 0 < run.train(3).rates[-1] < 1e-5
+
+
+def test_a_policy_that_does_not_move_ends_the_search_at_the_ceiling():
+    run = Run(math.inf).train(BATCHES)
+    assert run.rates[-1] == pytest.approx(run.bounds.high, rel=1e-3)
+    assert run.measured < 3 * FIRST_MEASUREMENTS
+
+
+@pytest.mark.parametrize(
+    ("keys", "fitting", "expected"),
+    [
+        ({"parameters": 1.5e9}, 1e-6, 1e-6),
+        ({"parameters": 1.5e9}, 1e-3, 4e-6 / 2**0.5),
+        ({"parameters": 1.5e9}, 1e-7, 3e-7 / 2**0.5),
+        ({"parameters": 1.5e9}, 1e-8, 3e-8),  # updates that are far too large take it below the bound
+        ({"parameters": 6e9, "lora_rank": 8}, 1e-3, 2e-5 / 2**0.5),
+        ({"parameters": 1.5e7, "tokens": 1000}, 1e-3, 4e-5 / 2**0.5),
+        ({"parameters": 1.5e7, "tokens": 100}, 1e-3, 1e-3),
+    ],
+)
+def test_published_rates_bound_it_beyond_the_tested_sizes_and_lengths(keys, fitting, expected):
+    assert Run(fitting, **keys).train(BATCHES).rates[-1] == pytest.approx(expected, rel=0.01)
+
+
+def test_a_given_rate_is_kept_and_only_a_far_too_high_one_is_warned_of_in_five_batches():
+    for seed in range(200):
+        good, bad = (Run(1e-4, lr, noise=0.8, seed=seed) for lr in (1.5e-4, 1e-3))
+        assert "learner.lr = 0.001 " in bad.train(5).peak.warning
+        assert not good.train(BATCHES).peak.warning
+        assert set(bad.train(BATCHES).rates) == {1e-3}
+    assert "about 0.0001 would do" in Run(1e-4, 1e-3).train(1).peak.warning
+
+
+def test_a_given_rate_that_becomes_too_high_later_is_warned_of():
+    run = Run(1e-4, 1e-4).train(30)
+    run.fitting = 1e-5
+    assert "about 1e-05 would do" in run.train(15).peak.warning
+
+
+def test_a_published_rate_gets_no_warning_where_the_target_is_untested():
+    assert not Run(1e-8, 5e-7, parameters=7e9).train(BATCHES).peak.warning
+
+
+def test_a_resume_with_another_setting_forgets_the_measurements_and_the_warning():
+    state = Run(1e-4, 1e-3).train(10).peak.state_dict()
+    same, lower = Run(1e-4, 1e-3), Run(1e-4, 1e-4)
+    for run in (same, lower):
+        run.peak.load_state_dict(state)
+    assert (bool(same.peak.warning), same.peak.is_due(11, first=True)) == (True, False)
+    assert (bool(lower.peak.warning), lower.peak.is_due(11, first=True)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("keys", "rollouts", "batches", "share"),
+    [
+        ({}, 64, 100, 0.15 / 100),
+        ({"mini_batches": 8}, 8, 100, 0.15 / 800),
+        ({"mini_batches": 8}, 8, 2, 0.15 * 8 / 1280),
+        ({}, 64, 10**9, 0.15 * 64 / 20_000),
+        ({"schedule": "constant"}, 64, 30, 0.15 * 64 / 20_000),
+        ({}, 4096, 100, 0.01),
+    ],
+)
+def test_the_updates_of_a_run_share_one_total(keys, rollouts, batches, share):
+    learner = LearnerSection(**{"lr": "auto", "schedule": "linear"} | keys)
+    assert target_share(learner, rollouts, batches) == pytest.approx(share)

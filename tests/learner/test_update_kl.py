@@ -1,0 +1,126 @@
+"""The learner measures the KL of its updates, and finds the same learning rate however it computes."""
+
+from __future__ import annotations
+
+import copy
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.learner import probe_responses
+from gvm_stream.learner.distributed import shard
+from gvm_stream.learner.lora import add_adapter
+from gvm_stream.learner.ranks import join_ranks
+from gvm_stream.learner.trainer import Trainer
+from gvm_stream.wire.samples import decode_group
+from tests.support.training import PROMPT, bits, make_config, make_model, varied_groups
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
+
+
+def trained(learner, batches=8, *, model=None, dtype="float32", ranks=None, **of_rollouts):
+    trainer = Trainer(make_config(learner, dtype=dtype), model or make_model(), ranks)
+    return [trainer.train(k, varied_groups(k, **of_rollouts), lambda: None).stats for k in range(batches)]
+
+
+def exact_kl(before, after, groups, temperature):
+    """KL per token, from all logits of one row at a time."""
+    kl = []
+    for response in (np.frombuffer(one.tokens, "<i4").tolist() for group in groups for one in group.rollouts):
+        ids = torch.tensor([PROMPT + response[:-1]])
+        with torch.no_grad():
+            old, new = ((m(ids).logits[0, len(PROMPT) - 1 :] / temperature).log_softmax(-1) for m in (before, after))
+        kl += (old.exp() * (old - new)).sum(-1).tolist()
+    return np.mean(kl)
+
+
+@pytest.mark.parametrize("temperature", [1.0, 0.6])
+def test_the_kl_is_that_of_the_whole_distributions_on_the_batch_before(temperature):
+    model = make_model()
+    trainer = Trainer(make_config(LearnerSection(lr=3e-3), temperature=temperature), model)
+    first = varied_groups(0, groups=4)
+    assert trainer.train(0, first, lambda: None).stats.update_kl is None  # it has trained on all that there is
+    before = copy.deepcopy(model)
+    stats = trainer.train(1, varied_groups(1, groups=4), lambda: None).stats
+    assert stats.update_kl == pytest.approx(exact_kl(before, model, first, temperature), rel=1e-3)
+
+
+def test_the_likeliest_tokens_show_most_of_the_kl(monkeypatch):
+    whole = trained(LearnerSection(lr=3e-3), 2)[1].update_kl
+    monkeypatch.setattr("gvm_stream.learner.update_kl.TOP_K", 9)  # of 12, which are about equally likely
+    assert 0.5 * whole < trained(LearnerSection(lr=3e-3), 2)[1].update_kl < whole
+
+
+def test_the_measured_responses_are_of_other_prompts_than_the_update_and_of_bounded_length(monkeypatch):
+    monkeypatch.setattr(probe_responses, "MAX_TOKENS", 3)
+    groups = [decode_group(group) for group in varied_groups(0)]
+    rows = probe_responses.ProbeResponses().beside(range(8), groups, seed=0)
+    firsts = [group.rollouts[0].response_ids[:3].tolist() for group in groups[8:]]
+    assert sorted(row.response_ids.tolist() for row in rows) == sorted(firsts)
+
+
+def test_the_log_probs_of_a_lagging_engine_do_not_count():
+    learner = LearnerSection(lr=1e-3, loss_options={"weights": "none"})
+    exact, off = (trained(learner, 3, **keys) for keys in ({}, {"off_by": 0.4, "lag": 1}))
+    assert off[-1].mismatch > 0.3
+    assert [stats.update_kl for stats in off] == [stats.update_kl for stats in exact]
+
+
+def test_measuring_changes_no_update(monkeypatch):
+    def weights():
+        trainer = Trainer(make_config(LearnerSection(lr=1e-3, mini_batches=2), dtype="bfloat16"), model := make_model())
+        measured = [trainer.train(k, varied_groups(k), lambda: None).stats.update_kl for k in range(2)]
+        return measured, bits(trainer, model)
+
+    measured, expected = weights()
+    monkeypatch.setattr("gvm_stream.learner.optimizers.peak_rate.PeakRate.is_due", lambda *_, first: False)
+    assert all(measured)
+    assert weights() == ([None, None], expected)
+
+
+@pytest.mark.parametrize("keys", [{}, {"mini_batches": 4}, {"optimizer": "muon"}, {"optimizer": "torch.optim:RAdam"}])
+def test_a_measured_rate_meets_its_target(keys):
+    stats = trained(LearnerSection(lr="auto", **keys))
+    ratios = [one.update_kl / one.update_kl_target for one in stats[4:] if one.update_kl is not None]
+    assert 1 / 3 < np.median(ratios) < 3
+
+
+def coarse_model(lora_rank, dtype):
+    """Its logits are large and alike, as those of Pythia, so that bfloat16 rounds their differences."""
+    model = make_model()
+    model.lm_head.weight.data += 2
+    model.to(torch.bfloat16)
+    if not lora_rank:
+        return model.float()
+    add_adapter(model.to(getattr(torch, dtype)), LearnerSection(lora_rank=lora_rank), None)
+    return model
+
+
+@pytest.mark.parametrize("lora_rank", [0, 4])
+def test_the_rounding_of_bfloat16_does_not_lower_the_rate(lora_rank):
+    learner = LearnerSection(lr="auto", mini_batches=2, lora_rank=lora_rank)
+    models = {dtype: coarse_model(lora_rank, dtype) for dtype in ("float32", "bfloat16")}
+    types = [one.dtype for one in models["bfloat16"].parameters()]
+    exact, rounded = (trained(learner, model=model, dtype=dtype)[-1].lr for dtype, model in models.items())
+    assert rounded == pytest.approx(exact, rel=0.3)
+    assert [one.dtype for one in models["bfloat16"].parameters()] == types
+
+
+def test_a_sharded_model_in_bfloat16_has_its_rounding_subtracted():
+    learner = LearnerSection(lr="auto", mini_batches=2)
+    exact = trained(learner, model=coarse_model(0, "float32"))[-1].lr
+    with join_ranks("cpu", sharded=True) as ranks:
+        model = shard(coarse_model(0, "bfloat16"), ranks, "cpu", "bfloat16")
+        rounded = trained(learner, model=model, dtype="bfloat16", ranks=ranks)[-1].lr
+    assert exact / 2 < rounded < 2 * exact
+
+
+def test_a_given_rate_is_kept_and_warned_of_with_one_that_gets_no_warning():
+    learner = LearnerSection(lr=0.2, max_logprob_mismatch=100.0)
+    stats = trained(learner, 5)
+    assert {one.lr for one in stats} == {0.2}
+    advised = float(stats[-1].lr_warning.partition("about ")[2].split()[0])
+    assert not trained(msgspec.structs.replace(learner, lr=advised))[-1].lr_warning
