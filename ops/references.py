@@ -81,7 +81,7 @@ MAIN_KEYS = {
     "allocation.prompts_per_step": "The prompts in a [batch](training.md#batch-size-and-learning-rate).",
     "allocation.rollouts_per_prompt": "The mean group size.",
     "allocation.max_lag": "How many batches sampling may run ahead of training. 0 is on-policy.",
-    "learner.lr": "The learning rate. Begin with 5e-6, or ten times that with LoRA.",
+    "learner.lr": 'The learning rate. With "auto", the learner measures it.',
     "learner.mini_batches": "The optimiser steps on each batch.",
     "learner.kl_coefficient": "The weight of the [KL penalty](losses.md#kl-penalty-and-entropy-bonus).",
     "learner.lora_rank": "The rank of a [LoRA adapter](data.md#lora). 0 trains all weights.",

@@ -32,7 +32,7 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[
     config, run = trial.config(str(model), str(own)) | {"stream.address": free_address()}, own / "run"
     reward = TASKS[trial.task].reward
     result = gvm_stream.train(model, rows[:-1], reward, eval_data=rows[-1:], output_dir=run, config=config)
-    result.save_model(own / "model")
+    result.save_model(own / "model", "float32" if "learner.lora_rank" in config else None)  # a dtype merges an adapter
     report = json.loads((run / "report.json").read_bytes())
     steps = report["history"]["steps"]
     means = {name: fmean(step["stats"][name] for step in steps) for name in ("groups", "reward_mean", "mean_lag")}
