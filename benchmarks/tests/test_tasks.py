@@ -1,4 +1,4 @@
-"""The task `slots`, on files of the original form with made-up content."""
+"""The tasks `slots` and `calls`, on files of the original form with made-up content."""
 
 from __future__ import annotations
 
@@ -35,6 +35,14 @@ def test_requests_become_questions_without_those_that_are_held_out(folder):
     assert questions(train) == [('Request: "feed a yak"\nWhat is the animal kind?', "yak")]
     assert questions(heldout) == [('Request: "feed the owl"\nWhat is the animal kind?', "owl")]
     assert train[0]["prompt"][:-1] == heldout[0]["prompt"][:-1] != []
+
+
+def test_a_call_earns_half_for_its_name_and_half_for_its_arguments(folder):
+    (row,), _ = TASKS["calls"].rows(folder)
+    right = {"name": "Feed", "arguments": {"animal_kind": "Yak"}}
+    responses = [right, right | {"name": "Walk"}, right | {"arguments": {"animal_kind": "yak", "food": "hay"}}, [], 3]
+    scores = [TASKS["calls"].reward(json.dumps(response), row["answer"]) for response in responses]
+    assert scores == pytest.approx([1, 1 / 2, 5 / 6, 0, 0])
 
 
 def test_a_missing_file_is_named(tmp_path):

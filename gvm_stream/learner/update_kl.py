@@ -133,5 +133,6 @@ def _with_rest(logprobs: Tensor) -> Tensor:
 
 
 def _runs_in_float32(config: Config, model: PreTrainedModel) -> bool:
-    """FSDP, 4-bit layers and flash attention are bound to bfloat16."""
-    return not (isinstance(model, FSDPModule) or config.model.quantized or config.learner.attention.startswith("flash"))
+    """FSDP, 4-bit layers and flash attention are bound to bfloat16, and so are the cached features of images."""
+    bound = config.model.quantized or config.learner.attention.startswith("flash") or config.data.images
+    return not (bound or isinstance(model, FSDPModule))

@@ -15,6 +15,7 @@ from transformers import PreTrainedModel
 
 from gvm_stream.dependencies.private_names import dispatch_mode, has_native_bfloat16
 from gvm_stream.models import switches
+from gvm_stream.models.loading import decoder_layers
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22
@@ -45,21 +46,22 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
 
 
 @contextmanager
-def weights_in_float32(model: nn.Module) -> Iterator[None]:
-    """Return a context in which each module has its bfloat16 weights in float32 during its own forward pass, so that
-    there is never a copy of them all."""
-    originals: dict[nn.Parameter, Tensor] = {}
+def weights_in_float32(model: PreTrainedModel) -> Iterator[None]:
+    """Return a context in which each decoder layer, and each module outside them, has its bfloat16 weights in float32
+    during its own forward pass. So there is never a copy of them all."""
+    layers, originals = set(decoder_layers(model)), dict[nn.Module, list[tuple[nn.Parameter, Tensor]]]()
 
     def low(module: nn.Module) -> list[nn.Parameter]:
-        return [one for one in module.parameters(recurse=False) if one.dtype == torch.bfloat16]
+        return [one for one in module.parameters(recurse=module in layers) if one.dtype == torch.bfloat16]
 
     def convert(module: nn.Module, inputs: object) -> None:
-        for parameter in low(module):
-            originals[parameter], parameter.data = parameter.data, parameter.data.float()
+        originals[module] = [(parameter, parameter.data) for parameter in low(module)]
+        for parameter, data in originals[module]:
+            parameter.data = data.float()
 
     def restore(module: nn.Module, inputs: object, output: object) -> None:
-        for parameter in module.parameters(recurse=False):
-            parameter.data = originals.pop(parameter, parameter.data)
+        for parameter, data in originals.pop(module, ()):
+            parameter.data = data
 
     with ExitStack() as hooks:
         for module in filter(low, model.modules()):

@@ -13,9 +13,12 @@ from gvm_stream.config import LearnerSection
 from gvm_stream.learner import probe_responses
 from gvm_stream.learner.distributed import shard
 from gvm_stream.learner.lora import add_adapter
+from gvm_stream.learner.model import load_model
 from gvm_stream.learner.ranks import join_ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.samples import decode_group
+from tests.support.effort import few
+from tests.support.families import FAMILIES, save_family
 from tests.support.training import PROMPT, bits, make_config, make_model, varied_groups
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
@@ -107,6 +110,16 @@ def test_the_rounding_of_bfloat16_does_not_lower_the_rate(lora_rank):
     exact, rounded = (trained(learner, model=model, dtype=dtype)[-1].lr for dtype, model in models.items())
     assert rounded == pytest.approx(exact, rel=0.3)
     assert [one.dtype for one in models["bfloat16"].parameters()] == types
+
+
+@pytest.mark.parametrize("family", few(FAMILIES, ["Qwen3.5", "gpt-oss", "LFM2", "Gemma-3"]))
+def test_an_adapter_on_bfloat16_weights_is_measured_in_float32_in_every_family(family, tmp_path, monkeypatch):
+    """This update is far below the rounding of bfloat16."""
+    learner = LearnerSection(lr=1e-6, lora_rank=4, mini_batches=2, max_logprob_mismatch=100.0)
+    monkeypatch.setattr("gvm_stream.learner.update_kl.MAX_ROUNDING", 0)
+    torch.manual_seed(0)
+    add_adapter(model := load_model(str(save_family(family, tmp_path)), "bfloat16", "cpu"), learner, None)
+    assert 0 < trained(learner, 1, model=model, dtype="bfloat16")[0].update_kl < 1e-6
 
 
 def test_a_sharded_model_in_bfloat16_has_its_rounding_subtracted():

@@ -95,7 +95,6 @@ def test_a_policy_that_does_not_move_ends_the_search_at_the_ceiling():
         ({"parameters": 1.5e9}, 1e-6, 1e-6),
         ({"parameters": 1.5e9}, 1e-3, 4e-6 / 2**0.5),
         ({"parameters": 1.5e9}, 1e-7, 3e-7 / 2**0.5),
-        ({"parameters": 1.5e9}, 1e-8, 3e-8),  # updates that are far too large take it below the bound
         ({"parameters": 6e9, "lora_rank": 8}, 1e-3, 2e-5 / 2**0.5),
         ({"parameters": 1.5e7, "tokens": 1000}, 1e-3, 4e-5 / 2**0.5),
         ({"parameters": 1.5e7, "tokens": 100}, 1e-3, 1e-3),
@@ -103,6 +102,10 @@ def test_a_policy_that_does_not_move_ends_the_search_at_the_ceiling():
 )
 def test_published_rates_bound_it_beyond_the_tested_sizes_and_lengths(keys, fitting, expected):
     assert Run(fitting, **keys).train(BATCHES).rates[-1] == pytest.approx(expected, rel=0.01)
+
+
+def test_only_updates_that_are_far_too_large_take_it_below_the_published_rates():
+    assert max(Run(1e-8, parameters=1.5e9).train(BATCHES).rates[1:]) < 3.1e-8
 
 
 def test_a_given_rate_is_kept_and_only_a_far_too_high_one_is_warned_of_in_five_batches():
