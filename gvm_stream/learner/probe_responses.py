@@ -11,7 +11,9 @@ import numpy as np
 
 from gvm_stream.sample import Sample, SampleGroup
 
-MIN_RESPONSES, MAX_RESPONSES, GROUPS_PER_RESPONSE = 8, 16, 4
+PROMPT_SHARE, MIN_PROMPTS, MAX_PROMPTS = 1 / 4, 4, 16
+"""Share of a batch's prompts that is measured, and bounds on their number. Prompts may cost more than responses."""
+MIN_RESPONSES = 8
 MAX_TOKENS = 512
 """Number of tokens of a response that are compared."""
 
@@ -29,12 +31,12 @@ class ProbeResponses:
     def beside(self, trained: Collection[int], groups: Sequence[SampleGroup], seed: int) -> list[Sample]:
         """Return rows for an update that has, with the earlier ones of its batch, the groups with the ids `trained`.
         There are none if these are all groups of the first batch."""
-        count = _count(groups)
-        rows = _drawn([group for group in groups if group.id not in trained], count, seed)
-        return [_sample(row, index) for index, row in enumerate([*rows, *self._previous][:count])]
+        rows = _drawn([group for group in groups if group.id not in trained], len(groups), seed)
+        rows += self._previous[: max(0, MIN_RESPONSES - len(rows))] if rows else self._previous
+        return [_sample(row, index) for index, row in enumerate(rows)]
 
     def remember(self, groups: Sequence[SampleGroup], seed: int) -> None:
-        self._previous = _drawn(groups, _count(groups), seed) or self._previous
+        self._previous = _drawn(groups, len(groups), seed) or self._previous
 
     def state_dict(self) -> dict[str, Any]:
         return {"probe_responses": msgspec.msgpack.encode(self._previous)}
@@ -44,14 +46,17 @@ class ProbeResponses:
             self._previous = msgspec.msgpack.decode(state["probe_responses"], type=list[StoredRow])
 
 
-def _count(groups: Sequence[SampleGroup]) -> int:
-    return min(MAX_RESPONSES, max(MIN_RESPONSES, len(groups) // GROUPS_PER_RESPONSE))
-
-
-def _drawn(groups: Sequence[SampleGroup], count: int, seed: int) -> list[StoredRow]:
-    """Return up to `count` responses, to as many prompts as possible."""
-    shuffled = random.Random(seed).sample(groups, len(groups))
-    usable = [(k, one) for group in shuffled for k, one in enumerate(group.rollouts[:count]) if one.loss_mask.any()]
+def _drawn(groups: Sequence[SampleGroup], batch_size: int, seed: int) -> list[StoredRow]:
+    """Return a response to each of some prompts. Too few are made up by further responses to the same prompts, and
+    then by other prompts."""
+    prompts = min(MAX_PROMPTS, max(MIN_PROMPTS, int(PROMPT_SHARE * batch_size)))
+    count, shuffled = max(prompts, MIN_RESPONSES), random.Random(seed).sample(groups, len(groups))
+    usable = [
+        ((place >= prompts, k), sample)
+        for place, group in enumerate(shuffled)
+        for k, sample in enumerate(group.rollouts[:count])
+        if sample.loss_mask.any()
+    ]
     rows = [next(sample.contexts()) for _, sample in sorted(usable, key=lambda pair: pair[0])[:count]]
     return [
         (row.prompt_ids.tobytes(), row.response_ids[:MAX_TOKENS].tobytes(), row.loss_mask[:MAX_TOKENS].tobytes())

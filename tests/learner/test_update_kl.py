@@ -61,8 +61,8 @@ def test_the_measured_responses_are_of_other_prompts_than_the_update_and_of_boun
     monkeypatch.setattr(probe_responses, "MAX_TOKENS", 3)
     groups = [decode_group(group) for group in varied_groups(0)]
     rows = probe_responses.ProbeResponses().beside(range(8), groups, seed=0)
-    firsts = [group.rollouts[0].response_ids[:3].tolist() for group in groups[8:]]
-    assert sorted(row.response_ids.tolist() for row in rows) == sorted(firsts)
+    others = [one.response_ids[:3].tolist() for group in groups[8:] for one in group.rollouts]
+    assert [row.response_ids.tolist() in others for row in rows] == [True] * 8
 
 
 def test_the_log_probs_of_a_lagging_engine_do_not_count():

@@ -30,7 +30,7 @@ SHORTEST_RUN, SHORTEST_CHECKED_RUN, LONGEST_RUN = 1280, 3200, 20_000
 a short run is often the trial of a long one."""
 MIN_ENTROPY = 1e-3
 """Entropy in nats per token below which float32 could not measure the target."""
-FIRST_MEASUREMENTS, EVERY = 6, 20
+FIRST_MEASUREMENTS, EVERY = 5, 40
 """Number of measurements that set the peak, and number of batches between later ones."""
 MIN_GROWTH, MAX_GROWTH = 2.0, 30.0
 """Bounds on the factor by which the peak rises after an update that was too small to measure."""

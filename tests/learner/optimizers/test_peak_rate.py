@@ -49,7 +49,7 @@ def test_the_rate_is_found_within_four_updates_and_never_overshoots(fitting):
 def test_noisy_measurements_give_a_rate_within_a_factor_of_two_from_few_of_them():
     runs = [Run(1e-4, noise=0.8, seed=seed).train(BATCHES) for seed in range(200)]
     assert all(0.5e-4 < run.rates[-1] < 2e-4 for run in runs)
-    assert np.mean([run.measured for run in runs]) < 12
+    assert np.mean([run.measured for run in runs]) < 9
 
 
 def test_a_policy_that_loses_its_entropy_gets_no_higher_rate():
@@ -70,7 +70,7 @@ def test_the_brake_acts_on_the_next_update_after_a_jump_of_the_mismatch_and_stay
 
 
 def test_a_single_outlier_slows_one_batch_only():
-    run = Run(1e-4).train(60)
+    run = Run(1e-4).train(80)
     run.fitting = 1e-5
     run.train(1)
     run.fitting = 1e-4
@@ -78,7 +78,7 @@ def test_a_single_outlier_slows_one_batch_only():
 
 
 def test_a_kl_that_is_not_finite_lowers_the_rate():
-    run = Run(1e-4).train(60)
+    run = Run(1e-4).train(80)
     run.fitting = math.nan
     assert 0 < run.train(3).rates[-1] < 1e-5
 
