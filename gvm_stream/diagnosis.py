@@ -32,7 +32,8 @@ COPIES = (
 )
 DIVERGED = (
     "training has diverged: the model solved prompts earlier in this run and now solves hardly any; lower the learning "
-    "rate (learner.lr, or learner.muon_lr), and begin again from the first model or from checkpoints/best"
+    "rate (learner.lr, or learner.muon_lr), and begin again from the first model, or from checkpoints/best if that is "
+    "better"
 )
 
 
@@ -47,7 +48,7 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wr
         return COPIES
     unsolved = all(stats.unsolved_groups == stats.groups for stats in last)
     truncated = (overlong != "score" or unsolved) and all(stats.cut_share >= TRUNCATED_SHARE for stats in last)
-    if has_diverged(batches):
+    if has_diverged(batches) or (truncated and last[-1].lr_warning and batches[0].cut_share < TRUNCATED_SHARE):
         return DIVERGED + (f"; {_grown(max_tokens)}" if truncated else "")
     if truncated:
         return _all_truncated(max_tokens, overlong)

@@ -74,8 +74,8 @@ class TrainResult:
         run_dir: The run directory, which commands such as `gvm-stream eval` take.
         model_path: The last checkpoint, which transformers loads, or peft if it is an adapter. It has the float32
             master weights: load it in the run's `model.dtype`, or use `save_model`.
-        best_model_path: The model with the highest held-out accuracy, or reward where nothing is a success. Without
-            held-out prompts, it is the last.
+        best_model_path: The trained model with the highest held-out accuracy, or reward where nothing is a success.
+            Without held-out prompts, it is the last. If even this one is worse than the first model, see `harm`.
         accuracy_before: The held-out accuracy before training, from 0 to 1, or None without a valid evaluation.
         accuracy_after: The same after training.
         report: The content of report.json.

@@ -161,6 +161,7 @@ def status(broker: Broker, now: float) -> Status:
         variance=record.steps[-1].variance if record.steps else None,
         reward_note=record.rewards.note(broker.config),
         harm=state.harm,
+        lr_warning=recent[-1].stats.lr_warning if recent else "",
     )
 
 

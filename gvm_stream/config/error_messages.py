@@ -130,8 +130,16 @@ def validation_message(
         names = ['"auto"', '"cpu"', '"cuda"', '"cuda:N"']
     elif own := re.search(r"regex '\^\((.*)\|\.\+:\.\+\)\$'", text):
         names = [*map(toml_value, own[1].split("|")), "a class as module:Class"]
+    elif (words := _words_beside_numbers(hint)) and type(value) not in (int, float):
+        names = ["a number" + " without quotes" * isinstance(value, str), *words]
     expected = f"expected {' or '.join(names)}" if names else text[0].lower() + text[1:]
     return f"{key} = {toml_value(value, short=True)} {place(key)}: {expected}"
+
+
+def _words_beside_numbers(hint: Any) -> list[str]:  # noqa: ANN401
+    """Return the words, such as "auto", that a key takes in place of a number."""
+    members = get_args(hint) if float in get_args(hint) else ()
+    return [toml_value(word) for member in members if get_origin(member) is Literal for word in get_args(member)]
 
 
 def _with_name(key: str, raw: dict[str, Any]) -> str:

@@ -10,9 +10,7 @@ def rate_warning(report: RunReport) -> str:
     return next((row["stats"].get("lr_warning", "") for row in report["history"]["steps"][-1:]), "")
 
 
-def learning_rate(report: RunReport) -> str:
-    """Return the peak of a measured rate, or the warning about a given one; empty if there is neither."""
-    peak = max((row["stats"].get("lr", 0) for row in report["history"]["steps"]), default=0)
-    if peak and report["config"].get("learner", {}).get("lr") == "auto":
-        return f"measured; at most {peak:.2g}"
-    return rate_warning(report)
+def measured_rate(report: RunReport) -> float:
+    """Return the highest learning rate of a batch if the rate is measured, and 0 otherwise."""
+    measured = report["config"].get("learner", {}).get("lr") == "auto"
+    return max((row["stats"].get("lr", 0.0) for row in report["history"]["steps"] if measured), default=0.0)

@@ -21,7 +21,7 @@ from gvm_stream.broker.history.entropy import ADVICE, MEANING, entropy_trend
 from gvm_stream.config import BUDGETS, UNLIMITED_STEPS, Config, step_budget
 from gvm_stream.display import allocation, terminal
 from gvm_stream.display.completions import RecentCompletions, completions_table, spread
-from gvm_stream.display.learning_rate import learning_rate
+from gvm_stream.display.learning_rate import measured_rate, rate_warning
 from gvm_stream.display.report.greedy import greedy_note
 from gvm_stream.display.reward_prints import RewardPrints
 from gvm_stream.display.top_view import TopView, figures, title
@@ -151,8 +151,7 @@ class Progress:
         notes = [*status.left_out, *[terminal.SELECTED_REWARD] * bool(status.selects_prompts and status.last_step)]
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
         notes += filter(None, [status.reward_note, allocation.advice(status.variance), status.harm])
-        if status.last_step and status.last_step.lr_warning:
-            notes.append(f"warning: {status.last_step.lr_warning}")
+        notes += [f"warning: {status.lr_warning}"] * bool(status.lr_warning)
         if status.last_step and (tokens := status.last_step.lowered_tokens):
             notes.append(f"the learner has run out of memory, and continues with passes of at most {tokens} tokens")
         for note in notes + [f"likely wrong: {status.diagnosis}"] * bool(status.diagnosis):
@@ -182,15 +181,15 @@ class Progress:
             f"{disposition} {n:,}" for disposition, n in tokens.items() if n and disposition != "generated"
         )
         table = Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 2))
-        if harm := report.get("harm"):
-            table.add_row("warning", harm)
+        if warning := report.get("harm") or rate_warning(report):
+            table.add_row("warning", warning)
         for row in _heldout(report):
             table.add_row(*row)
         for number, entry in enumerate(report.get("left_out", ())):
             table.add_row("" if number else "data", entry["text"])
         table.add_row("entropy", _entropy(report["history"]["steps"]))
-        if rate := learning_rate(report):
-            table.add_row("learning rate", rate)
+        if rate := measured_rate(report):
+            table.add_row("learning rate", f"measured; at most {rate:.2g}")
         if missing := terminal.without_verdict(report["without_verdict"]):
             table.add_row("no verdict", missing)
         if problem := report["diagnosis"]:

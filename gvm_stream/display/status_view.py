@@ -56,7 +56,7 @@ def _figures(status: Status) -> Table:
     if status.diagnosis:
         table.add_row("problem", Text(plain(status.diagnosis), "bold red"))
     last = status.last_step
-    if warning := status.harm or (last.lr_warning if last else ""):
+    if warning := status.harm or status.lr_warning:
         table.add_row("warning", Text(plain(warning), "bold red"))
     if last is not None and last.response_tokens:
         length = terminal.responses(last.response_tokens, last.cut_share)

@@ -105,7 +105,7 @@ class TopView:
 
 
 def _problem(status: Status) -> str:
-    return status.diagnosis or status.harm or (status.last_step.lr_warning if status.last_step else "")
+    return status.diagnosis or status.harm or status.lr_warning
 
 
 def picture(view: TopView, now: float, width: int, height: int) -> RenderableType:

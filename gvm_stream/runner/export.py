@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
+from gvm_stream.broker.history.harm import FIRST_IS_BEST
 from gvm_stream.errors import ConfigError, ModelError, plain
 from gvm_stream.files import checkpoint_folders, require_access
 from gvm_stream.runner.model_folder import check_replaceable, replace_model
@@ -120,7 +121,7 @@ def export(
     except OSError as error:
         raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from error
     sys.stdout.write(f"{source} is written to {target}, {form}\n{_usage(out, adapter=adapter)}")
-    if not best and (harm := _harm(run)):
+    if (harm := _harm(run)) and (not best or FIRST_IS_BEST in harm):
         sys.stderr.write(f"warning: {plain(harm)} The run directory is {run}.\n")
 
 

@@ -718,6 +718,8 @@ class Status(Message, tag="status", frozen=True, kw_only=True):
     """A sentence about how the rewards are read, which names no fault; empty if there is nothing to say."""
     harm: str = ""
     """Sentences on a held-out score that has fallen beyond its interval; empty if it has not."""
+    lr_warning: str = ""
+    """That of `last_step`, unless the run has been resumed since, perhaps with another rate."""
     variance: RelativeVariance | None = None
     """Relative variance of the recent batches; None without a variance target."""
 

@@ -119,6 +119,7 @@ def test_importing_the_allocator_loads_no_torch():
         ({"stepz": 5}, 'did you mean "run.steps"'),
         ({"max_ratio": 2}, 'did you mean "allocation.options.max_ratio"'),
         ({"learning_rate": -1}, "learner.lr = -1 in the call"),
+        ({"lr": "1e-5"}, 'learner.lr = "1e-5" in the call: expected a number without quotes or "auto"'),
         ({"lr": float("inf")}, "^learner.lr = inf in the call"),
         ({"seed": 2**70}, "^run.seed in the call has a whole number"),
         ({"publish_every": 99}, "^the call: learner.publish_every = 99"),

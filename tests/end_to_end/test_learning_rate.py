@@ -5,6 +5,7 @@ import json
 import pytest
 
 import gvm_stream
+from gvm_stream.cli import main
 from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 
@@ -34,12 +35,14 @@ def test_a_measured_rate_is_reported_and_survives_a_resume_until_one_is_given(tm
     assert given["stats"]["lr"] == 1e-5
 
 
-def test_a_given_rate_that_wrecks_the_model_is_named_by_summary_result_and_export(tmp_path, capfd):
+def test_a_given_rate_that_wrecks_the_model_is_named_by_summary_result_status_and_export(tmp_path, capfd):
     result = trained(tmp_path / "run", steps=5, lr=0.02)
     assert result.report["history"]["steps"][0]["stats"]["lr"] == 0.02
     assert result.accuracy_after < result.accuracy_before
     result.save_model()
     printed = capfd.readouterr()
-    for text in (result.harm, " ".join(printed.out.split()), printed.err):
+    assert not main(["status", str(result.run_dir)])
+    assert not main(["export", str(result.run_dir), str(tmp_path / "best"), "--best"])
+    for text in (" ".join(one.split()) for one in (result.harm, *printed, *capfd.readouterr())):
         assert "The model got worse" in text
-        assert "Likely cause: the learning rate is too high: learner.lr = 0.02 " in text
+        assert "Likely cause: the learning rate is too high: with learner.lr = 0.02," in text

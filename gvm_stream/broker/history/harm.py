@@ -17,6 +17,7 @@ WINDOW = 5
 """Number of batches at the start and at the end that are compared."""
 MORE_TRUNCATED = 0.1
 """Rise of the share of truncated responses that may explain a fall."""
+FIRST_IS_BEST = "the one that the run began with (model.path), and not checkpoints/best"
 
 
 def harm(record: Record, *, judged_in_groups: bool = False) -> str:
@@ -43,7 +44,7 @@ def harm(record: Record, *, judged_in_groups: bool = False) -> str:
     elif first.step:
         where = f"that of batch {first.step}, if you have kept its checkpoint"
     else:
-        where = "the one that the run began with (model.path)"
+        where = FIRST_IS_BEST
     cause = _cause([row.stats for row in record.steps[first.step : last.step]], last, measure)
     return (
         f"The model got worse: its {'greedy ' * by_greedy}held-out {measure} fell from {score(first):.3f} to "

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from gvm_stream.config import UNLIMITED_STEPS
 from gvm_stream.display import terminal
+from gvm_stream.display.learning_rate import rate_warning
 from gvm_stream.display.report.file import REPORT, SETTINGS, load_report
 from gvm_stream.errors import DataError, plain
 from gvm_stream.wire.measure import heldout_curve, measure_of
@@ -33,6 +34,8 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     tokens: dict[str, int]
     accuracy: list[tuple[int, float]]
     reward: list[tuple[int, float]] = []
+    harm: str = ""
+    lr_warning: str = ""
 
 
 def settings_file(folder: Path) -> Path:
@@ -64,6 +67,7 @@ def result_of(folder: Path) -> RunResult:
     try:
         given["accuracy"] = heldout_curve(report, "accuracy")
         given["reward"] = heldout_curve(report, "reward") if measure_of(report) == "reward" else []
+        given["lr_warning"] = rate_warning(report)
         return msgspec.convert(given, RunResult)
     except (msgspec.ValidationError, KeyError, TypeError) as error:
         raise DataError(f"{folder / REPORT} is damaged or of another version of gvm-stream: {error}") from error
@@ -80,6 +84,8 @@ def picture(result: RunResult, folder: Path) -> RenderableType:
     )
     table.add_row("time", terminal.duration(result.seconds))
     table.add_row("held-out", terminal.evaluated(result.accuracy, result.reward) if result.accuracy else "not measured")
+    if warning := result.harm or result.lr_warning:
+        table.add_row("warning", Text(plain(warning), "bold red"))
     table.add_row("rollouts", f"{result.rollouts:,}")
     table.add_row("tokens", f"{terminal.count(result.tokens.get('generated', 0))} generated")
     table.add_row("more", f"gvm-stream report {folder}")

@@ -23,16 +23,19 @@ class RateBounds(NamedTuple):
     start: float
     low: float
     high: float
+    published: float = math.inf
+    """Highest published rate, scaled to the model. It is the advice after an update too large to extrapolate from."""
 
 
 def rate_bounds(learner: LearnerSection, parameters: int, response_tokens: float, rollouts: float) -> RateBounds:
     """Return the bounds for updates on this number of `rollouts`. Published rates are scaled by the root of that
     number, and the highest falls with the root of the model's size."""
-    factor = LORA_FACTOR if learner.lora_rank else 1.0
     if ":" in learner.optimizer:  # its rates may have any scale
         return RateBounds(SAFE, 0.0, 1.0)
+    adapter = LORA_FACTOR if learner.lora_rank else 1
+    factor = adapter * math.sqrt(rollouts / ROLLOUTS)
+    low = LOWEST * factor
+    high = min(max(low, HIGHEST * factor * math.sqrt(PARAMETERS / parameters)), CEILING)
     if parameters <= TESTED_PARAMETERS and response_tokens <= TESTED_TOKENS:
-        return RateBounds(SAFE * factor, 0.0, CEILING)
-    factor *= math.sqrt(rollouts / ROLLOUTS)
-    low, high = LOWEST * factor, HIGHEST * factor * math.sqrt(PARAMETERS / parameters)
-    return RateBounds(low, low, min(max(low, high), CEILING))
+        return RateBounds(SAFE * adapter, 0.0, CEILING, high)
+    return RateBounds(low, low, high, high)

@@ -77,6 +77,8 @@ class _State(msgspec.Struct):
     """Greatest mismatch of a batch so far."""
     jumped: bool = False
     """Whether the mismatch has doubled that since the last measurement."""
+    saturated: bool = False
+    """Whether a KL has been too large to tell by how much the rate is too high."""
     warning: str = ""
 
 
@@ -129,7 +131,7 @@ class PeakRate:
         kl *= 1 + kl / entropy  # beyond the entropy, a KL grows with the rate, and no longer with its square
         smallest = max(moved.error, target / MAX_GROWTH**2)
         factor, is_clear = math.sqrt(target / max(kl, smallest)), kl > smallest
-        state.jumped = False
+        state.jumped, state.saturated = False, state.saturated or kl > entropy
         if not self._is_new:
             self._watch(rate * factor if is_clear else math.inf, rate)
         elif self._measured and not (is_clear or state.unit_rates) and self._peak < self._bounds.high:
@@ -166,7 +168,7 @@ class PeakRate:
         """Only updates that are far too large take a measured peak below its lower bound."""
         if self._learner.lr != "auto":
             return self._learner.lr
-        state, (start, low, high) = self._state, self._bounds
+        state, (start, low, high, _) = self._state, self._bounds
         if not state.unit_rates:
             return min(start * state.growth, high, state.limit)
         newest = state.unit_rates[-1] * math.sqrt(state.share) if self._is_new else self._fitting
@@ -204,11 +206,12 @@ class PeakRate:
         state, learner, fitting = self._state, self._learner, max(fitting, self._bounds.low)
         if state.warning or self._peak <= BRAKE * fitting:
             return
+        fitting = min(fitting, self._bounds.published) if state.saturated else fitting
         rates = {"lr": self._peak} | ({"muon_lr": learner.muon_lr} if learner.optimizer == "muon" else {})
-        given = " with ".join(f"learner.{key} = {rate:g}" for key, rate in rates.items())
-        advised = " with ".join(f"{rate * fitting / self._peak:.1g}" for rate in rates.values())
+        given = " and ".join(f"learner.{key} = {rate:g}" for key, rate in rates.items())
+        advised = " and ".join(f"{rate * fitting / self._peak:.1g}" for rate in rates.values())
         state.warning = (
-            f"the learning rate is too high: {given} moves the policy far more than an update should, which can wreck "
-            f'the model; about {advised} would do, and learner.lr = "auto" measures the rate'
+            f"the learning rate is too high: with {given}, updates move the policy far more than they should, which can "
+            f'wreck the model; about {advised} would do, and learner.lr = "auto" measures the rate'
         )
         log.warning("%s", state.warning)

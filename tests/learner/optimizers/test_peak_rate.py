@@ -111,10 +111,18 @@ def test_only_updates_that_are_far_too_large_take_it_below_the_published_rates()
 def test_a_given_rate_is_kept_and_only_a_far_too_high_one_is_warned_of_in_five_batches():
     for seed in range(200):
         good, bad = (Run(1e-4, lr, noise=0.8, seed=seed) for lr in (1.5e-4, 1e-3))
-        assert "learner.lr = 0.001 " in bad.train(5).peak.warning
+        assert "learner.lr = 0.001," in bad.train(5).peak.warning
         assert not good.train(BATCHES).peak.warning
         assert set(bad.train(BATCHES).rates) == {1e-3}
     assert "about 0.0001 would do" in Run(1e-4, 1e-3).train(1).peak.warning
+
+
+@pytest.mark.parametrize("kl", [30.0, math.nan])
+def test_the_advice_after_a_wrecking_update_is_a_published_rate(kl):
+    run = Run(1e-4, 1e5)
+    run.peak.begin_batch(run.bounds, run.share)
+    run.peak.observe(Movement(kl, 0.5), 1e5, 0)
+    assert "about 1e-05 would do" in run.peak.warning
 
 
 def test_a_given_rate_that_becomes_too_high_later_is_warned_of():
