@@ -211,7 +211,7 @@ class PeakRate:
         given = " and ".join(f"learner.{key} = {rate:g}" for key, rate in rates.items())
         advised = " and ".join(f"{rate * fitting / self._peak:.1g}" for rate in rates.values())
         state.warning = (
-            f"the learning rate is too high: with {given}, updates move the policy far more than they should, which can "
-            f'wreck the model; about {advised} would do, and learner.lr = "auto" measures the rate'
+            f"the learning rate is too high: with {given}, updates move the policy far more than they should, which "
+            f'can wreck the model; about {advised} would do, and learner.lr = "auto" measures the rate'
         )
         log.warning("%s", state.warning)
