@@ -10,7 +10,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from gvm_stream.broker.history.harm import FIRST_IS_BEST
 from gvm_stream.errors import ConfigError, ModelError, plain
 from gvm_stream.files import checkpoint_folders, require_access
 from gvm_stream.runner.model_folder import check_replaceable, replace_model
@@ -121,14 +120,17 @@ def export(
     except OSError as error:
         raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from error
     sys.stdout.write(f"{source} is written to {target}, {form}\n{_usage(out, adapter=adapter)}")
-    if (harm := _harm(run)) and (not best or FIRST_IS_BEST in harm):
+    if harm := _harm(run, best=best):
         sys.stderr.write(f"warning: {plain(harm)} The run directory is {run}.\n")
 
 
-def _harm(run: Path) -> str:
-    """Return what the run's report says about a last model that is worse than the first."""
+def _harm(run: Path, *, best: bool) -> str:
+    """Return the notice of the run's report if its last or `best` model is worse than the first."""
+    from gvm_stream.broker.history.harm import FIRST_IS_BEST  # imports numpy
+
     with suppress(OSError, ValueError, AttributeError):
-        return str(json.loads((run / "report.json").read_bytes()).get("harm", ""))
+        harm = str(json.loads((run / "report.json").read_bytes()).get("harm", ""))
+        return harm if not best or FIRST_IS_BEST in harm else ""
     return ""
 
 

@@ -97,7 +97,7 @@ def test_calls_with_resume_get_their_own_run_or_change_nothing(root):
     assert call(root, data=moved).run_dir.name == "a-2"
     report = call(root, data=moved, epochs=None, lr=None, steps=4).report
     assert (report["steps"], report["config"]["run"]["epochs"]) == (4, 0)
-    assert report["config"]["learner"]["lr"] == 2.8e-4  # as a call without it gets
+    assert report["config"]["learner"]["lr"] == "auto"  # as a call without it gets
     assert files(root / "runs" / "a") == first
 
 
@@ -120,8 +120,8 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
         ({"eval.temperature": 0.7}, {"eval.greedy": False}),
         ({"learner.lr": 1e-6}, {}),
         ({"allocation.rollouts_per_prompt": 8}, {"allocation.options": {"focus": 1}, "allocation.prompts_per_step": 8}),
-        ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}, "learner.lr": 1.4e-4}),
-        ({"learner.mini_batches": 16}, {"learner.lr": 7e-5}),
+        ({"learner.advantage": "grpo"}, {"learner.advantage_options": {}}),
+        ({"learner.mini_batches": 16}, {}),
     ],
 )
 def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_concern(tmp_path, changes, following):
@@ -147,7 +147,7 @@ def resumed(stored, first, changes, folder):
     return values_of(resumed_config(first | changes, match, InputFiles(folder), []))
 
 
-@pytest.mark.parametrize(("recipe", "steps"), [("recommended", 1), ("single", 2)])
+@pytest.mark.parametrize(("recipe", "steps"), [("recommended", 2), ("single", 8)])
 def test_a_rate_that_is_given_on_a_resume_changes_no_other_key(tmp_path, monkeypatch, recipe, steps):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}

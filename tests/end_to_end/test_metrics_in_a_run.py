@@ -19,6 +19,8 @@ from tests.support.ports import occupied
 from tests.support.stream_processes import CONFIG, TIMEOUT_S, find, overrides, started, wait_for_status
 
 DID_NOT_HAPPEN = {
+    "gvm_learning_rate_too_high": "the rate is a good one",
+    "gvm_heldout_fallen": "the model gets no worse",
     "gvm_batches_repeated": "the learner came back",
     "gvm_connections_refused": "a stranger knocks",
     "gvm_gpu_memory_bytes": "there is a GPU",

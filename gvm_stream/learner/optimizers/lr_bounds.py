@@ -23,8 +23,8 @@ class RateBounds(NamedTuple):
     start: float
     low: float
     high: float
-    published: float = math.inf
-    """Highest published rate, scaled to the model. It is the advice after an update too large to extrapolate from."""
+    advice: float = math.inf
+    """Highest rate to advise after an update that is too large to extrapolate from."""
 
 
 def rate_bounds(learner: LearnerSection, parameters: int, response_tokens: float, rollouts: float) -> RateBounds:
@@ -37,5 +37,7 @@ def rate_bounds(learner: LearnerSection, parameters: int, response_tokens: float
     low = LOWEST * factor
     high = min(max(low, HIGHEST * factor * math.sqrt(PARAMETERS / parameters)), CEILING)
     if parameters <= TESTED_PARAMETERS and response_tokens <= TESTED_TOKENS:
-        return RateBounds(SAFE * adapter, 0.0, CEILING, high)
+        return RateBounds(
+            SAFE * adapter, 0.0, CEILING, 2 * high
+        )  # small models have taken more than the published rates
     return RateBounds(low, low, high, high)

@@ -30,6 +30,8 @@ SHORTEST_RUN, SHORTEST_CHECKED_RUN, LONGEST_RUN = 1280, 3200, 20_000
 a short run is often the trial of a long one."""
 MIN_ENTROPY = 1e-3
 """Entropy in nats per token below which float32 could not measure the target."""
+SATURATED = 2.0
+"""KL in nats per token from which a higher rate hardly raises it."""
 FIRST_MEASUREMENTS, EVERY = 5, 40
 """Number of measurements that set the peak, and number of batches between later ones."""
 MIN_GROWTH, MAX_GROWTH = 2.0, 30.0
@@ -58,7 +60,7 @@ def target_share(learner: LearnerSection, rollouts: float, batches: int) -> floa
     return min(MAX_SHARE, TOTAL_SHARE * rollouts / total)
 
 
-class _State(msgspec.Struct):
+class _RateState(msgspec.Struct):
     setting: float | str
     """`learner.lr`. With another value, the rate is measured or checked afresh."""
     bounds: RateBounds | None = None
@@ -86,7 +88,7 @@ class PeakRate:
     """Every rank has the same state, because it is given the same figures."""
 
     def __init__(self, learner: LearnerSection) -> None:
-        self._learner, self._measured, self._state = learner, learner.lr == "auto", _State(learner.lr)
+        self._learner, self._measured, self._state = learner, learner.lr == "auto", _RateState(learner.lr)
 
     @property
     def warning(self) -> str:
@@ -131,7 +133,7 @@ class PeakRate:
         kl *= 1 + kl / entropy  # beyond the entropy, a KL grows with the rate, and no longer with its square
         smallest = max(moved.error, target / MAX_GROWTH**2)
         factor, is_clear = math.sqrt(target / max(kl, smallest)), kl > smallest
-        state.jumped, state.saturated = False, state.saturated or kl > entropy
+        state.jumped, state.saturated = False, state.saturated or not moved.kl < SATURATED
         if not self._is_new:
             self._watch(rate * factor if is_clear else math.inf, rate)
         elif self._measured and not (is_clear or state.unit_rates) and self._peak < self._bounds.high:
@@ -147,7 +149,7 @@ class PeakRate:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "peak_rate" in state:
-            stored = msgspec.msgpack.decode(state["peak_rate"], type=_State)
+            stored = msgspec.msgpack.decode(state["peak_rate"], type=_RateState)
             self._state = stored if stored.setting == self._learner.lr else self._state
 
     @property
@@ -206,7 +208,7 @@ class PeakRate:
         state, learner, fitting = self._state, self._learner, max(fitting, self._bounds.low)
         if state.warning or self._peak <= BRAKE * fitting:
             return
-        fitting = min(fitting, self._bounds.published) if state.saturated else fitting
+        fitting = min(fitting, self._bounds.advice) if state.saturated else fitting
         rates = {"lr": self._peak} | ({"muon_lr": learner.muon_lr} if learner.optimizer == "muon" else {})
         given = " and ".join(f"learner.{key} = {rate:g}" for key, rate in rates.items())
         advised = " and ".join(f"{rate * fitting / self._peak:.1g}" for rate in rates.values())

@@ -127,6 +127,13 @@ LEARNER = dashboard(
                 Curve("gvm_update_kl", "measured"),
                 Curve("gvm_update_kl_target", "target"),
             ),
+            graph(
+                "Warnings",
+                "1 while a given learning rate is far too high, or the last evaluation is worse than the first.",
+                "none",
+                Curve("gvm_learning_rate_too_high", "rate too high"),
+                Curve("gvm_heldout_fallen", "model got worse"),
+            ),
             graph("Gradient norm", "Before clipping.", "none", Curve("gvm_grad_norm", "norm")),
             VARIANCE,
             MISMATCH,

@@ -118,11 +118,11 @@ def test_a_given_rate_is_kept_and_only_a_far_too_high_one_is_warned_of_in_five_b
 
 
 @pytest.mark.parametrize("kl", [30.0, math.nan])
-def test_the_advice_after_a_wrecking_update_is_a_published_rate(kl):
+def test_the_advice_after_a_wrecking_update_follows_the_published_rates(kl):
     run = Run(1e-4, 1e5)
     run.peak.begin_batch(run.bounds, run.share)
     run.peak.observe(Movement(kl, 0.5), 1e5, 0)
-    assert "about 1e-05 would do" in run.peak.warning
+    assert "about 2e-05 would do" in run.peak.warning
 
 
 def test_a_given_rate_that_becomes_too_high_later_is_warned_of():

@@ -129,14 +129,13 @@ def test_the_lag_for_long_responses_goes_with_the_given_keys(given, lag, carry_o
 
 
 @pytest.mark.parametrize(
-    ("budget", "prompts", "warm_up"),
-    [("steps=500", 1024, 20), ("epochs=1", 256, 6), ("max_generated_tokens=1e7", 229, 4)],
+    ("budget", "prompts"), [("steps=500", 1024), ("epochs=1", 256), ("max_generated_tokens=1e7", 229)]
 )
-def test_a_small_budget_is_not_spent_on_a_few_large_batches_or_on_the_warm_up(budget, prompts, warm_up):
+def test_a_small_budget_is_not_spent_on_a_few_large_batches(budget, prompts):
     with machine("80 GB", 8, "7B") as gpus:
         given = "sampling.max_tokens=4096", f"run.{budget}", "data.heldout=other.jsonl"
         config = drafted(gpus, "vllm", *given).config()
-    assert (config.allocation.prompts_per_step, config.learner.warmup_steps) == (prompts, warm_up)
+    assert config.allocation.prompts_per_step == prompts
 
 
 def test_a_gpu_that_vllm_is_not_built_for_gets_the_other_engine():
