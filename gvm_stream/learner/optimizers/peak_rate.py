@@ -32,7 +32,7 @@ MIN_ENTROPY = 1e-3
 """Entropy in nats per token below which float32 could not measure the target."""
 SATURATED = 2.0
 """KL in nats per token from which a higher rate hardly raises it."""
-FIRST_MEASUREMENTS, EVERY = 5, 40
+FIRST_MEASUREMENTS, EVERY = 5, 50
 """Number of measurements that set the peak, and number of batches between later ones."""
 MIN_GROWTH, MAX_GROWTH = 2.0, 30.0
 """Bounds on the factor by which the peak rises after an update that was too small to measure."""

@@ -62,7 +62,7 @@ def test_a_policy_that_loses_its_entropy_gets_no_higher_rate():
 
 
 def test_the_brake_acts_on_the_next_update_after_a_jump_of_the_mismatch_and_stays():
-    run = Run(1e-4).train(45)
+    run = Run(1e-4).train(55)
     run.fitting = 1e-5
     assert run.train(3, mismatch=0.1).rates[-3:] == pytest.approx([1e-4, 1e-4, 1e-5], rel=0.02)
     run.fitting = 1e-4
@@ -70,7 +70,7 @@ def test_the_brake_acts_on_the_next_update_after_a_jump_of_the_mismatch_and_stay
 
 
 def test_a_single_outlier_slows_one_batch_only():
-    run = Run(1e-4).train(80)
+    run = Run(1e-4).train(100)
     run.fitting = 1e-5
     run.train(1)
     run.fitting = 1e-4
@@ -78,7 +78,7 @@ def test_a_single_outlier_slows_one_batch_only():
 
 
 def test_a_kl_that_is_not_finite_lowers_the_rate():
-    run = Run(1e-4).train(80)
+    run = Run(1e-4).train(100)
     run.fitting = math.nan
     assert 0 < run.train(3).rates[-1] < 1e-5
 
@@ -126,7 +126,7 @@ def test_the_advice_after_a_wrecking_update_follows_the_published_rates(kl):
 
 
 def test_a_given_rate_that_becomes_too_high_later_is_warned_of():
-    run = Run(1e-4, 1e-4).train(30)
+    run = Run(1e-4, 1e-4).train(40)
     run.fitting = 1e-5
     assert "about 1e-05 would do" in run.train(15).peak.warning
 
