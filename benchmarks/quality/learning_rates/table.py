@@ -28,8 +28,8 @@ class Outcome(NamedTuple):
     fixed: list[float]
     measured_rate: float
     untuned: list[float]
-    warned_at: int | None
-    """Batch at which ten times the best rate got a warning."""
+    warned_at: int | str
+    """Batch at which ten times the best rate got a warning, or why there is none."""
     false_warnings: int
     """Number of runs with the best rate that got one."""
 
@@ -57,7 +57,7 @@ def outcome(case: Case, results: Results) -> Outcome | None:
         [run["greedy"] for run in fixed],
         fmean(run["peak_lr"] for run in untuned),
         [run["greedy"] for run in untuned],
-        results.get(str(case.tenfold(best)), {}).get("warned_at"),
+        results.get(str(case.tenfold(best)), {"warned_at": "not run"})["warned_at"] or "never",
         sum(run["warned_at"] is not None for run in fixed),
     )
 
@@ -72,7 +72,7 @@ def table(results: Results) -> str:
 def _row(name: str, found: Outcome) -> list[str]:
     return [
         *(name, str(len(found.fixed)), f"{found.start:.3f}", f"{found.best_rate:.1e}", interval(found.fixed)),
-        *(f"{found.measured_rate:.1e}", interval(found.untuned), f"{found.share:.2f}", str(found.warned_at or "none")),
+        *(f"{found.measured_rate:.1e}", interval(found.untuned), f"{found.share:.2f}", str(found.warned_at)),
     ]
 
 
