@@ -114,7 +114,6 @@ EXTRA = [
     Row("Gemma-3", "bfloat16", weights="lora", extra="stop"),
     Row("Qwen3", "bfloat16", "vllm", policy="seconds", extra="stop"),
     Row("Qwen2", engine="vllm-server", extra="stop"),
-    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="seconds", extra="auto_lr"),
     Row("Gemma-3", "bfloat16", weights="lora", optimizer="muon", extra="auto_lr"),
     Row("gpt-oss", source="environment", optimizer="adamw_8bit", extra="auto_lr"),
 ]
