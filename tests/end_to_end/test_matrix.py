@@ -21,6 +21,8 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore:The .grad attribute of a Tensor that is not a leaf",
 )
 LIVING, REFUSED = table()
+SHORT = [row for row in LIVING if (row.extra, row.dtype) != ("auto_lr", "bfloat16")]
+"""In the four updates of a short run, a measured rate trains less than bfloat16 rounds."""
 AT_ONCE = 2
 
 
@@ -44,7 +46,7 @@ def test_config_doctor_and_run_refuse_a_row_with_the_same_sentence(row, tmp_path
     assert sentence.removeprefix("error: ") in "".join(capsys.readouterr())
 
 
-@pytest.mark.parametrize("row", few(LIVING, distinct([row for row in LIVING if row.extra != "compile"])), ids=str)
+@pytest.mark.parametrize("row", few(SHORT, distinct([row for row in SHORT if row.extra != "compile"])), ids=str)
 def test_train_resume_reload(row, tmp_path):
     train_resume_reload(row, tmp_path, short_config(row, tmp_path))
 
