@@ -125,6 +125,13 @@ def test_the_advice_after_a_wrecking_update_follows_the_published_rates(kl):
     assert "about 2e-05 would do" in run.peak.warning
 
 
+@pytest.mark.parametrize(("entropy", "warned"), [(0.5, False), (0.2, True)])
+def test_a_given_rate_that_halves_the_entropy_is_warned_of_sooner(entropy, warned):
+    run = Run(1e-5, lr=3.6e-5).train(3)
+    run.entropy, run.fitting = entropy, run.fitting * math.sqrt(0.5 / entropy)
+    assert bool(run.train(2).peak.warning) == warned
+
+
 def test_a_given_rate_that_becomes_too_high_later_is_warned_of():
     run = Run(1e-4, 1e-4).train(40)
     run.fitting = 1e-5
