@@ -203,10 +203,10 @@ def split_overrides(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     return rest, overrides
 
 
-def _load(path: Path, overrides: list[str]) -> Resolved:
-    from gvm_stream.config.file import resolve_config
+def _load(path: Path, overrides: list[str], *, joins: bool = False) -> Resolved:
+    from gvm_stream.config.file import resolve_config, resolve_joining
 
-    resolved = resolve_config(path, overrides)
+    resolved = (resolve_joining if joins else resolve_config)(path, overrides)
     for source in filter(None, (resolved.config.model.path, resolved.config.learner.teacher)):
         require_access(Path(source))
     return resolved
@@ -246,7 +246,7 @@ def _run(options: argparse.Namespace, overrides: list[str]) -> int:
 def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.broker.main import main as run_allocator
 
-    config, origins = _load(config_path(options), overrides)
+    config, origins = _load(config_path(options), overrides, joins=options.resume)
     require_access(Path(config.run.dir) / "allocator", write=True)
     with _logging("allocator", "allocator", config):
         if options.supervised:
@@ -259,7 +259,7 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
-    config = _load(config_path(options), overrides).config
+    config = _load(config_path(options), overrides, joins=True).config
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
         from gvm_stream.learner.no_model import require_learners_model

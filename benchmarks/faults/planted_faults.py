@@ -25,10 +25,10 @@ class Fault(NamedTuple):
 FAULTS = [
     Fault("allocator/coefficients.py", "(x - mean) / (n - 1)", "(x - mean) / n", "allocator/test_unbiasedness.py"),
     Fault(
-        "allocator/policies/elimination.py",
+        "allocator/published/elimination.py",
         "p > 1 - margin, SOLVED",
         "p > 1, SOLVED",
-        "allocator/policies/test_elimination.py",
+        "allocator/published/test_elimination.py",
     ),
     Fault("api/grpo.py", "STD_EPSILON = 1e-4", "STD_EPSILON = 1e-6", "api/test_grpo.py"),
     Fault("broker/main.py", "write_atomically(path, content)", "pass", "end_to_end/test_run_with_images.py"),

@@ -31,12 +31,16 @@ def close_group(
     successes = sum(won)
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
-    if exit in ("variance_target", "max_rollouts") and (progress := group.progress()):
-        coefficients = weighted_rloo(np.array(rewards, float), np.array(progress.weights)).tolist()
+    weights, variance_ratio = [0.0] * len(scored), None
+    if exit in ("variance_target", "max_rollouts") and (rule := group.target_rule) and (progress := group.progress()):
         variance_ratio = progress.variance_ratio
+        if rule.baseline:
+            weights = progress.weights
+            coefficients = rule.baseline.coefficients(rewards, won, weights).tolist()
+        else:
+            coefficients = weighted_rloo(np.array(rewards, float), np.array(progress.weights)).tolist()
     else:
         coefficients = _coefficients(group, np.array(rewards, float), np.array(won), planner) if scored else []
-        variance_ratio = None
     members = [
         structs.replace(
             _BLANK,
@@ -47,8 +51,11 @@ def close_group(
             oldest_version=outcome.oldest_version,
             coefficient=coefficient,
             success=outcome.success,
+            weight=weight,
         )
-        for (index, rollout_id, outcome), reward, coefficient in zip(counted, rewards, coefficients, strict=True)
+        for (index, rollout_id, outcome), reward, coefficient, weight in zip(
+            counted, rewards, coefficients, weights, strict=True
+        )
     ]
     return ClosedGroup(
         group=group.number,

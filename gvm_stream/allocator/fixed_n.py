@@ -84,6 +84,7 @@ class FixedGroups:
     def __init__(
         self, settings: Settings, n: int, prompts: Sequence[PromptId], *, seed: int, costs: Costs | None = None
     ) -> None:
+        refuse_online_settings(settings)
         if n < 1:
             raise ValueError(f"a group of {n} rollouts was asked for, expected at least 1")
         if not isinstance(settings.budget, Rollouts):
@@ -228,7 +229,6 @@ class FixedGroups:
 
 
 def _check_policy(settings: Settings) -> None:
-    refuse_online_settings(settings)
     does, policy = settings.capabilities, policy_in_words(settings)
     if does.design != "planned" or does.refills or does.max_draws > 1:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")

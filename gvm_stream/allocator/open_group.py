@@ -15,9 +15,9 @@ import numpy as np
 
 from gvm_stream.allocator.planner import PlannedGroup
 from gvm_stream.allocator.policies import Outcomes
+from gvm_stream.allocator.rule import TargetProgress, TargetRule
 from gvm_stream.allocator.statistics.risk import RiskRule
 from gvm_stream.allocator.stopping import AcceptedRule, PosteriorRule, Rule
-from gvm_stream.allocator.target.rule import TargetProgress, TargetRule
 from gvm_stream.allocator.types import Scored
 
 AnyRule = Rule | PosteriorRule | AcceptedRule | RiskRule
@@ -57,7 +57,18 @@ _SAVED = (
 class OpenGroup:
     """The rollouts of one prompt in one batch. It changes with every outcome, and `GroupScheduler` owns it."""
 
-    __slots__ = (*_SAVED, "batch", "deadline", "entries", "min_version", "rollout_ids", "rule", "state", "target_rule")
+    __slots__ = (
+        *_SAVED,
+        "batch",
+        "deadline",
+        "entries",
+        "min_version",
+        "rollout_ids",
+        "rule",
+        "state",
+        "target_rule",
+        "_progress",
+    )
 
     def __init__(self, number: int, step: int, plan: PlannedGroup, tried: int = 0) -> None:
         self.number, self.step = number, step
@@ -89,6 +100,7 @@ class OpenGroup:
         """Counts for a stopping rule: entries and complete rounds read, and their successes, failures and missing
         verdicts."""
         self.state = GroupState.PLANNED
+        self._progress: TargetProgress | None = None
         self.stragglers = 0
         """Number of rollouts that were still running when the group ended."""
 
@@ -103,7 +115,9 @@ class OpenGroup:
 
     def progress(self) -> TargetProgress | None:
         """Return how far the group has come towards its share of the variance target, if it has one."""
-        return self.target_rule.read(self.known(drained=True)) if self.target_rule else None
+        if self.target_rule and not self._progress:
+            self._progress = self.target_rule.read(self.known(drained=True))
+        return self._progress
 
     def move_to(self, batch: int) -> None:
         self.batch = batch
@@ -118,7 +132,7 @@ class OpenGroup:
     def record(self, index: int, outcome: Scored | None) -> None:
         """Record the end of rollout `index`; `outcome` is None if there is no verdict."""
         self.entries[index] = MISSING if outcome is None else outcome
-        self.left -= 1
+        self.left, self._progress = self.left - 1, None
 
     def extend(self, rollouts: int) -> None:
         self.target += rollouts
@@ -246,7 +260,7 @@ class OpenGroup:
         group.batch, group.deadline, group.min_version = state.get("carry_over", (group.step, group.step, 0))
         group.rule = msgspec.convert(state["rule"], AnyRule | None)
         group.target_rule = msgspec.convert(state.get("target_rule"), TargetRule | None)
-        group.entries = msgspec.convert(state["entries"], list[Entry])
+        group.entries, group._progress = msgspec.convert(state["entries"], list[Entry]), None
         return group
 
 
@@ -265,4 +279,4 @@ class OpenBatch(msgspec.Struct):
     draws: int = 1
     """Number of times that the batch has drawn prompts."""
     relative_target: float | None = None
-    """`Settings.relative_target` when the batch was planned. A resumed run may have another."""
+    """Variance target of the batch, in the unit of `Settings.variance_target`. A resumed run may have another."""

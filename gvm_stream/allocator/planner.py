@@ -6,7 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -18,23 +18,34 @@ from gvm_stream.allocator.costs import Costs, TimeModel, is_amount
 from gvm_stream.allocator.estimates.features import Encoded
 from gvm_stream.allocator.estimates.population import HeldOutOutcomes
 from gvm_stream.allocator.estimates.table import Estimates
+from gvm_stream.allocator.estimates.variance import predicted_variance
+from gvm_stream.allocator.feedback import TargetShares
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.base import PolicyPick, PromptSelector, Selection, SelectionRequest
+from gvm_stream.allocator.published.target import leave_one_out_rules
+from gvm_stream.allocator.rule import Adaptive, Candidates, Forecast, PriorBaseline, TargetRule
+from gvm_stream.allocator.selection.base import (
+    SELECTION_STREAM,
+    PolicyPick,
+    PromptSelector,
+    Selection,
+    SelectionRequest,
+)
 from gvm_stream.allocator.selection.draw import WeightedDraw
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
-from gvm_stream.allocator.statistics.reward_scale import RewardFloor
+from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.stopping import StoppingRule
-from gvm_stream.allocator.target.rule import TargetRule
-from gvm_stream.allocator.target.shares import TargetShares
 
 PRICE_RATE = 0.3
 """Sequential design: after each step the price is multiplied by exp(PRICE_RATE (spent / budget - 1))."""
 PRICE_FACTOR_RANGE = (1e-3, 1e3)
 MAX_EXPECTED = 64
 """Number of rollouts that an evaluation counts for at most, since its prompts are not those of training."""
+MIN_REWARD_VARIANCE = 0.01
+"""Mean of p (1 - p) below which a given target refers to a pool with this mean. Equal groups have next to no variance
+on solved prompts, and half of that is not worth twice the rollouts."""
 
 
 class PlannedGroup(NamedTuple):
@@ -66,6 +77,8 @@ class Planner:
         self.selector = self._make_selector()
         self.variance_target: float | None = None
         """Planned variance of the mean gradient of the newest step, with a budget `Variance` or selected prompts."""
+        self.relative_target = settings.relative_target if settings.coefficient == "rloo" else None
+        """Target of the newest batch, in the unit of `Settings.variance_target`."""
         self.shares = TargetShares()
         self.steps = settings.steps
         """Number of batches of the run, for `PromptStats.steps`. A caller that ends the run earlier sets it."""
@@ -78,7 +91,8 @@ class Planner:
         """The `threshold` of `RewardScale.has_signal`. A caller whose baseline is the estimated pass rate sets it."""
         self.uses_reward_scale = True
         """False during the replay of a journal from before there were a `RewardScale` and a `RewardFloor`."""
-        self.reward_floor = RewardFloor()
+        self.recent_rewards, self.reward_floor = RecentRewards(), RewardFloor()
+        self._whole_groups = False
         self.estimates = estimates
         self._seed = seed
         self.shadow_share = 0.0 if settings.capabilities.is_control else settings.shadow_uniform
@@ -101,8 +115,8 @@ class Planner:
 
     def plan_whole_groups(self) -> None:
         """Meet a variance target in one round from now on, for rewards that compare the responses of a group."""
-        if self.settings.variance_target:
-            self.capabilities = replace(self.capabilities, design="planned")
+        if self.settings.variance_target or self.capabilities.meets_target:
+            self.capabilities, self._whole_groups = replace(self.capabilities, design="planned"), True
 
     def describe(self, prompts: Ints, features: Encoded) -> None:
         self.estimates.population.describe(prompts, features)
@@ -140,10 +154,69 @@ class Planner:
 
         count, budget = self.settings.prompts_per_step, self._known(self.settings.budget)
         request = SelectionRequest(prompts, count, budget, version, busy, stats, self.shadow_share, exclude)
+        if isinstance(self.policy, Adaptive):
+            return self._plan_by_rule(self.policy, request)
         chosen = self.selector.choose(request)
         if not chosen.positions:
             return []
         return self.plan(chosen.positions, step, version, chosen.budget, chosen.selection, len(exclude))
+
+    def _plan_by_rule(self, policy: Adaptive, request: SelectionRequest) -> list[PlannedGroup]:
+        """Return the groups of `adaptive` (`rule.py`): take candidates, set the scale, and draw."""
+        draw, slopes = cast("WeightedDraw", self.selector), self.shares.model.slopes
+        if not len(positions := np.array(request.next(draw.candidates_for(self.shares.prompts or request.size)), int)):
+            return []
+        view, (strata, shares) = request.stats(positions, SELECTION_STREAM), request.prompts.strata.of(positions)
+        evidence, rewards = self.shares.evidence(view, self.estimates), self.recent_rewards.scale(())
+        pass_or_fail = rewards.binary and rewards.gap > 0  # otherwise a baseline needs a second rollout
+        fewest = min(max(view.min_rollouts, 1 if pass_or_fail and not self._whole_groups else 2), view.max_rollouts)
+        candidates = Candidates(
+            view.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
+            view.cost,
+            view.group_cost,
+            np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
+            policy.curriculum_weights(view, strata),
+            fewest,
+            view.max_rollouts,
+        )
+        scale, count = self._scale_and_count(candidates.forecast(), view)
+        kept = candidates.kept(scale)
+        share = self.shadow_share * (view.max_rollouts > 1)
+        drawn = draw.select(view, count, strata, shares, share, candidates.curriculum * kept)
+        rounds, spread = self.capabilities.design == "sequential", policy.between_prompts(view)
+        groups = []
+        for place, (i, chance) in enumerate(zip(drawn.indices.tolist(), drawn.chances.tolist(), strict=True)):
+            known, weight, offset = evidence[i], float(view.weight[i]), -view.rng.random()
+            importance = 1.0 if place < drawn.shadows else float(candidates.curriculum[i]) / chance
+            control = place < drawn.shadows or view.rng.random() < share * self.capabilities.curriculum
+            rule, rollouts = None, math.ceil(max(self.control_rollouts, 2) + offset)
+            if not control:
+                own_scale = scale * weight / float(kept[i])
+                prior = PriorBaseline(known.a, known.b, self.recent_rewards.failure, rewards.gap)
+                rule = TargetRule(known, slopes, own_scale, fewest, view.max_rollouts, rounds, offset, prior)
+                rollouts = rule.read(()).wanted
+            required = int(positions[i]), rollouts, weight * importance, (known.a, known.b), bool(control), None
+            groups.append(PlannedGroup(*required, importance**2 * float(spread[i]), chance, rule))
+        return groups
+
+    def _scale_and_count(self, forecast: Forecast, view: PromptStats) -> tuple[float, int]:
+        """Return the scale of the rule and the number of prompts in the batch, and set `relative_target`."""
+        settings, shares = self.settings, self.shares
+        count, correction = settings.prompts_per_step, math.exp(shares.correction)
+        unit = 1 / (settings.reference_rollouts - 1)
+        if target := settings.variance_target:
+            self.relative_target = target * max(1.0, MIN_REWARD_VARIANCE / float(view.reward_variance().mean()))
+            return forecast.scale_for_variance(self.relative_target * unit / correction), count
+        planned = count * settings.budget.rollouts / shares.overrun
+        if self.capabilities.sets_prompt_count:
+            scale = forecast.best_scale()
+            count = shares.prompts = max(1, round(planned / forecast.at(scale)[0]))
+            if count > len(view.prompts):  # there are no further prompts to spend a saving on
+                scale = forecast.scale_for_size(planned / len(view.prompts))
+        else:
+            scale = forecast.scale_for_size(planned / count)
+        self.relative_target = correction * forecast.at(scale)[1] / unit
+        return scale, count
 
     def plan(
         self,
@@ -174,7 +247,7 @@ class Planner:
         rest, targets = np.flatnonzero(~shadow), list[TargetRule | None]([None] * len(prompts))
         if len(rest) and self.settings.variance_target:
             rounds = self.capabilities.design == "sequential"
-            shares = self.shares.rules(view.take(rest), self.estimates, self.settings, rounds=rounds)
+            shares = leave_one_out_rules(self.shares, view.take(rest), self.estimates, self.settings, rounds=rounds)
             for i, target in zip(rest.tolist(), shares, strict=True):
                 targets[i], rollouts[i] = target, target.read(()).wanted
         elif len(rest):
@@ -294,7 +367,7 @@ class Planner:
         return plan(view, budget)
 
     def _size_candidates(self, prompts: Ints) -> None:
-        if self.capabilities.draws_prompts:
+        if self.capabilities.draws_prompts and not self.capabilities.meets_target:
             self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
     def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
@@ -304,7 +377,8 @@ class Planner:
     def state_dict(self) -> dict[str, Any]:
         selector = self.selector.state_dict()
         state = {"price": self.price, "price_factor": self.price_factor, "costs": msgspec.to_builtins(self.costs)}
-        state |= {"shares": msgspec.to_builtins(self.shares)} if self.settings.variance_target else {}
+        if self.settings.variance_target or self.capabilities.meets_target:
+            state["shares"] = msgspec.to_builtins(self.shares)
         return state | ({"selector": selector} if selector else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

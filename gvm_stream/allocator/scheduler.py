@@ -21,8 +21,8 @@ from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
 from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.rule import TargetProgress
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
-from gvm_stream.allocator.target.rule import TargetRule
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
@@ -75,7 +75,6 @@ class GroupScheduler:
         self.groups: dict[int, OpenGroup] = {}
         """Groups that are not committed or have rollouts running, by number."""
         self._closed: dict[int, ClosedGroup] = {}
-        self._recent = RecentRewards()
         self._next_group = 0
         self._busy: Counter[int] = Counter()
         """Number of entries in `groups` for each prompt."""
@@ -89,7 +88,7 @@ class GroupScheduler:
     def open_batch(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
         batch = self.batches[number] = OpenBatch(number=number, min_version=min_version)
         batch.variance_target = self._planner.variance_target
-        batch.relative_target = self._settings.relative_target if self._settings.coefficient == "rloo" else None
+        batch.relative_target = self._planner.relative_target
         self._open_all(batch, planned)
 
     def next_to_launch(self) -> OpenGroup | None:
@@ -167,7 +166,7 @@ class GroupScheduler:
 
     def reward_scale(self, groups: Iterable[ClosedGroup]) -> RewardScale:
         batch = [*map(_rewards_of, groups)]
-        return self._recent.after(batch).scale(batch)
+        return self._planner.recent_rewards.after(batch).scale(batch)
 
     def commit(
         self, step: int, version: int, dispositions: dict[Disposition, list[int]], tokens: dict[int, int]
@@ -196,7 +195,7 @@ class GroupScheduler:
             "steps": msgspec.to_builtins(list(self.batches.values())),
             "visits": [group.state_dict() for group in self.groups.values()],
             "closed": msgspec.to_builtins(list(self._closed.values())),
-            "recent_rewards": msgspec.to_builtins([self._recent, self._planner.reward_floor]),
+            "recent_rewards": msgspec.to_builtins([self._planner.recent_rewards, self._planner.reward_floor]),
             "next_visit": self._next_group,
             # `next_to_launch` removes outdated entries. They are left out here, because reading the queue must not
             # change the state.
@@ -209,8 +208,8 @@ class GroupScheduler:
         self.batches = {batch.number: batch for batch in msgspec.convert(state["steps"], list[OpenBatch])}
         self.groups = {group.number: group for group in map(OpenGroup.from_state, state["visits"])}
         self._closed = {group.group: group for group in msgspec.convert(state["closed"], list[ClosedGroup])}
-        recent = state.get("recent_rewards", [{}, {}])
-        self._recent, self._planner.reward_floor = msgspec.convert(recent, tuple[RecentRewards, RewardFloor])
+        recent = msgspec.convert(state.get("recent_rewards", [{}, {}]), tuple[RecentRewards, RewardFloor])
+        self._planner.recent_rewards, self._planner.reward_floor = recent
         self._next_group = state["next_visit"]
         self._launch = [(step, number) for step, number in state["launch"]]
         self._pending = {rollout_id: (number, grad_sq_norm) for rollout_id, number, grad_sq_norm in state["pending"]}
@@ -218,7 +217,7 @@ class GroupScheduler:
 
     def forget_rewards(self) -> None:
         """Forget the reward levels, and the uncommitted batches, whose plans hold pass rates. `redo` must follow."""
-        self._recent, self._planner.reward_floor = RecentRewards(), RewardFloor()
+        self._planner.recent_rewards, self._planner.reward_floor = RecentRewards(), RewardFloor()
         self.batches.clear()
 
     def redo(self) -> None:
@@ -264,8 +263,8 @@ class GroupScheduler:
             return self._advance_by_rule(group)
         if group.left:
             return ()
-        if group.target_rule is not None:
-            return self._advance_to_target(group, group.target_rule)
+        if group.target_rule and (progress := group.progress()):
+            return self._advance_to_target(group, progress, rounds=group.target_rule.rounds)
         if self._is_pilot(group):
             return self._pilot_ended(group)
         if self._capabilities.refills and self._wants_refill(group) and self._refill(group):
@@ -283,15 +282,17 @@ class GroupScheduler:
             heappush(self._launch, (group.batch, group.number))
         return ()
 
-    def _advance_to_target(self, group: OpenGroup, rule: TargetRule) -> tuple[ClosedGroup, ...]:
+    def _advance_to_target(
+        self, group: OpenGroup, progress: TargetProgress, *, rounds: bool
+    ) -> tuple[ClosedGroup, ...]:
         """Launch the next round, or end the group. Rollouts without a verdict are replaced, unless nearly all are."""
-        progress = rule.read(scored := group.known(drained=True))
-        if not (more := progress.wanted - len(scored)):
+        scored = len(progress.weights)
+        if not (more := progress.wanted - scored):
             return self._close(group, "variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
-        if not rule.rounds:
+        if not rounds:
             return self._close(group, "all_ended")
-        missing = group.target - len(scored)
-        if group.failed == group.target or missing >= MAX_MISSING * (len(scored) + 2):
+        missing = group.target - scored
+        if group.failed == group.target or missing >= MAX_MISSING * (scored + 2):
             return self._close(group, "missing_verdicts")
         group.missing = missing
         group.extend(more)
@@ -386,7 +387,7 @@ class GroupScheduler:
         return bool(scored) and signal < self._capabilities.min_signal_groups
 
     def _remember_rewards(self, groups: tuple[ClosedGroup, ...]) -> None:
-        self._recent = self._recent.after([*map(_rewards_of, groups)])
+        self._planner.recent_rewards = self._planner.recent_rewards.after([*map(_rewards_of, groups)])
         if self._planner.uses_reward_scale:
             outcomes = (self.groups[one.group].counted_outcomes() for one in groups)
             self._planner.reward_floor.add(real_rewards(scored, self._planner) for scored in outcomes)
@@ -429,7 +430,8 @@ class GroupScheduler:
         complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
         variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
         self._monitor.observe_stops([(group, self._closed[group.number]) for group in groups])
-        if (target := self._settings.variance_target) and target == batch.relative_target:
+        target = batch.relative_target
+        if target and (self._capabilities.meets_target or target == self._settings.variance_target):
             self._planner.shares.observe(target, [(one, self.groups[n].progress()) for n, one in variances.items()])
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))

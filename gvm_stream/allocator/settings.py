@@ -15,13 +15,13 @@ from numpy.typing import ArrayLike
 from gvm_stream.allocator import budget as budgets
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.budget import AnyBudget, Rollouts, Tokens, Variance
+from gvm_stream.allocator.conflicts import target_conflicts
 from gvm_stream.allocator.costs import is_amount
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.objectives import Objective, Own
 from gvm_stream.allocator.policies import Capabilities, Coefficient, Design, Policy, PromptStats, make_policy
 from gvm_stream.allocator.selection.retirement import Retirement
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.target.conflicts import target_conflicts
 from gvm_stream.reward_signal import SUCCESS_REWARD
 
 OF_COUNTS = ("memory_versions", "learn_prior", "change_point")
@@ -44,8 +44,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     ```
 
     Args:
-        policy: Name of the allocation policy, or `module:Class` for your own `Policy`. `neyman` sizes groups to
-            minimise the gradient variance, `elimination` selects prompts, and `uniform` treats all prompts alike.
+        policy: Name of the allocation policy, or `module:Class` for your own `Policy`. `adaptive` selects
+            prompts, and samples each until its variance target is met. `neyman` only sizes groups,
+            `elimination` selects prompts and plans their sizes, and `uniform` treats all prompts alike.
         options: Hyper-parameters of the policy. Those that are left out have their published defaults.
         design: One of the designs of the policy; None selects its default.
         coefficient: Gradient estimator of a prompt, which sets the variance to minimise and the coefficients of the
@@ -53,7 +54,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         objective: How prompts are weighted by their acceptance rates: `Own`, `Mean`, `Log` or `Power`.
         budget: What a batch may spend: `Rollouts`, `Tokens`, `Variance` or `Price`.
         prompts_per_step: Number of prompts sampled in a training batch, unless the policy chooses that number.
-        min_rollouts: Smallest group size. It is at least 2 with `rloo`, whose baseline needs a second rollout.
+        min_rollouts: Smallest group size. It is at least 2 with `rloo`, whose baseline needs a second rollout, except
+            under `adaptive`, where the default is 1.
         max_rollouts: Largest group size. With `variance_target`, the default grows to four times the size of equal
             groups that would meet the target.
         keep: Greatest number of rollouts of a group to train on; None for all. Half of them are successes and half
@@ -62,7 +64,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             so that its gain can be measured.
         estimates: `counts`: one prior for all prompts, and counts that decay by `memory_versions`. `learned`: a prior
             for each prompt from its `Features`, of learned strength, and learned forgetting. `auto`: `learned` for
-            `elimination` and with `variance_target`, unless `memory_versions`, `learn_prior` or `change_point` is set.
+            `adaptive`, `elimination` and with `variance_target`, unless `memory_versions`, `learn_prior` or
+            `change_point` is set.
         memory_versions: Numbers of policy versions after which the fast and the slow counts of earlier groups have
             decayed to 1/e.
         prior: Beta prior (successes, failures) of acceptance rates. The learned prior starts from it.
@@ -90,7 +93,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             complete rollouts of its group.
         variance_target: Sampling variance of a batch's gradient, as a multiple of that of equal groups of
             `budget.rollouts`; None for no target. Each prompt is sampled in rounds until its share is met, or in one
-            round with `design = "planned"`. This is for `OnlineAllocator`, with `neyman` or `elimination`.
+            round with `design = "planned"`. This is for `OnlineAllocator`, with `adaptive`, `neyman` or
+            `elimination`. Without it, `adaptive` chooses a target.
         carry_over: True to complete a batch with the groups that finish first. Late groups join a later batch, and are
             waited for only at `max_lag`. This is for `OnlineAllocator`.
 
@@ -105,7 +109,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     objective: Objective = Own()
     budget: AnyBudget = Rollouts(rollouts=8.0)
     prompts_per_step: int = 32
-    min_rollouts: int = 2
+    min_rollouts: int = _NotGiven(2)
     max_rollouts: int = _NotGiven(budgets.MAX_ROLLOUTS)
     keep: int | None = None
     shadow_uniform: float = 0.05
@@ -138,6 +142,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             budgets.check(self.budget)
             msgspec.structs.force_setattr(self, "variance_target", float(target))
             largest = budgets.max_rollouts_for(self.budget.rollouts, target)
+        if isinstance(self.min_rollouts, _NotGiven):
+            msgspec.structs.force_setattr(self, "min_rollouts", 1 if self.policy == "adaptive" else 2)
         if isinstance(self.max_rollouts, _NotGiven):
             msgspec.structs.force_setattr(self, "max_rollouts", largest)
         self.check()
@@ -146,13 +152,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         budgets.check(self.budget)
         policy = self.make_policy()
         for name, value, expected in target_conflicts(msgspec.structs.asdict(self), self.budget.rollouts):
-            raise ValueError(
-                f"{name} = {value!r} conflicts with variance_target = {self.variance_target:g}; expected {expected}"
-            )
+            cause = f"variance_target = {self.variance_target:g}" if self.variance_target else "policy = 'adaptive'"
+            raise ValueError(f"{name} = {value!r} conflicts with {cause}; expected {expected}")
         design = self.capabilities.design
         if design not in policy.designs:
             raise ValueError(f"policy {self.policy!r} has no design {design!r}, only {', '.join(policy.designs)}")
-        min_rollouts = 2 if self.coefficient == "rloo" else 1
+        min_rollouts = 2 if self.coefficient == "rloo" and not self.capabilities.meets_target else 1
         if not min_rollouts <= self.min_rollouts <= self.budget.rollouts <= self.max_rollouts:
             raise ValueError(
                 f"min_rollouts = {self.min_rollouts} (at least {min_rollouts} with {self.coefficient}), "
@@ -191,7 +196,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             raise ValueError(f'{name} = {getattr(self, name)} has no effect with estimates = "learned"')
         if self.carry_over and not self.max_lag:
             raise ValueError("carry_over = true has no effect with max_lag = 0; expected carry_over = false, or a lag")
-        if not self.variance_target:
+        if not (self.variance_target or self.capabilities.meets_target):
             self._try(policy, design)
 
     @cached_property
@@ -209,7 +214,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if self.carry_over and declared.two_stage:
             raise ValueError(f"carry_over = true: policy {self.policy!r} waits for a batch's pilot; expected false")
         if self.variance_target:
-            declared = replace(declared, design="sequential", learned_estimates=True)
+            declared = replace(declared, design="sequential", learned_estimates=True, sets_prompt_count=False)
         return replace(declared, design=self.design or declared.design)
 
     @property
@@ -219,6 +224,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if isinstance(self.budget, Variance) and not (does.counts_rollouts or does.sets_prompt_count):
             return self.budget.relative
         return self.variance_target
+
+    @property
+    def reference_rollouts(self) -> float:
+        """Size of the equal groups whose variance is the unit of a target. Their baseline needs two rollouts."""
+        return max(self.budget.rollouts, 2.0)
 
     @property
     def control_rollouts(self) -> float:
@@ -309,7 +319,7 @@ def policy_in_words(settings: Settings) -> str:
 def has_one_round(settings: Settings) -> bool:
     """Return whether the first round of the sequential design takes the whole budget of a group."""
     does, budget, size = settings.capabilities, settings.budget, getattr(settings.make_policy(), "round_size", 0)
-    own = does.own_rounds or does.sets_prompt_count or settings.variance_target
+    own = does.own_rounds or does.sets_prompt_count or does.meets_target or settings.variance_target
     by_budget = does.design == "sequential" and not own
     return by_budget and settings.coefficient == "rloo" and isinstance(budget, Rollouts) and size >= budget.rollouts
 
@@ -326,6 +336,11 @@ def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
 def refuse_online_settings(settings: Settings) -> None:
     if settings.carry_over:
         raise ValueError("carry_over = true needs outcomes one by one: use OnlineAllocator or stream_batches")
+    if settings.capabilities.meets_target:
+        raise ValueError(
+            "policy = 'adaptive' needs outcomes one by one: use OnlineAllocator or stream_batches, or the policy "
+            "'elimination', which selects prompts and plans their groups"
+        )
     if target := settings.variance_target:
         raise ValueError(
             f"variance_target = {target:g} needs outcomes one by one: use OnlineAllocator or stream_batches, or plan "

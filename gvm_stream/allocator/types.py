@@ -280,6 +280,8 @@ class Member(Struct, HasRolloutId, frozen=True, kw_only=True, gc=False, metaclas
     coefficient: float
     """c_j in the estimate of the prompt's gradient, the sum of c_j grad log pi(y_j) over the group's members."""
     success: bool | None = None
+    weight: float = 0.0
+    """Its part in the group's weighted mean if the coefficient has the estimated pass rate as its baseline; else 0."""
 
     @property
     def accepted(self) -> bool:

@@ -174,7 +174,7 @@ def _match(call: CallRecord, keys: Mapping[str, object], folder: Path, wanted: P
 
 def _changed_settings(keys: Mapping[str, object], folder: Path, config: Config) -> list[str]:
     """Return the keys that a call changes in a run without a `CallRecord`."""
-    if keys.get("run.recipe", config.run.recipe) != config.run.recipe:
+    if keys.get("run.recipe") not in (None, config.run.recipe, config.run.recipe.partition("-")[0]):
         return ["run.recipe"]
     if ("verifier.functions" if config.verifier.function else "verifier.function") in keys:
         return ["verifier.function"]

@@ -9,10 +9,9 @@ import msgspec
 
 from gvm_stream.config import AllocationSection
 from gvm_stream.config.dotted_keys import dotted, nested
-from gvm_stream.config.recipes import LARGER_GROUP, RECIPES, recipe_keys
+from gvm_stream.config.recipe_forms import GROUP, LARGER_GROUP
+from gvm_stream.config.recipes import RECIPES, recipe_keys
 from gvm_stream.config.trl_fields import GrpoArguments
-
-GROUP = "allocation.rollouts_per_prompt"
 
 
 class GroupOfCall(NamedTuple):
@@ -53,7 +52,7 @@ def planned_group(given: Mapping[str, Any]) -> GroupOfCall:
     except (TypeError, ValueError):
         return GroupOfCall(0, False, {})
     size = allocation.rollouts_per_prompt
-    may_grow = keys.get("run.recipe") == "recommended" and GROUP not in given and size < LARGER_GROUP
+    may_grow = str(keys.get("run.recipe")).startswith("recommended") and GROUP not in given and size < LARGER_GROUP
     return GroupOfCall(
         allocation.usual_group,
         bool(allocation.variance_target),

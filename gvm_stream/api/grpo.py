@@ -14,8 +14,9 @@ import msgspec
 
 from gvm_stream.api.findings import Findings, shown
 from gvm_stream.api.generation_kwargs import stop_keys
-from gvm_stream.api.group_size import GROUP, planned_group
+from gvm_stream.api.group_size import planned_group
 from gvm_stream.config import BUDGETS, AllocationSection, LearnerSection, SamplingSection, TrackerName
+from gvm_stream.config.recipe_forms import GROUP
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.trl_fields import AFFECT_RESULT, IGNORED, RENAMED, TRL_NAMES, UNSUPPORTED, GrpoArguments
 from gvm_stream.wording import Detail

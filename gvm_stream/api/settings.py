@@ -21,10 +21,9 @@ from gvm_stream.broker.resuming import FIXED, SPOOL
 from gvm_stream.config import Config
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested, values_of
 from gvm_stream.config.file import load_config, parse_config, resolve_config, written
-from gvm_stream.config.former_recipe import former_keys, has_former_recipe
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
-from gvm_stream.config.resolve import Keys, follow, with_options
+from gvm_stream.config.resolve import follow, stored_form, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
 from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
@@ -59,12 +58,20 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
         named = tuple(key for key in stored if any(f"{one}.".startswith(f"{key}.") for one in (*before, *keys)))
         decided = {key: value for key, value in stored.items() if key.startswith(FIXED) and key not in named}
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
-        new_config({**kept, **kept_evaluation(stored, before), **keys}, inputs, notes)
+        flat = with_options(stored)
+        form = stored_form(flat, read_origins(folder, flat))
+        recipe = {"run.recipe": form} if form else {}
+        new_config({**kept, **kept_evaluation(stored, before), **keys, **recipe}, inputs, notes)
         config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
-        return _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed), inputs)
+        config = _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed) | recipe, inputs)
+        return _with_recipe(config, str(stored["run.recipe"])) if form else config
     usual = {**defaults(), **implied_keys(keys)}
     reset = {key: usual[key] for key in (*LENGTH, *before) if key.startswith(INCIDENTAL) and key in usual}
     return load_config(folder, Overrides({**reset, **keys, **files}, PYTHON_CALL))
+
+
+def _with_recipe(config: Config, name: str) -> Config:
+    return msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=name))
 
 
 def _draft(keys: Mapping[str, object], inputs: InputFiles) -> Draft:
@@ -100,17 +107,10 @@ def _keeping_method(
     except GvmStreamError:  # the changes are needed to continue at all
         return config
     given = {key: after[key] for key in _method(dotted(nested(keys)))}
-    if has_former_recipe(flat := with_options(stored), read_origins(inputs.folder.parent, flat)):
-        before, after = _with_former(before, last, flat), _with_former(after, keys, values | follow(old, before, after))
-    values = {key: value for key, value in values.items() if key not in after} | follow(old, before, after) | given
+    values = (
+        {key: value for key, value in values.items() if key not in after} | follow(old, before, after, given) | given
+    )
     return parse_config(nested(values), "the keys of the run and the call", with_recipe=False)
-
-
-def _with_former(method: Keys, keys: Mapping[str, object], values: Keys) -> Keys:
-    """Return the `method` of a call with these `keys` under the former recipe, in a run with these `values`."""
-    given = with_options(dotted(nested(keys)))
-    former = former_keys({key: values[key] for key in ("run.recipe", "allocation.prompts_per_step")} | given, method)
-    return method | {key: value for key, value in former.items() if key not in given}
 
 
 def _method(values: Mapping[str, object]) -> dict[str, object]:

@@ -7,6 +7,7 @@ from itertools import groupby
 from operator import attrgetter
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gvm_stream.allocator.types import (
@@ -80,6 +81,7 @@ class OutgoingMessages:
                     truncated=False,
                     lag=lags[member.oldest_version],
                     coefficient=member.coefficient,
+                    weight=member.weight or UNSET,
                 )
                 for member in group.members
             ),

@@ -25,8 +25,8 @@ def group_problem(config: Config, parts: Sequence[str]) -> str:
     if not parts:
         return ""
     allocation, does = config.allocation, capabilities_of(config.allocation)
-    size = "rollouts_per_prompt" if does.is_control else "min_rollouts"
-    gives_way = allocation.variance_target and allocation.design == "auto"  # it then takes one round
+    size = "rollouts_per_prompt" if does.is_control or does.meets_target else "min_rollouts"
+    gives_way = allocation.has_target and allocation.design == "auto"  # it then takes one round
     if (does.design == "sequential" and not gives_way) or does.own_rounds or does.two_stage:
         key = "design" if allocation.design == "sequential" else "policy"
         cause = f'allocation.{key} = "{getattr(allocation, key)}" samples in rounds'

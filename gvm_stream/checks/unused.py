@@ -125,8 +125,8 @@ def _allocation(config: Config) -> Iterator[Row]:
         yield "allocation.cost", not does.uses_costs, 'with {allocation.policy}; it is for "elimination"'
         yield (
             "allocation.prompt_token_cost",
-            not (does.sets_prompt_count or a.cost == "seconds"),
-            'with {allocation.policy}; it is for "cochran"',
+            not (does.sets_prompt_count or does.meets_target or a.cost == "seconds"),
+            'with {allocation.policy}; it is for "adaptive" and "cochran"',
         )
         one_round = has_one_round(allocator_settings(a, max_tokens=None, steps=config.run.steps))
         lower = "with {allocation.rollouts_per_prompt}, which one round takes; lower allocation.options.round_size"

@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.monitoring.census import states_of
-from gvm_stream.allocator.policies.elimination import STATES
+from gvm_stream.allocator.published.elimination import STATES
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.resuming import SPOOL, read_config
 from gvm_stream.broker.sqlite_spool import read_copy

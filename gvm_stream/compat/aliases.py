@@ -69,7 +69,13 @@ MOVED = {
     "allocator.visits": "allocator.scheduler",
     "allocator.visit": "allocator.open_group",
     "allocator.planning": "allocator.apportionment",
-    "allocator.policies.planned": "allocator.policies.upfront",
+    "allocator.policies.planned": "allocator.published.upfront",
+    "allocator.policies.adaptive": "allocator.published.reinforce_ada",
+    **_folder("allocator.policies.", "allocator.published", "cochran elimination risk selection upfront"),
+    "allocator.target": "allocator.estimates",
+    **_folder("allocator.target.", "allocator", "conflicts rule"),
+    "allocator.target.model": "allocator.estimates.variance",
+    "allocator.target.shares": "allocator.feedback",
     "allocator.turns": "allocator.selection.prompt_sampler",
     "allocator.statistics.energy": "allocator.statistics.grad_norm",
     "producers.energy": "producers.grad_norm_proxy",
@@ -139,6 +145,7 @@ MOVED = {
     **_folder("config.checks.", "checks", "before_start engine groups images quantization unused"),
     "config.checks.on_load": "config.validation",
     "config.shared": "wire.shared_config",
+    "config.former_recipe": "config.recipe_forms",
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -349,6 +356,7 @@ SPLIT = {
             "limits",
             "overrides",
             "printing",
+            "recipe_forms",
             "recipes",
             "synonyms",
         )

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from gvm_stream.allocator.online import OnlineAllocator
-from gvm_stream.allocator.policies.selection import Dapo
+from gvm_stream.allocator.published.selection import Dapo
 from gvm_stream.allocator.types import (
     Scored,
 )

@@ -181,7 +181,7 @@ def derived(config: Config) -> Derived:
     from gvm_stream.config.allocator_settings import capabilities_of
 
     budget, does = step_budget(allocation), capabilities_of(allocation)
-    exact = allocation.budget == "rollouts" and does.design == "planned" and not allocation.variance_target
+    exact = allocation.budget == "rollouts" and does.design == "planned" and not allocation.has_target
     max_per_step = budget if exact else allocation.prompts_per_step * allocation.max_rollouts
     in_flight = (allocation.max_lag + 1) * does.max_draws * max_per_step
     slots = config.run.producers * config.producer.slots

@@ -12,7 +12,8 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     policy: Annotated[
         str,
         Meta(
-            description="Policy that decides how many rollouts each prompt gets: elimination, uniform, neyman, "
+            description="Policy that decides how many rollouts each prompt gets: adaptive, elimination, uniform, "
+            "neyman, "
             "cochran, gvm, raft_risk, rollout_gdro, prompt_gdro, knapsack, dapo, vade, cures, mmr1, vi_curl, "
             "gvm_two_stage, reinforce_ada_pos, reinforce_ada_balance, reinforce_ada_est (docs/allocation.md), "
             "or a class of your own as module:Class."
@@ -52,7 +53,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Meta(
             ge=1,
             description="Mean number of rollouts per prompt. Times prompts_per_step, it is the budget of a step. "
-            "With variance_target, it is the size of the equal groups that the target refers to.",
+            "It is also the size of the equal groups that a variance target refers to.",
         ),
     ] = 8.0
     variance_target: Annotated[
@@ -60,8 +61,8 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Meta(
             ge=0,
             description="Sampling variance of the gradient to reach, from 0.01 to 100 times that of equal groups of "
-            "rollouts_per_prompt. Each prompt is sampled until its share is met (docs/allocation.md). 0 means no "
-            "target.",
+            "rollouts_per_prompt. Each prompt is sampled until its share is met (docs/allocation.md). With 0, "
+            "the policy `adaptive` chooses the target, and other policies have none.",
         ),
     ] = 0.0
     budget: Annotated[
@@ -106,7 +107,12 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         ),
     ] = 0.1
     min_rollouts: Annotated[
-        int, Meta(ge=1, description="Smallest number of rollouts of a group (leave-one-out needs 2).")
+        int,
+        Meta(
+            ge=1,
+            description="Smallest number of rollouts of a group. Leave-one-out needs 2. Under `adaptive`, "
+            "the default is 1.",
+        ),
     ] = 2
     max_rollouts: Annotated[
         int,
@@ -133,8 +139,8 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Literal["auto", "counts", "learned"],
         Meta(
             description="`learned`: each prompt has a prior from prompts like it, and forgetting is learned. `counts`: "
-            "one prior for all, with memory_versions, learn_prior and change_point. `auto`: `learned` for elimination "
-            "and with variance_target, unless one of these is set."
+            "one prior for all, with memory_versions, learn_prior and change_point. `auto`: `learned` for adaptive, "
+            "elimination and with variance_target, unless one of these is set."
         ),
     ] = "auto"
     memory_versions: Annotated[
@@ -204,6 +210,11 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     max_attempts: Annotated[
         int, Meta(ge=1, description="Number of attempts at one rollout before it counts as failed.")
     ] = 5
+
+    @property
+    def has_target(self) -> bool:
+        """Whether prompts are sampled until a variance target is met, be it given or chosen."""
+        return bool(self.variance_target) or self.policy == "adaptive"
 
     @property
     def usual_group(self) -> float:

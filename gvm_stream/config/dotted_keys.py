@@ -76,8 +76,11 @@ def implied_keys(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys that would have another value if they were left out."""
-    implied = {**defaults(), **implied_keys(values)}
-    return {key: value for key, value in values.items() if key not in implied or value != implied[key]}
+    own = dict(values)
+    for _ in range(2):  # some keys follow from whether another is given at all
+        implied = {**defaults(), **implied_keys(own)}
+        own = {key: value for key, value in values.items() if key not in implied or value != implied[key]}
+    return own
 
 
 def entry_type(hint: Any) -> type[msgspec.Struct] | None:  # noqa: ANN401

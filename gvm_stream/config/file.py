@@ -16,15 +16,16 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from gvm_stream.config import Config
+from gvm_stream.config import Config, step_budget
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested, values_of
 from gvm_stream.config.error_messages import MAX_UNKNOWN, not_finite, unknown_keys, validation_message
 from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_toml
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
-from gvm_stream.config.recipes import check_recipe, recipe_keys
-from gvm_stream.config.resolve import origins_of, resume, with_options
+from gvm_stream.config.recipe_forms import GROUP, LARGER_GROUP, TARGET
+from gvm_stream.config.recipes import CURRENT_FORM, check_recipe, recipe_keys
+from gvm_stream.config.resolve import origins_of, resume, stored_form, with_options
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
 from gvm_stream.files import read_limited, with_own_inputs
@@ -93,7 +94,21 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
     if typed.get("run.recipe") not in (None, values.get("run.recipe")):
         own = {key: value for key, value in with_options(dotted(raw)).items() if origins[key].is_given}
         _warn_of_hidden_keys(dotted(nested(own)), typed, path)
+    if not of_run:
+        _warn_of_other_batch(dotted(raw), config, path)
     return Resolved(config, origins)
+
+
+def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
+    """Return `resolve_config` for a process that continues the run in its `run.dir`. In a file, `recommended` then
+    stands for the form that this run has."""
+    resolved, given = resolve_config(path, overrides), Overrides.of(overrides)
+    stored = Path(resolved.config.run.dir, "config.json")
+    if resolved.config.run.recipe == "recommended" and path.suffix == ".toml" and os.path.isfile(stored):
+        values = with_options(dotted(_read(stored)))
+        if (form := stored_form(values, read_origins(stored.parent, values))) not in ("", CURRENT_FORM):
+            return resolve_config(path, Overrides({**given.values, "run.recipe": form}, given.wording))
+    return resolved
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -170,6 +185,19 @@ def _warn_of_hidden_keys(given: Mapping[str, Any], typed: Mapping[str, Any], pat
     ]
     if hidden:
         log.warning('%s has keys that win over run.recipe = "%s": %s', path, given["run.recipe"], ", ".join(hidden))
+
+
+def _warn_of_other_batch(given: Mapping[str, Any], config: Config, path: Path) -> None:
+    """Say if a file that has only the number of prompts got other batches from former forms of `recommended`."""
+    prompts, sized = given.get("allocation.prompts_per_step"), given.keys() & {GROUP, TARGET}
+    if config.run.recipe == "recommended" and prompts and not sized:
+        now, before = step_budget(config.allocation), LARGER_GROUP * prompts
+        if now != before:
+            log.warning(
+                '%s: with allocation.prompts_per_step = %d, "recommended" makes batches of %d rollouts, and '
+                '"recommended-3" and earlier forms made %d; to keep a form, name it, as in run.recipe = "%s"',
+                *(path, prompts, now, before, CURRENT_FORM),
+            )
 
 
 def written(config: Config, *, for_all_hosts: bool = False) -> bytes:

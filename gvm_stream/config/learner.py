@@ -308,8 +308,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         int,
         Meta(
             ge=0,
-            description="Number of batches between measurements of the gradient's variance. Under a variance target, "
-            "each costs about as much as two batches. 0 means never.",
+            description="Number of batches between measurements of the gradient's variance. Each costs a quarter "
+            "of a batch under the policy `adaptive`, and two batches under another variance target. 0 means never.",
         ),
     ] = 10
     max_grad_norm: Annotated[

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import AllocationSection, SamplingSection
+from gvm_stream.config.recipe_forms import GROUP, LARGER_GROUP, RECOMMENDED_FORMS, fitted
 from gvm_stream.config.variance_target import TARGET, under_target
 from gvm_stream.errors import ConfigError
 
@@ -37,18 +38,21 @@ _ONE_ROLLOUT = {
 }
 _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
+CURRENT_FORM = "recommended-4"
+"""The form that the plain name `recommended` stands for in a new run."""
+
 RECIPES = {
-    "recommended": Recipe(
-        "small groups on selected prompts, the estimated pass rate as the baseline, and replay of rare successes",
+    "recommended": Recipe(*RECOMMENDED_FORMS[CURRENT_FORM]),
+    **{name: Recipe(*form) for name, form in RECOMMENDED_FORMS.items()},
+    "adaptive": Recipe(
+        "selected prompts, each sampled until its variance target is met, and the estimated pass rate as the baseline",
         {
-            "allocation.policy": "elimination",
-            "allocation.options": {"max_ratio": 4.0},
+            "allocation.policy": "adaptive",
             "allocation.coefficient": "rloo",
             "allocation.rollouts_per_prompt": 2,
-            "learner.advantage": "posterior",
-            "learner.advantage_options": {"failed": 0.5, "threshold": 0.05, "graded": True, "replay": 0.25},
+            "learner.advantage": "allocated",
             "learner.loss": "pg",
-            "learner.aggregate": "token_mean",
+            "learner.aggregate": "seq_sum",
             "learner.mini_batches": 2,
         },
     ),
@@ -152,14 +156,6 @@ BELONGS_TO = {
 """Keys of a recipe that hold only with the recipe's own value of another key."""
 OVERLONG_PARTS = 5
 """DAPO's penalty begins in the last of so many parts of a response: 4,096 of 20,480 tokens."""
-SHORT_RESPONSES, MILD_COST_POWER = 128, 0.2
-"""The `sampling.max_tokens` above which `recommended` prefers short responses only mildly, so that a task with tenfold
-responses keeps half of its share. Otherwise a reasoning model would mostly train on its shortest problems."""
-LARGER_GROUP = 4
-"""Mean group size of `recommended` where a group is its own baseline, sizes are to differ, or prompts are costly."""
-SHORT_ANSWERS, SHORT_ANSWER_OPTIONS = 16, {"threshold": 0.4, "replay": 0.0}
-"""The `sampling.max_tokens` up to which prompts take most of the learner's time, and the advantage options of larger
-groups then. A replayed response or a group of equal rewards costs almost as much as a mixed group there."""
 
 
 def check_recipe(name: object, place: str) -> None:
@@ -173,7 +169,7 @@ def check_recipe(name: object, place: str) -> None:
 def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of the recipe that `given` names, as they go with the other keys in `given`, whose values need
     not be valid."""
-    name = given.get("run.recipe")
+    name = CURRENT_FORM if given.get("run.recipe") == "recommended" else given.get("run.recipe")
     if not isinstance(name, str) or name not in RECIPES:
         return {}
     keys = dict(RECIPES[name].keys)
@@ -191,64 +187,31 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     by_reward = isinstance(options, dict) and options.get("metric") == "reward"
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
         del keys["learner.advantage_options"]
-    if name == "recommended":
-        unbiased = isinstance(options, dict) and options.get("unbiased")
-        if isinstance(length, int) and length > SHORT_RESPONSES and not unbiased:
-            keys["allocation.options"] = keys["allocation.options"] | {"cost_power": MILD_COST_POWER}
-        keys |= _fitting_learner(keys, given)
-        keys |= _fitting_groups(keys, given)
-    keys = under_target(keys, given)
+    if name in RECOMMENDED_FORMS:
+        keys = fitted(name, keys, given)
+    elif name == "adaptive":
+        keys |= _sizes_of_rule(given)
+    keys = under_target(keys, {**given, "run.recipe": name})
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
 
 
 def option_keys() -> dict[str, str]:
-    """Return the dotted key of each option that a recipe sets or `elimination` has, by the option's name."""
-    from gvm_stream.allocator.policies.elimination import Elimination  # imports numpy
+    """Return the dotted key of each option of a recipe, `adaptive` or `elimination`, by its name."""
+    from gvm_stream.allocator.published.elimination import Elimination  # imports numpy
+    from gvm_stream.allocator.rule import Adaptive
 
     keys = (item for recipe in RECIPES for item in recipe_keys({"run.recipe": recipe}).items())
     of_recipes = {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
-    return {name: f"allocation.options.{name}" for name in Elimination.__struct_fields__} | of_recipes
+    names = *Adaptive.__struct_fields__, *Elimination.__struct_fields__
+    return {name: f"allocation.options.{name}" for name in names} | of_recipes
 
 
-def _fitting_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return larger groups where the given keys need them, and rounds that leave room for a second one."""
-    own = found if isinstance(found := given.get("allocation.options"), dict) else {}
-    target, posterior = given.get(TARGET), given.get("learner.advantage", keys["learner.advantage"]) == "posterior"
-    varying = target or own.get("choose_size") or given.get("allocation.budget", "rollouts") != "rollouts"
-    if posterior and not varying and has_planned_groups(given) and given.get("allocation.min_rollouts", 2) in (1, 2):
-        return {}
-    sized = target or given.keys() & {"allocation.rollouts_per_prompt", "allocation.min_rollouts"}
-    rounds = {"round_size": 2} if given.get("allocation.design") == "sequential" and not sized else {}
-    return {"allocation.rollouts_per_prompt": LARGER_GROUP, "allocation.options": keys["allocation.options"] | rounds}
-
-
-def _fitting_learner(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the advantage `allocated` in place of `posterior`, unless whole groups of a planned size are compared.
-    A factor `failed` of the user's own applies to all rewards. Other losses and methods get no replay."""
-    planned = has_planned_groups(given) and given.get("allocation.policy", "uniform") in ("elimination", "uniform")
-    fitting = "posterior" if planned and not given.get("allocation.keep") else "allocated"
-    options, own = dict(keys["learner.advantage_options"]), given.get("learner.advantage_options")
-    own_factor = isinstance(own, dict) and own.get("failed", 1) not in (1, options["failed"])
-    if own_factor or given.get("allocation.coefficient", "rloo") != "rloo":
-        del options["graded"]
-    allocated = given.get("learner.advantage", fitting) == "allocated"
-    if _has_large_groups_of_short_answers(given):
-        options |= SHORT_ANSWER_OPTIONS
-    if allocated or given.get("learner.loss", "pg") != "pg" or given.get("run.methods"):
-        del options["replay"]
-    if not allocated:
-        return {"learner.advantage_options": options}
-    del options["threshold"]
-    return {"learner.advantage": "allocated", "learner.advantage_options": options}
-
-
-def _has_large_groups_of_short_answers(given: Mapping[str, Any]) -> bool:
-    group, length = given.get("allocation.rollouts_per_prompt"), given.get("sampling.max_tokens")
-    large = isinstance(group, int | float) and group >= LARGER_GROUP
-    return large and isinstance(length, int) and length <= SHORT_ANSWERS
-
-
-def has_planned_groups(given: Mapping[str, Any]) -> bool:
-    planned = given.get("allocation.design", "auto") in ("auto", "planned")
-    return planned and given.get("allocation.coefficient", "rloo") == "rloo"
+def _sizes_of_rule(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that keep a given group size, or the unit that a given target has under `recommended`."""
+    if given.get(TARGET):
+        return {GROUP: LARGER_GROUP}
+    if GROUP in given:
+        return {"allocation.options": {"keep_size": True}}
+    least = given.get("allocation.min_rollouts")
+    return {GROUP: max(least, LARGER_GROUP)} if isinstance(least, int) and least > 2 else {}

@@ -8,18 +8,29 @@ Keys are dotted here, and each option of a policy, an advantage or a loss is a k
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, merged, nested
-from gvm_stream.config.former_recipe import former_keys, has_former_recipe
 from gvm_stream.config.origins import KeyOrigin, Origins
 from gvm_stream.config.overrides import Overrides
+from gvm_stream.config.recipe_forms import GROUP, RECOMMENDED_FORMS
 from gvm_stream.config.recipes import BELONGS_TO, recipe_keys
 
 Keys = dict[str, Any]
 OPTIONS = ("allocation.options", "learner.advantage_options", "learner.loss_options")
 OF_HOST = ("model.dtype", "learner.device", "producer.device")
+RECIPE = "run.recipe"
+OF_RECIPE = (
+    *("allocation.policy", "allocation.options", "allocation.cost", "allocation.min_rollouts", GROUP),
+    *("learner.advantage", "learner.aggregate", "learner.mini_batches"),
+)
+"""Prefixes of the keys in which the forms of `recommended` differ."""
+BY_LENGTH = (
+    "allocation.options.cost_power",
+    *(f"learner.advantage_options.{name}" for name in ("threshold", "replay")),
+)
+"""Options that `recommended` sets by `sampling.max_tokens` and the group size. A stored run keeps their values."""
 
 
 def with_options(values: Mapping[str, Any]) -> Keys:
@@ -31,15 +42,33 @@ def with_options(values: Mapping[str, Any]) -> Keys:
     return found
 
 
-def _implied(given: Keys, *, former: bool) -> Keys:
-    """Return the value that each key has unless it is given, in a new run or in one with the `former` recipe."""
-    keys = with_options({**defaults(), **implied_keys(dotted(nested(given)))})
-    return keys | former_keys(given, keys) if former else keys
+def _implied(given: Keys, form: str = "") -> Keys:
+    """Return the value that each key has unless it is given. `recommended` stands for this `form`, if there is one."""
+    return with_options({**defaults(), **implied_keys(dotted(nested(_in_form(given, form))))})
 
 
-def origins_of(given: Keys, origin: KeyOrigin) -> Origins:
+def _in_form(given: Keys, form: str) -> Keys:
+    return given | {RECIPE: form} if form and given.get(RECIPE) == "recommended" else given
+
+
+def stored_form(stored: Keys, recorded: Origins) -> str:
+    """Return the form of `recommended` that a stored run has; an empty string for another recipe. A run that was
+    stored under the plain name has the form that explains most of its keys."""
+    if (name := stored.get(RECIPE)) != "recommended":
+        return name if name in RECOMMENDED_FORMS else ""
+
+    def unexplained(form: str) -> int:
+        given = _given(stored, recorded, form)
+        implied = _implied(given, form)
+        keys = [key for key in stored | implied if key.startswith(OF_RECIPE)]
+        return sum(key in given or stored.get(key) != implied.get(key) for key in keys)
+
+    return min(RECOMMENDED_FORMS, key=unexplained)
+
+
+def origins_of(given: Keys, origin: KeyOrigin, form: str = "") -> Origins:
     """Return where the keys of a new run come from, if the given ones have this origin."""
-    tables = dotted(nested(given))
+    tables = dotted(nested(_in_form(given, form)))
     layers = {
         KeyOrigin.DEFAULT: with_options(defaults()),
         KeyOrigin.DERIVED: with_options(implied_keys(tables)),
@@ -58,20 +87,24 @@ def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[
     replaced = {table for table, owner in BELONGS_TO.items() if typed.get(owner) not in (None, stored.get(owner))}
     raw = overrides.apply(nested({key: value for key, value in last.items() if _table(key) not in replaced}))
     given = with_options(dotted(raw))
-    former = has_former_recipe(stored, recorded)
-    values = follow(stored, _implied(last, former=former) | last, _implied(given, former=former) | given)
+    if given.get(RECIPE) == "recommended" and str(stored.get(RECIPE)).startswith("recommended"):
+        given, raw = given | {RECIPE: stored[RECIPE]}, merged(raw, nested({RECIPE: stored[RECIPE]}))
+    form = stored_form(stored, recorded)
+    values = follow(stored, _implied(last, form) | last, _implied(given, form) | given, given)
     kept = {key: origins[key] for key, value in stored.items() if values.get(key) == value and key not in typed}
     left_open = {key: value for key, value in values.items() if key not in given}
-    return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE) | kept
+    return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE, form) | kept
 
 
-def follow(stored: Keys, before: Keys, after: Keys) -> Keys:
+def follow(stored: Keys, before: Keys, after: Keys, given: Collection[str] = ()) -> Keys:
     """Return the `stored` keys with the changes between two decisions of this release: the one for what the run was
     given `before`, and the one for what it is given now. Differences between `stored` and `before` are those between
-    releases, and stay. So a run gains no option that its recipe did not have."""
+    releases, and stay. So a run gains no option that its recipe did not have, and keeps
+    those in `BY_LENGTH` unless they are `given`."""
     changed = {key for key in before | after if before.get(key) != after.get(key)}
     newer = {key for key in before.keys() - stored.keys() if _table(key) in OPTIONS}
-    values = stored | {key: after.get(key) for key in sorted(changed - newer)}
+    steady = {key for key in BY_LENGTH if key not in given and _keeps(key, before, after)}
+    values = stored | {key: after.get(key) for key in sorted(changed - newer - steady)}
     for key in stored | after:
         if owner := BELONGS_TO.get(key) or BELONGS_TO.get(_table(key)):
             if values.get(owner) != stored.get(owner):
@@ -82,15 +115,28 @@ def follow(stored: Keys, before: Keys, after: Keys) -> Keys:
 
 
 def stored_origins(stored: Keys, recorded: Origins) -> Origins:
-    """Return the origins of a stored run's keys. One without a record counts as given if nothing else explains it."""
+    form = stored_form(stored, recorded)
+    found = origins_of(_given(stored, recorded, form), KeyOrigin.STORED, form)
+    return dict.fromkeys(stored, KeyOrigin.DEFAULT) | found | recorded
+
+
+def _given(stored: Keys, recorded: Origins, form: str) -> Keys:
+    """Return the keys that a stored run was given. One without a record counts as given if nothing else explains it."""
     given = {key: value for key, value in stored.items() if key in recorded and recorded[key].is_given}
     unknown = {key: value for key, value in stored.items() if key not in recorded}
     given |= {key: unknown[key] for key in ("run.recipe",) if unknown.get(key)}
     for _ in range(3):  # the first round finds the inputs, and the others leave out what follows from them
-        implied = _implied(given, former=has_former_recipe(stored, recorded))
+        implied = _implied(given, form)
         given = {key: value for key, value in given.items() if key in recorded}
         given |= {key: value for key, value in unknown.items() if key not in implied or implied[key] != value}
-    return dict.fromkeys(stored, KeyOrigin.DEFAULT) | origins_of(given, KeyOrigin.STORED) | recorded
+    return given
+
+
+def _keeps(key: str, before: Keys, after: Keys) -> bool:
+    """Return whether an option in `BY_LENGTH` still applies. That for the cost is absent for short responses."""
+    if key.startswith("allocation."):
+        return not after.get("allocation.options.unbiased") and before.get(RECIPE) == after.get(RECIPE)
+    return key in before and key in after
 
 
 def _table(key: str) -> str:

@@ -8,15 +8,17 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gvm_stream.config.allocation import AllocationSection
+from gvm_stream.config.recipe_forms import RECOMMENDED_FORMS
+from gvm_stream.config.recipe_forms import TARGET as TARGET
 
 if TYPE_CHECKING:
     from gvm_stream.config import Config
 
-TARGET = "allocation.variance_target"
 UNBIASED = ("seq_sum", "seq_const")
 """The aggregates in which neither the size of a group nor the length of a response changes its weight."""
-ADAPTING_RECIPES = ("recommended", "single", "rloo")
-"""The recipes that a target overrides. The others would no longer be the methods that they are named for."""
+ADAPTING_RECIPES = ("recommended", *RECOMMENDED_FORMS, "single", "rloo")
+"""The recipes that a target overrides. `adaptive` takes one as it is, and the others would no longer be the methods
+that they are named for."""
 
 
 def under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -32,15 +34,18 @@ def under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, 
 
 
 def target_keys(keys: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the bound on group sizes that goes with these keys, whose values need not be valid."""
-    target = keys.get(TARGET)
+    """Return the bounds on group sizes that go with these keys, whose values need not be valid."""
+    target, least = (
+        keys.get(TARGET),
+        {"allocation.min_rollouts": 1} if keys.get("allocation.policy") == "adaptive" else {},
+    )
     rollouts = keys.get("allocation.rollouts_per_prompt", AllocationSection().rollouts_per_prompt)
     if not (target and isinstance(target, int | float) and isinstance(rollouts, int | float)):
-        return {}
+        return least
     from gvm_stream.allocator.budget import TARGET_RANGE, max_rollouts_for  # imports numpy
 
     valid = target >= TARGET_RANGE[0] and 0 < rollouts < 2**63
-    return {"allocation.max_rollouts": max_rollouts_for(rollouts, target)} if valid else {}
+    return least | ({"allocation.max_rollouts": max_rollouts_for(rollouts, target)} if valid else {})
 
 
 def check_target(config: Config) -> None:
@@ -50,25 +55,29 @@ def check_target(config: Config) -> None:
     target, (low, high) = config.allocation.variance_target, TARGET_RANGE
     if target and not low <= target <= high:
         raise ValueError(f"{TARGET} = {target:g} must be from {low:g} to {high:g}, or 0 for no target")
-    for key, value, expected in _conflicts(config) if target else ():
+    for key, value, expected in _conflicts(config) if config.allocation.has_target else ():
         shown = msgspec.json.encode(value).decode()
-        raise ValueError(f"{key} = {shown} conflicts with {TARGET} = {target:g}; expected {expected}")
+        cause = f"{TARGET} = {target:g}" if target else 'allocation.policy = "adaptive"'
+        raise ValueError(f"{key} = {shown} conflicts with {cause}; expected {expected}")
 
 
 def _conflicts(config: Config) -> Iterator[tuple[str, object, str]]:
-    from gvm_stream.allocator.target.conflicts import target_conflicts
+    from gvm_stream.allocator.conflicts import target_conflicts
 
     allocation, learner = config.allocation, config.learner
-    if config.run.recipe not in ("", *ADAPTING_RECIPES):
+    if allocation.variance_target and config.run.recipe not in ("", "adaptive", *ADAPTING_RECIPES):
         yield (
             "run.recipe",
             config.run.recipe,
-            '"recommended", "rloo" or none, which leave the group sizes to the target',
+            '"adaptive", "recommended", "rloo" or none, which leave the group sizes to the target',
         )
     for name, value, expected in target_conflicts(msgspec.structs.asdict(allocation), allocation.rollouts_per_prompt):
         yield f"allocation.{name}", value, expected
     if learner.advantage != "allocated":
-        yield "learner.advantage", learner.advantage, '"allocated", which corrects for the stopping'
+        other = ', or another policy, such as "uniform"' * (not allocation.variance_target)
+        yield "learner.advantage", learner.advantage, f'"allocated", which corrects for the stopping{other}'
+    if not allocation.variance_target:
+        return
     if (failed := learner.advantage_options.get("failed", 1)) != 1:
         yield "learner.advantage_options.failed", failed, "1, which keeps the gradient unbiased"
     if learner.aggregate not in UNBIASED:

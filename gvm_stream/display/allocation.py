@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from statistics import fmean
 
 import msgspec
 
@@ -78,8 +79,10 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
         states = ", ".join(f"{n:,} {state}" for state, n in census["prompts"].items())
         yield "selection", f"prompts were drawn by their expected signal; at the end {states}"
+    if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
+        yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
     if variance := overall_variance(report):
-        uniform = report["config"]["allocation"]["rollouts_per_prompt"]
+        uniform = max(report["config"]["allocation"]["rollouts_per_prompt"], 2)
         yield "variance", f"{variances(variance)}; equal groups of {uniform:g} have 1"
         if text := advice(variance):
             yield "advice", text

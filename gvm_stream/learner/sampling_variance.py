@@ -1,4 +1,4 @@
-"""Measures what a variance target is about, from the gradients of single responses in all trained parameters.
+"""Measures the sampling variance of the gradient, from the gradients of single responses in all trained parameters.
 
 Each distinct response takes a backward pass of its own, so only a random part of a batch is measured. The gradient is
 the policy gradient with importance weights, but without clipping or penalties.
@@ -6,6 +6,7 @@ the policy gradient with importance weights, but without clipping or penalties.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Sequence
 
@@ -14,6 +15,7 @@ import torch
 from torch.nn import Module
 
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
+from gvm_stream.config import Config
 from gvm_stream.learner.passes import PassPlanner
 from gvm_stream.learner.variance import GradientSketch
 from gvm_stream.sample import Sample, SampleGroup
@@ -21,13 +23,24 @@ from gvm_stream.wire.messages import MeasuredVariance
 
 RESPONSES = (4, 64)
 """Bounds on the number of distinct responses after which no further group is measured."""
-BATCHES = 2
-"""Cost of a measurement within these bounds, in batches. Single responses share no prefix, and leave ranks idle."""
+BATCHES, BATCHES_OF_ADAPTIVE = 2, 0.25
+"""Cost of a measurement in batches, and that under the policy `adaptive`, which measures in every run. Single responses
+share no prefix, and leave ranks idle."""
 
 
-def affordable_responses(rows: Sequence[Sample], planner: PassPlanner) -> int:
+def responses_to_measure(config: Config, step: int, rows: Sequence[Sample], planner: PassPlanner) -> int:
+    """Return the number of responses for a batch that is due; 0 for no measurement. Where the fewest cost too much,
+    only some of these batches are measured."""
+    allocation, (fewest, most) = config.allocation, RESPONSES
+    if not (allocation.has_target or allocation.budget == "variance") or allocation.coefficient != "rloo":
+        return 0
     typical = sorted(rows, key=lambda row: row.length)[len(rows) // 2]
-    return int(np.clip(BATCHES * planner.cost(rows) / planner.cost([typical]), *RESPONSES))
+    per_batch = planner.cost(rows) / planner.cost([typical])
+    if allocation.policy != "adaptive":
+        return int(np.clip(BATCHES * per_batch, fewest, most))
+    affordable = BATCHES_OF_ADAPTIVE * per_batch
+    skipped = step // config.learner.measure_every % math.ceil(fewest / affordable)
+    return 0 if skipped else int(np.clip(affordable, fewest, most))
 
 
 def measure_variance(
@@ -47,7 +60,12 @@ def measure_variance(
             break
         count += 1
         rollouts = [sample for sample in group.rollouts if sample.num_loss_tokens]
-        if not any(sample.score_weight for sample in rollouts):
+        rows = [(sample.score_weight, sample.reward, sample.success, sample.mean_weight) for sample in rollouts]
+        coefficients, rewards, won, weights = np.array(rows, float).reshape(-1, 4).T
+        sampled = SampledGroup(
+            coefficients, rewards, won > 0, group.prior, weights, group.scale.gap if group.scale else 0.0
+        )
+        if not sampled.has_variance(uniform_size):
             continue
         distinct = {}
         for response, sample in {_identity(sample): sample for sample in rollouts}.items():
@@ -57,10 +75,7 @@ def measure_variance(
         passes += len(distinct)
         proceed()
         scores = [distinct[_identity(sample)] for sample in rollouts]
-        coefficients, rewards, won = np.array([(s.score_weight, s.reward, s.success) for s in rollouts], float).T
-        totals += SampledGroup(coefficients, rewards, won > 0, group.prior).by_products(
-            sketch.products(scores), uniform_size
-        )
+        totals += sampled.by_products(sketch.products(scores), uniform_size)
         gradients.append(scores[0].new_tensor(coefficients) @ torch.stack(scores))
     if not gradients or not np.isfinite(totals).all():
         return None

@@ -2,6 +2,7 @@
 
 One step hardly moves a response that was unlikely, and its prompt may never be solved again. A success is drawn with
 the priority (1 - its probability at sampling)^2 x (1 - the prompt's pass rate), which halves with every use.
+Replay has no baseline and no importance weight, so it never gets more of a batch than the fresh positive advantages.
 """
 
 from __future__ import annotations
@@ -65,17 +66,28 @@ class SuccessReplay:
         self._share, self._seed = share, seed
         self._stored: dict[str, StoredSuccess] = {}
         """The successes by prompt id, oldest first."""
+        self.last_share = 0.0
+        """Share of the last batch's positive advantages that replayed responses had."""
 
     def added_to(self, steps: list[list[Part]], groups: Sequence[SampleGroup], batch: int) -> list[list[Part]]:
         """Return the parts of a batch's optimiser steps with replayed rows, which have the fresh rows' mean weight."""
+        self.last_share = 0.0
         if not (self._stored and steps and (scale := groups[0].scale) and scale.binary and scale.gap):
             return steps
-        rng = np.random.default_rng((self._seed, batch))
-        weight = fmean(row.loss_weight for parts in steps for part in parts for row in part.rows)
+        fresh = [row for parts in steps for part in parts for row in part.rows]
+        positive = sum(
+            {row.key: row.loss_weight * float(np.array(row.advantage).max(initial=0)) for row in fresh}.values()
+        )
+        if not positive:
+            return steps
+        rng, weight = np.random.default_rng((self._seed, batch)), fmean(row.loss_weight for row in fresh)
+        drawn = self._draw(sum(len(group.rollouts) for group in groups), rng)
+        advantage = min(ADVANTAGE * scale.gap, positive / (weight * len(drawn)))
+        self.last_share = 1 - positive / (positive + advantage * weight * len(drawn))
         steps = [[replace(part, rows=[*part.rows]) for part in parts] for parts in steps]
-        for index, success in enumerate(self._draw(sum(len(group.rollouts) for group in groups), rng)):
+        for index, success in enumerate(drawn):
             parts = steps[index % len(steps)]
-            rows = success.sample(index, ADVANTAGE * scale.gap, weight).contexts()
+            rows = success.sample(index, advantage, weight).contexts()
             parts[rng.choice(len(parts), p=[part.share for part in parts])].rows.extend(rows)
         return steps
 

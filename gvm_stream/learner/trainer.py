@@ -29,7 +29,7 @@ from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.rate_control import RateControl
-from gvm_stream.learner.sampling_variance import affordable_responses, measure_variance
+from gvm_stream.learner.sampling_variance import measure_variance, responses_to_measure
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.success_replay import SuccessReplay
 from gvm_stream.learner.variance import GradientNoise
@@ -191,6 +191,7 @@ class Trainer:
             update_kl_target=update.target,
             update_kl_seconds=update.seconds,
             lr_warning=self._control.peak.warning,
+            replay_share=self._replay.last_share,
         )
         grad_sq_norms = {}
         if learner.energies == "lm_head" and not skipped:
@@ -254,20 +255,19 @@ class Trainer:
         """Return the mean over rollouts. Under a variance target it is that over prompts, or it would drift towards
         those that get many rollouts."""
         values = [[*map(figure, group.rollouts)] for group in groups if group.rollouts]
-        return _mean([*(map(_mean, values) if self._config.allocation.variance_target else chain(*values))])
+        return _mean([*(map(_mean, values) if self._config.allocation.has_target else chain(*values))])
 
     def _measure_variance(
         self, groups: Sequence[SampleGroup], plan: BatchPlan, step: int, on_progress: Callable[[], None]
     ) -> MeasuredVariance | None:
-        allocation = self._config.allocation
-        if not (allocation.variance_target or allocation.budget == "variance") or allocation.coefficient != "rloo":
+        if not (responses := responses_to_measure(self._config, step, plan.rows, self._gradient.planner)):
             return None
 
         def backward(sample: Sample) -> None:
             with fast_products(self._device, self._config.model.dtype, self._model):
                 self._gradient.add_score(sample, on_progress)
 
-        sizes = affordable_responses(plan.rows, self._gradient.planner), allocation.rollouts_per_prompt
+        sizes = responses, max(self._config.allocation.rollouts_per_prompt, 2)
         return self._guard.run(
             lambda: measure_variance(groups, *sizes, self._model, backward, step, self._ranks.proceed)
         )

@@ -385,6 +385,8 @@ class StepStats(Message, frozen=True, kw_only=True):
     """The part of `seconds` that went into measuring it."""
     lr_warning: str = ""
     """Sentence on a given learning rate that is far too high, with a rate that would do."""
+    replay_share: float = 0.0
+    """Share of the batch's positive advantages that replayed responses have."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):
@@ -551,6 +553,8 @@ class TrainRollout(Message, HasRolloutId, frozen=True, kw_only=True):
     success: bool | None = None
     kept: bytes | msgspec.UnsetType = msgspec.UNSET
     """The tokens that truncated sampling has kept (`wire.kept`); unset if it has left none out."""
+    weight: float | msgspec.UnsetType = msgspec.UNSET
+    """`Member.weight`; unset if that is 0."""
 
     @property
     def accepted(self) -> bool:

@@ -177,6 +177,8 @@ class LearnerReport(TypedDict):
     """Part of `seconds` that went into measuring it."""
     lr_warning: NotRequired[str]
     """Warning about a given learning rate that is far too high, with a rate that would do."""
+    replay_share: NotRequired[float]
+    """Share of the batch's positive advantages that replayed responses had."""
 
 
 class CensusReport(TypedDict):

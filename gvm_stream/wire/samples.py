@@ -62,6 +62,7 @@ def _decode(rollout: TrainRollout, group_id: int, index: int, prompt_ids: Int32)
         truncated=rollout.truncated,
         lag=rollout.lag,
         score_weight=rollout.coefficient,
+        mean_weight=rollout.weight or 0.0,
         extra_rewards=rollout.answers,
     )
 

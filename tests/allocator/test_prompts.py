@@ -19,7 +19,7 @@ from gvm_stream.allocator import (
 )
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.policies import POLICIES, PromptStats, register
-from gvm_stream.allocator.policies.upfront import Uniform
+from gvm_stream.allocator.published.upfront import Uniform
 from tests.support.allocator_host import (
     allocator,
     prompts_of,

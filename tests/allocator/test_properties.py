@@ -143,7 +143,7 @@ def test_numbers_keep_their_bounds_and_the_budget_of_every_step(plan: dict[str, 
     )
     world = World(made(config, 3, False), chance)
     world.finish()
-    if config.design != "planned" or config.variance_target:
+    if config.design != "planned" or config.variance_target or config.capabilities.meets_target:
         assert all(group.planned <= 6 for group in world.groups) or plan["policy"] == "gvm_two_stage"
         return
     for groups in world.settled:

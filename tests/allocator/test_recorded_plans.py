@@ -38,7 +38,7 @@ BATCHES = 8
 IDS = [f"p{i}" for i in range(24)]
 BUILT_IN = {name: kind for name, kind in POLICIES.items() if kind.__module__.startswith("gvm_stream.")}
 NEEDED = {"raft_risk": {"coefficient": "raft"}, "gvm_two_stage": {"options": {"pilot": 4}}}
-NOT_IN_FIXED_GROUPS = ("dapo", "cochran")
+NOT_IN_FIXED_GROUPS = ("adaptive", "dapo", "cochran")
 NOT_IN_BATCHES = (*NOT_IN_FIXED_GROUPS, "vade", "cures", "mmr1", "vi_curl")
 VARIANTS = {
     "elimination unbiased": {"policy": "elimination", "options": {"unbiased": True}},

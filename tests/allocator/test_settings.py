@@ -11,7 +11,7 @@ from gvm_stream.allocator.policies import POLICIES
 NAN, INF = float("nan"), float("inf")
 
 WRONG: list[tuple[dict[str, Any], str]] = [
-    ({"policy": "nobody"}, "policy 'nobody' is unknown; there are cochran, cures"),
+    ({"policy": "nobody"}, "policy 'nobody' is unknown; there are adaptive, cochran"),
     ({"options": {"round_sise": 4}}, "options of policy 'neyman': .*round_sise"),
     ({"options": {"round_size": 1}}, "round_size = 1 must be at least 2"),
     ({"options": {"round_size": "many"}}, "options of policy 'neyman'"),
@@ -64,7 +64,7 @@ def test_a_changed_copy_is_checked_too() -> None:
         msgspec.structs.replace(Settings(), keep=1)
 
 
-@pytest.mark.parametrize("policy", sorted(POLICIES))
+@pytest.mark.parametrize("policy", sorted(POLICIES.keys() - {"adaptive"}))
 @pytest.mark.parametrize(
     "budget",
     [
@@ -75,6 +75,6 @@ def test_a_changed_copy_is_checked_too() -> None:
     ],
     ids=["rollouts", "tokens", "variance", "price"],
 )
-def test_every_policy_comes_with_every_budget(policy: str, budget: Rollouts) -> None:
+def test_every_policy_without_a_target_comes_with_every_budget(policy: str, budget: Rollouts) -> None:
     coefficient: Any = "raft" if policy == "raft_risk" else "rloo"
     assert Settings(policy=policy, budget=budget, coefficient=coefficient).make_policy() == POLICIES[policy]()

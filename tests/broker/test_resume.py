@@ -15,7 +15,7 @@ from gvm_stream.config import Config
 from gvm_stream.errors import StreamError
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.payload import rollout_ids_of
-from tests.support.allocator_world import NAMES, PLANS
+from tests.support.allocator_world import NAMES, PLANS, has_target
 from tests.support.scripted_peers import AGREED, Disk, Learner, Producer, Stage, config, prompt_set, ready
 
 
@@ -253,7 +253,7 @@ def test_any_policy_may_follow_any_other(until_now: str, now: dict[str, Any], sn
         producer.finish()
         stage.deliver()
     stage.commit(snapshot=snapshot)
-    resume(stage, config(**common | {"rounds_ahead": int("variance_target" not in now)}, **now))
+    resume(stage, config(**common | {"rounds_ahead": int(not has_target(now))}, **now))
     stage.play(lambda: stage.broker.dispatcher.state.allocator.committed_steps == 4)
     stage.restart()  # what has been written down since then goes with the new configuration
     stage.wait(2)

@@ -15,7 +15,7 @@ from gvm_stream.broker.run_state import RunState
 from gvm_stream.config import Config
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.messages import StepDone, ToAllocator
-from tests.support.allocator_world import NAMES, PLANS
+from tests.support.allocator_world import NAMES, PLANS, has_target
 from tests.support.scripted_peers import Learner, Producer, Stage, config, done, prompt_set, ready
 
 CHANCES: dict[str, Any] = {
@@ -51,8 +51,10 @@ def torment(stage: Stage, chance: random.Random) -> None:
 @pytest.mark.parametrize("plan", PLANS, ids=NAMES)
 def test_a_replay_is_where_the_run_is_at_every_moment(plan: dict[str, Any]) -> None:
     chance = random.Random(7)
-    chances = CHANCES | ({"change_point": 3.0, "estimates": "learned"} if plan["policy"] == "elimination" else {})
-    chances |= {"rounds_ahead": int("variance_target" not in plan)}
+    chances = CHANCES | (
+        {"change_point": 3.0, "estimates": "learned"} if plan["policy"] in ("adaptive", "elimination") else {}
+    )
+    chances |= {"rounds_ahead": int(not has_target(plan))}
     made = config(steps=4, every=2, **plan, **chances, rollouts_per_prompt=4, max_rollouts=6, max_lag=2)
     stage = Stage(made)
     Learner(stage)

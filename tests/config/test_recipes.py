@@ -36,6 +36,8 @@ def stored(config: Config, folder: Path) -> Path:
 def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
     config = with_recipe(name)
     keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
+    if name == "recommended-3":
+        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 64 // 4}
     assert {key: values_of(config)[key] for key in keys} == keys
     without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
     assert not list(unused_keys(without_name))
@@ -85,6 +87,10 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("recommended", "learner.advantage=allocated", "learner.advantage_options", {"failed": 0.5, "graded": True}),
         ("recommended", "allocation.policy=uniform", "allocation.cost", "tokens"),
         ("recommended", "learner.advantage=rloo", "learner.advantage_options", {}),
+        ("adaptive", "allocation.variance_target=0.5", "allocation.policy", "adaptive"),
+        ("adaptive", "allocation.variance_target=0.5", "allocation.rollouts_per_prompt", 4),
+        ("adaptive", "allocation.rollouts_per_prompt=8", "allocation.options", {"keep_size": True}),
+        ("adaptive", "allocation.policy=uniform", "allocation.min_rollouts", 2),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
         ("dapo", "sampling.max_tokens=3", "verifier.overlong.buffer_tokens", 1),
         ("dapo", "eval.max_tokens=5", "verifier.overlong.buffer_tokens", 5),
@@ -211,7 +217,7 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
 
 
 def test_every_recipe_is_documented() -> None:
-    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
+    page = "".join((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("training.md", "allocation.md"))
     assert [name for name in RECIPES if f"| `{name}` |" not in page] == []
 
 

@@ -6,8 +6,9 @@ from itertools import product
 import pytest
 
 from gvm_stream.config.dotted_keys import nested, values_of
-from gvm_stream.config.file import load_config, resolve_config, written
+from gvm_stream.config.file import load_config, resolve_config, resolve_joining, written
 from gvm_stream.config.recipes import RECIPES
+from gvm_stream.config.resolve import BY_LENGTH, with_options
 from gvm_stream.errors import ConfigError
 from tests.support.effort import effort
 
@@ -39,6 +40,10 @@ def file(tmp_path):
     return tmp_path / "run.toml"
 
 
+def method_aside(config):
+    return {key: value for key, value in with_options(values_of(config)).items() if key not in BY_LENGTH}
+
+
 def store(resolved, folder, *, recorded=True):
     (folder / "config.json").write_bytes(written(resolved.config))
     if recorded:
@@ -58,13 +63,42 @@ def test_a_change_on_a_resume_gives_what_it_gives_at_the_start(file, recipe, rec
             continue
         # Only a record can tell that a key was given with the value that it had anyway.
         if recorded or load_config(stored) != load_config(file, {"run.recipe": recipe}) or not first:
-            assert values_of(load_config(stored, second)) == values_of(expected), (first, second)
+            assert method_aside(load_config(stored, second)) == method_aside(expected), (first, second)
             compared += 1
     assert compared > 40
 
 
+def released(file, keys=None, form="recommended-4"):
+    """Return the keys that a release has stored while `recommended` was this form."""
+    return values_of(load_config(file, {"run.recipe": form, **(keys or {})})) | {"run.recipe": "recommended"}
+
+
+@pytest.mark.parametrize("change", [{}, {"sampling.max_tokens": 17}, {"sampling.max_tokens": 900}, {"run.steps": 7}])
+@pytest.mark.parametrize("form", [f"recommended-{number}" for number in range(1, 5)])
+def test_an_unrelated_key_changes_no_other_key_of_a_stored_run(file, form, change):
+    values = released(file, {"sampling.max_tokens": 16, "allocation.rollouts_per_prompt": 4}, form)
+    (stored := file.with_name("config.json")).write_text(json.dumps(nested(values)))
+    assert values_of(load_config(stored, change | {"run.recipe": "recommended"})) == values | change
+
+
+def test_a_file_that_continues_a_run_means_the_form_of_that_run(file):
+    file.write_text(f'{file.read_text()}\nrun = {{recipe = "recommended", dir = "{file.parent}"}}')
+    assert resolve_joining(file).config.learner.advantage == "posterior"
+    file.with_name("config.json").write_text(json.dumps(nested(released(file, form="recommended-2"))))
+    assert resolve_joining(file).config.learner.advantage_options == {"failed": 0.0}
+
+
+@pytest.mark.parametrize(
+    ("keys", "told"),
+    [({}, True), ({"run.recipe": "recommended-4"}, False), ({"allocation.rollouts_per_prompt": 4}, False)],
+)
+def test_a_file_with_only_the_number_of_prompts_is_told_of_its_batch(file, caplog, keys, told):
+    load_config(file, {"run.recipe": "recommended", "allocation.prompts_per_step": 64} | keys)
+    assert ("of 128 rollouts" in caplog.text and "made 256" in caplog.text) == told
+
+
 def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(file):
-    stored = values_of(load_config(file, {"run.recipe": "recommended"})) | {
+    stored = released(file) | {
         "allocation.options": {"focus": 2.0, "choose_size": True},
         "allocation.rollouts_per_prompt": 4,
         "learner.advantage_options": {"failed": 0.5, "threshold": 0.05},
@@ -90,7 +124,7 @@ def test_a_run_of_an_earlier_release_gains_no_option_and_no_greedy_evaluation(fi
 def test_a_run_that_chose_its_group_sizes_keeps_its_recipe_through_two_resumes(file, change, following):
     old = {"focus": 1.0, "cost_power": 0.5, "max_ratio": 4.0, "choose_size": True}
     old |= {"margin": 0.0125, "min_signal_groups": 8}
-    values = values_of(load_config(file, {"run.recipe": "recommended"}))
+    values = released(file)
     values |= {"allocation.options": old, "allocation.rollouts_per_prompt": 4, "allocation.cost": "seconds"}
     values["learner.advantage_options"] = {"failed": 0.5, "threshold": 0.05}
     (stored := file.with_name("config.json")).write_text(json.dumps(nested(values)))
@@ -103,7 +137,7 @@ def test_a_run_that_chose_its_group_sizes_keeps_its_recipe_through_two_resumes(f
 
 @pytest.mark.parametrize("change", [{}, {"allocation.rollouts_per_prompt": 8}])
 def test_a_run_of_an_earlier_release_on_short_answers_keeps_its_threshold(file, change):
-    values = values_of(load_config(file, {"run.recipe": "recommended", "sampling.max_tokens": 12}))
+    values = released(file, {"sampling.max_tokens": 12})
     values |= {"allocation.options": {"focus": 1.0}, "allocation.rollouts_per_prompt": 4}
     values["learner.advantage_options"] = {"failed": 0.5, "threshold": 0.05}
     (stored := file.with_name("config.json")).write_text(json.dumps(nested(values)))
@@ -111,7 +145,7 @@ def test_a_run_of_an_earlier_release_on_short_answers_keeps_its_threshold(file, 
 
 
 def test_origins_survive_resumes_and_an_edited_key_counts_as_given(file):
-    stored = store(resolve_config(file, {"run.recipe": "recommended", "run.epochs": 1}), file.parent)
+    stored = store(resolve_config(file, {"run.recipe": "recommended-4", "run.epochs": 1}), file.parent)
     store(resolve_config(stored, {"learner.lr": 1e-5}), file.parent)
     stored.write_text(stored.read_text().replace('"max_ratio": 4.0', '"max_ratio": 3'))
     config, origins = resolve_config(stored, {"allocation.prompts_per_step": 8})

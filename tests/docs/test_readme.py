@@ -121,7 +121,7 @@ def test_watching_a_run(checkout: Path) -> None:
 def test_the_allocator_in_an_asyncio_loop() -> None:
     (block,) = blocks("Use the allocator in your own loop")
     script = f"import random, sys\nrandom.seed(0)\n{block}\nassert 'torch' not in sys.modules"
-    counts, variance = subprocess.check_output([sys.executable, "-c", script], text=True).split(" variance: ")
+    counts, reason = subprocess.check_output([sys.executable, "-c", script], text=True).split(" stopped after ")
     spent = ast.literal_eval(counts)
-    assert 1.4 < spent["medium"] / max(spent["easy"], spent["hard"]) < 3.5
-    assert float(variance) == pytest.approx(0.5, abs=0.1)
+    assert spent["medium"] > spent["easy"] + spent["hard"] > spent["medium"] / 10
+    assert "of its target" in reason

@@ -1,4 +1,4 @@
-"""Training under `recommended` goes up the expected reward: enumerated bandits, from outcomes to advantages."""
+"""Training under `recommended` and `adaptive` goes up the expected reward: bandits, enumerated and in whole runs."""
 
 import math
 import random
@@ -29,6 +29,16 @@ BANDITS = {
 """The better answer and the worse one, each with the probabilities of its outcomes."""
 
 
+GUESSES = {
+    "a guess between two": ((0.6, 0.4), 0.0, (0.5, 0.5)),
+    "a guess among four": ((0.55, 0.15, 0.15, 0.15), 0.0, (0.7, 0.1, 0.1, 0.1)),
+    "a guess that starts wrong": ((0.55, 0.15, 0.15, 0.15), 0.0, (0.2, 0.6, 0.1, 0.1)),
+    "a noisy judge": ((1, 0, 0, 0), 0.3, (0.25,) * 4),
+    "a noisy judge of guesses": ((0.7, 0.3), 0.15, (0.5, 0.5)),
+}
+"""The share of prompts for which each answer is right, the share of verdicts that are wrong, and the first policy."""
+
+
 def started(keys):
     usual = {"model.path": "m", "data.train": "d", "run.recipe": "recommended", "allocation.max_lag": 0}
     state = RunState(parse_config(nested(usual | keys), "test"), [f"train-{n}" for n in range(400)], [])
@@ -36,12 +46,17 @@ def started(keys):
     return state
 
 
-def sampled(state, outcome_of, prior=None):
-    """Play and commit a batch, and return its groups as the advantage gets them."""
+def played(state, outcome_of):
     allocator, step = state.allocator, state.allocator.committed_steps
     while (closed := allocator.batch(step)) is None:
         for item in allocator.ask(1000, step):
             allocator.tell(item.rollout_id, 0, Scored(tokens=1, seconds=0, oldest_version=step, **outcome_of(item)))
+    return closed
+
+
+def sampled(state, outcome_of, prior=None):
+    """Play and commit a batch, and return its groups as the advantage gets them."""
+    allocator, step, closed = state.allocator, state.allocator.committed_steps, played(state, outcome_of)
     groups, scale = [], allocator.reward_scale(step)
     for one in closed:
         r, c, won = (
@@ -50,6 +65,37 @@ def sampled(state, outcome_of, prior=None):
         groups.append(Group(r, np.ones(len(r)), c, len(r), prior or one.prior, successes=won, scale=scale))
     allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for one in closed for m in one.members]})
     return groups
+
+
+def whole_run(keys, shares, wrong_verdicts, policy, batches=100):
+    """Return the probability of the best answer after training a policy that cannot tell the prompts apart. The
+    allocator can, since they return."""
+    state, rng, logits = started(keys), np.random.default_rng(0), np.log(policy)
+    right = np.repeat(range(len(shares)), np.round(400 * np.array(shares)).astype(int))
+    for _ in range(batches):
+        chances, answers, step = np.exp(logits) / np.exp(logits).sum(), {}, state.allocator.committed_steps
+
+        def outcome(item, chances=chances, answers=answers):
+            answers[item.rollout_id] = answer = rng.choice(len(chances), p=chances)
+            return {"reward": float((answer == right[int(item.prompt[6:])]) != (rng.random() < wrong_verdicts))}
+
+        closed = played(state, outcome)
+        advantages = state.methods.advantage.of_batch(sampled(state, outcome))
+        assert state.allocator.committed_steps == step + 1
+        for group, found in zip(closed, advantages, strict=True):
+            scores = np.eye(len(chances))[[answers[member.rollout_id] for member in group.members]] - chances
+            logits += 1.5 * group.weight * found @ scores / len(found) / len(closed)
+    return np.exp(logits[0]) / np.exp(logits).sum()
+
+
+@pytest.mark.parametrize("task", GUESSES)
+def test_a_whole_run_of_adaptive_ends_at_the_best_answer(task):
+    assert whole_run({"run.recipe": "adaptive"}, *GUESSES[task]) > 0.9
+
+
+def test_halved_failures_stop_short_of_the_best_guess():
+    keys = {"run.recipe": "adaptive", "learner.advantage_options.failed": 0.5}
+    assert whole_run(keys, *GUESSES["a guess between two"]) < 0.9
 
 
 def gradient(bandit, advantage, prior, factor=1.0, shift=0.0, other=(), moves_threshold=True):

@@ -43,7 +43,7 @@ def holding(*groups, seed=0):
 
 
 def replayed(replay, batches=40, scale=BINARY):
-    fresh, rows = solved(0, success=False, scale=scale), []
+    fresh, rows = solved(0, success=False, scale=scale, advantage=1.0, loss_weight=1.0), []
     for batch in range(batches):
         ((part,),) = replay.added_to([[Part([*fresh.samples], 1.0, 1, False)]], [fresh], batch)
         replay.store(["fresh"], [fresh])
@@ -63,6 +63,14 @@ def test_unlikely_successes_on_hard_prompts_are_used_most_and_none_more_than_eig
 def test_successes_are_drawn_in_proportion_to_their_priority():
     drawn = sum((uses(holding(solved(1), solved(2, 0.5), seed=seed), 1) for seed in range(500)), Counter())
     assert drawn[1] / 500 == pytest.approx(0.8, abs=0.05)
+
+
+@pytest.mark.parametrize(("advantage", "replayed_total", "share"), [(4.0, 1.0, 0.2), (0.1, 0.1, 0.5), (-1.0, 0, 0)])
+def test_replay_gets_at_most_as_much_as_the_fresh_positive_advantages(advantage, replayed_total, share):
+    replay, fresh = holding(*map(solved, range(1, 9))), solved(0, advantage=advantage, loss_weight=0.5)
+    ((part,),) = replay.added_to([[Part([*fresh.samples], 1.0, 1, False)]], [fresh, fresh], 0)
+    assert sum(row.advantage for row in part.rows[1:]) == pytest.approx(replayed_total)
+    assert replay.last_share == pytest.approx(share)
 
 
 def test_failed_and_truncated_responses_are_not_stored():

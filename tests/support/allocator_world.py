@@ -67,8 +67,12 @@ BUDGETS: list[AnyBudget] = [
 ]
 
 
+def has_target(plan: dict[str, Any]) -> bool:
+    return "variance_target" in plan or plan["policy"] == "adaptive"
+
+
 def some_settings(plan: dict[str, Any], chance: random.Random) -> Settings:
-    free = "variance_target" not in plan
+    free = not has_target(plan)
     return Settings(
         **plan,
         budget=chance.choice(BUDGETS if free else BUDGETS[:2]),

@@ -14,7 +14,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies import PromptStats
-from gvm_stream.allocator.policies.elimination import Elimination
+from gvm_stream.allocator.published.elimination import Elimination
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 ROWS_PER_PASS = 32

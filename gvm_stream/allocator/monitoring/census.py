@@ -10,7 +10,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.monitoring.sampling import BatchSampling
 from gvm_stream.allocator.planner import Planner
-from gvm_stream.allocator.policies.elimination import STATES
+from gvm_stream.allocator.published.elimination import STATES
 
 MAX_COUNTED = 8192
 """Maximum number of prompts that are counted. Of a larger pool, a fixed sample of this size is used."""

@@ -57,7 +57,7 @@ class Monitor:
             error = sum([member.coefficient**2 * norm for member, norm in zip(closed.members, norms, strict=True)])
             error = group.weight**2 * error / unit
             if target and norms:
-                variances[group.number] = _variances(closed, norms, planner.settings.budget.rollouts)
+                variances[group.number] = _variances(group, closed, norms, planner.settings.reference_rollouts)
             variance += error
             drawn.append((closed, group.chance, 0.0))
             self.gain_meter.observe(group.shadow, error + group.spread, group.tokens + self._group_cost(group))
@@ -75,8 +75,10 @@ class Monitor:
             self._timed[1].observe_batch(timed, graded=graded, uniform=uniform)
         self.variance = variance / len(batch.groups) ** 2 if batch.groups else math.nan
         self.variance_target = batch.variance_target
-        self.variance_meter.observe(target, [*variances.values()])
-        if target and planner.settings.variance_target and batch.groups:
+        given, by_rule = planner.settings.variance_target, planner.capabilities.meets_target
+        shown = given if by_rule and given else target  # not the higher one of a solved pool
+        self.variance_meter.observe(shown, [*variances.values()], chosen=by_rule and not given)
+        if target and (given or by_rule) and batch.groups:
             uniform = sum(sum(one.uniform) for one in variances.values())
             self.variance_target = target * uniform / unit / len(batch.groups) ** 2
         return variances
@@ -163,7 +165,9 @@ def _norms(group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> list[f
     return norms
 
 
-def _variances(group: ClosedGroup, norms: list[float], uniform_size: float) -> GroupVariance:
-    coefficients, rewards, won = np.array([(m.coefficient, m.reward, m.accepted) for m in group.members], float).T
-    sampled = SampledGroup(coefficients, rewards, won > 0, group.prior)
-    return sampled.by_norms(np.array(norms, float), uniform_size, group.weight)
+def _variances(group: OpenGroup, closed: ClosedGroup, norms: list[float], uniform_size: float) -> GroupVariance:
+    rows = [(member.coefficient, member.reward, member.accepted, member.weight) for member in closed.members]
+    coefficients, rewards, won, weights = np.array(rows, float).T
+    baseline = group.target_rule and group.target_rule.baseline
+    sampled = SampledGroup(coefficients, rewards, won > 0, closed.prior, weights, baseline.gap if baseline else 0.0)
+    return sampled.by_norms(np.array(norms, float), uniform_size, closed.weight)

@@ -33,11 +33,18 @@ class VarianceMeter(msgspec.Struct):
     target: float | None = None
     variance: float = 0.0
     uniform: float = 0.0
+    chosen: bool = False
+    """True if each batch has a target of its own. `target` is then their mean, weighted like the variances."""
+    allowed: float = 0.0
+    """Sum of the variances that the targets allow."""
 
-    def observe(self, target: float | None, groups: Sequence[GroupVariance]) -> None:
-        keep, self.target = math.exp(-len(groups) / MEMORY) * (target == self.target), target
+    def observe(self, target: float | None, groups: Sequence[GroupVariance], *, chosen: bool = False) -> None:
+        same = chosen == self.chosen and (chosen or target == self.target)
+        keep, uniform = math.exp(-len(groups) / MEMORY) * same, sum(sum(group.uniform) for group in groups)
         self.variance = keep * self.variance + sum(group.variance for group in groups)
-        self.uniform = keep * self.uniform + sum(sum(group.uniform) for group in groups)
+        self.uniform = keep * self.uniform + uniform
+        self.allowed, self.chosen = keep * self.allowed + (target or 0.0) * uniform, chosen
+        self.target = self.allowed / self.uniform if chosen and self.uniform else target
 
     @property
     def relative(self) -> float | None:

@@ -1,11 +1,12 @@
 """Policies, which decide how many rollouts each prompt of a step gets."""
 
-import gvm_stream.allocator.policies.adaptive
-import gvm_stream.allocator.policies.cochran
-import gvm_stream.allocator.policies.elimination
-import gvm_stream.allocator.policies.risk
-import gvm_stream.allocator.policies.selection
-import gvm_stream.allocator.policies.upfront  # noqa: F401
+import gvm_stream.allocator.published.cochran
+import gvm_stream.allocator.published.elimination
+import gvm_stream.allocator.published.reinforce_ada
+import gvm_stream.allocator.published.risk
+import gvm_stream.allocator.published.selection
+import gvm_stream.allocator.published.upfront
+import gvm_stream.allocator.rule  # noqa: F401
 from gvm_stream.allocator.apportionment import Plan
 from gvm_stream.allocator.policies.base import (
     POLICIES,

@@ -194,8 +194,8 @@ class Capabilities:
     Args:
         design: The design in use: the policy's default, unless `Settings.design` names another.
         picks_prompts: `select` picks the prompts of a batch from the whole pool.
-        draws_prompts: Prompts are drawn from candidates with their own sampling probabilities. Only for subclasses of
-            `Elimination`.
+        draws_prompts: Prompts are drawn from candidates with their own sampling probabilities. Only for `adaptive` and
+            subclasses of `Elimination`.
         curriculum: The draw has no importance weights, so it changes the objective, and its gain is measured in signal.
         sets_prompt_count: `prompts_of_step` decides how many prompts share a batch.
         two_stage: `second_stage` plans further rollouts after a pilot.
@@ -209,6 +209,7 @@ class Capabilities:
         learned_estimates: `estimates = "auto"` means the learned estimates.
         min_signal_groups: A batch that ends with fewer groups with signal draws further prompts.
         max_draws: Greatest number of times that a batch draws its prompts for that, each with the whole budget.
+        meets_target: Every batch has a variance target, given or not. Only for `adaptive`.
     """
 
     design: Design = "planned"
@@ -227,6 +228,7 @@ class Capabilities:
     learned_estimates: bool = False
     min_signal_groups: int = 0
     max_draws: int = 1
+    meets_target: bool = False
 
     @property
     def changes_plan(self) -> bool:

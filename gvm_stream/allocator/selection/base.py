@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, divided
 from gvm_stream.allocator.policies import Policy, PromptStats
-from gvm_stream.allocator.policies.elimination import STATES, Elimination
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.published.elimination import STATES, Elimination
 
 SAMPLE = 512
 """Size of the sample of prompts from which the number of prompts per batch is decided. With a million prompts, reading

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies import Policy, PromptStats
-from gvm_stream.allocator.policies.elimination import STATES, Elimination
+from gvm_stream.allocator.published.elimination import STATES, Elimination
 from gvm_stream.allocator.selection.base import (
     SELECTION_STREAM,
     ChosenPrompts,
@@ -29,12 +29,14 @@ MIN_QUOTA = 0.1
 
 
 class WeightedDraw(PromptSelector):
-    """Draws from candidates in the order of the epoch, with the sampling probabilities of `Elimination`."""
+    """Draws from candidates in the order of the epoch, with given probabilities or those of `Elimination`."""
 
     def __init__(self, policy: Policy, rollouts: float) -> None:
-        """`policy` is `Elimination` or wraps it. `rollouts` is the mean group size."""
+        """`rollouts` is the mean group size."""
         super().__init__(policy)
-        self.elimination, self._rollouts = cast("Elimination", policy.unwrapped()), rollouts
+        if isinstance(inner := policy.unwrapped(), Elimination):
+            self.elimination = inner
+        self._rollouts = rollouts
         self._mean_chance = 1.0
         """Moving average of the candidates' mean sampling probability, minimum over strata. It sizes the candidate
         pool."""
@@ -61,11 +63,18 @@ class WeightedDraw(PromptSelector):
             self._mean_chance = float(self.elimination.chances(view).mean())
 
     def select(
-        self, view: PromptStats, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
+        self,
+        view: PromptStats,
+        count: int,
+        strata: Ints,
+        shares: Floats | None = None,
+        shadow_share: float = 0.0,
+        odds: Floats | None = None,
     ) -> Selection:
         """Draw `count` of the candidates in `view`, or all if they are fewer. `strata` [M] has the stratum of each, and
         `shares` [S] the fraction of all groups that each stratum is to get, by default its fraction of the candidates.
-        The control groups (`shadow_share`) go to the leading candidates, so the candidates must be in random order."""
+        The control groups (`shadow_share`) go to the leading candidates, so the candidates must be in random order.
+        Within a stratum, probabilities are in proportion to `odds` [M], if they are given."""
         count = min(count, len(strata))
         shadows = min(int(view.rng.binomial(count, shadow_share)), count - 1)
         if shares is None:
@@ -76,7 +85,8 @@ class WeightedDraw(PromptSelector):
         means = []
         for stratum in np.flatnonzero(quotas):
             members = np.flatnonzero(strata == stratum)
-            wanted[members] = self.elimination.chances(view.take(members))
+            own = self.elimination.chances(view.take(members)) if odds is None else odds[members]
+            wanted[members] = own if odds is None else own / own.max()
             if len(members) >= MIN_CANDIDATES:
                 means.append(float(wanted[members].mean()))
             free = members[members >= shadows]

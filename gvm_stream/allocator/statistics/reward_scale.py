@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from itertools import chain
+from operator import itemgetter
 from statistics import median
 
 import msgspec
@@ -32,6 +33,11 @@ class RecentRewards(msgspec.Struct):
     gaps: list[float | None] = []
     levels: list[tuple[bool, float]] = []
     """The first three different pairs of success and reward."""
+
+    @property
+    def failure(self) -> float:
+        """Reward of the first failure; that of the first success if nothing has failed, or else 0."""
+        return next((reward for _, reward in sorted(self.levels, key=itemgetter(0))), 0.0)
 
     def after(self, groups: Sequence[GroupRewards]) -> RecentRewards:
         pairs = chain.from_iterable(zip(group.successes, group.rewards, strict=True) for group in groups)

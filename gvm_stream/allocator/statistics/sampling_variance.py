@@ -7,6 +7,7 @@ of n rollouts has the variance
 
 for two independent rollouts. Groups of any size and design estimate these terms, because sum_j c_j f(y_j) estimates the
 covariance of the reward with any f. The allocator has only norms, and takes S for 0. The learner has inner products.
+A single rollout cannot tell S either, and its prior says how often a second one would have had another reward.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.allocator.coefficients import rloo
+from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 
 LARGE_GROUP = 6
 """Size from which that estimate of S would be noisier than the variance is large. Such a group counts as one of a fixed
@@ -35,12 +36,19 @@ class GroupVariance(NamedTuple):
 
 
 class SampledGroup(NamedTuple):
-    """The scored rollouts of a group with a leave-one-out baseline. Arrays are [n]."""
+    """The scored rollouts of a group. Arrays are [n]."""
 
     coefficients: Floats
     rewards: Floats
     successes: Bools
     prior: tuple[float, float]
+    weights: Floats | None = None
+    """`Member.weight`; None or 0 if the coefficients have the leave-one-out baseline."""
+    gap: float = 0.0
+    """Reward of a success over a failure."""
+
+    def has_variance(self, uniform_size: float) -> bool:
+        return bool(self.coefficients.any() or self._uniform_factors(uniform_size).any())
 
     def by_norms(self, norms: Floats, uniform_size: float, weight: float) -> GroupVariance:
         uniform = weight**2 * self._uniform_factors(uniform_size) * norms
@@ -49,31 +57,40 @@ class SampledGroup(NamedTuple):
 
     def by_products(self, products: Floats, uniform_size: float) -> tuple[float, float]:
         """Return the variances of this group and of a uniform one, given the scores' inner products [n, n]."""
-        c, n = self.coefficients, uniform_size
+        c, n = self._leave_one_out(), uniform_size
         squared, norms = c @ products @ c, products.diagonal()
         if len(c) >= LARGE_GROUP and (equal := rloo(self.rewards) ** 2 @ norms) > 0:
             signal = squared - _variance_of_rloo(self.rewards, products) * (c**2 @ norms) / equal
         else:
             signal = -self._pair_weight() * (np.subtract.outer(self.rewards, self.rewards) ** 2 * products).sum() / 2
         uniform = self._uniform_factors(n) @ norms - signal * (n - 2) / (n * (n - 1))
-        return float(squared - signal), float(uniform)
+        return float(self.coefficients @ products @ self.coefficients - signal), float(uniform)
+
+    def _leave_one_out(self) -> Floats:
+        if self.weights is None or not self.weights.any():
+            return self.coefficients
+        return weighted_rloo(self.rewards, self.weights)
 
     def _pair_weight(self) -> float:
         """Return the weight of an ordered pair of rollouts, which is 1 / (n (n - 1)) in a group of a fixed size."""
         centred = self.rewards - self.rewards.mean()
         squares = len(centred) * float(centred @ centred)
-        return max(float(self.coefficients @ centred), 0.0) / squares if squares else 0.0
+        return max(float(self._leave_one_out() @ centred), 0.0) / squares if squares else 0.0
 
     def _uniform_factors(self, n: float) -> Floats:
         """Return the factors of the squared norms. The mean reward is taken at the posterior mean of the pass rate."""
         (a, b), won, size = self.prior, self.successes, len(self.rewards)
-        if not self.coefficients.any():
+        if size == 1 and self.weights is not None and self.weights.any():
+            other = (b if won[0] else a) / (a + b + 1)
+            squared_advantage = other * (other * (a + b + 1) + 1) / (a + b + 2)
+            return np.array([self.gap**2 * ((n - 2) * squared_advantage + other) / (n * (n - 1))])
+        if not (coefficients := self._leave_one_out()).any():
             return np.zeros(size)
         centred, successes = self.rewards - self.rewards.mean(), int(won.sum())
         gap = float(centred @ won) * size / max(successes * (size - successes), 1)
         deviations = centred - gap * ((a + successes) / (a + b + size) - successes / size)
         pairs = self._pair_weight() * (size * centred**2 + centred @ centred)
-        return np.asarray(((n - 2) * self.coefficients * deviations + pairs).clip(0) / (n * (n - 1)))
+        return np.asarray(((n - 2) * coefficients * deviations + pairs).clip(0) / (n * (n - 1)))
 
 
 def _variance_of_rloo(rewards: Floats, products: Floats) -> float:

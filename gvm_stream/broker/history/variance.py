@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 
 import msgspec
 import numpy as np
@@ -21,23 +22,32 @@ class VarianceHistory(msgspec.Struct):
     target: float | None = None
     predicted: list[float] = []
     measured: list[MeasuredVariance] = []
+    chosen: list[float] = []
+    """The targets of the batches, if the allocator has chosen them."""
 
     def add(self, meter: VarianceMeter, measured: MeasuredVariance | None) -> RelativeVariance | None:
         """Count a batch, and return the current variance."""
-        if meter.target != self.target:
-            self.target, self.predicted, self.measured = meter.target, [], []
+        if meter.chosen != bool(self.chosen) or (meter.target != self.target and not meter.chosen):
+            self.predicted, self.measured, self.chosen = [], [], []
+        self.target = meter.target
         if self.target is None:
             return None
+        self.chosen += [self.target] * meter.chosen
         self.predicted += [] if meter.relative is None else [meter.relative]
         self.measured += [measured] if measured else []
-        return pooled(self.target, meter.relative, self.measured[-RECENT:])
+        return pooled(self.target, meter.relative, self.measured[-RECENT:], chosen=meter.chosen)
 
     def overall(self) -> RelativeVariance | None:
         predicted = sum(self.predicted) / len(self.predicted) if self.predicted else None
-        return pooled(self.target, predicted, self.measured) if self.target else None
+        target = fmean(self.chosen) if self.chosen else self.target
+        return pooled(target, predicted, self.measured, chosen=bool(self.chosen)) if target else None
 
 
-def pooled(target: float, predicted: float | None, measured: Sequence[MeasuredVariance]) -> RelativeVariance:
+def pooled(
+    target: float, predicted: float | None, measured: Sequence[MeasuredVariance], *, chosen: bool = False
+) -> RelativeVariance:
+    """A `chosen` target allows for the variance between prompts already."""
+    target = float(f"{target:.2g}") if chosen else target
     if not sum(one.uniform for one in measured) > 0:
         return RelativeVariance(target=target, predicted=predicted)
     sampling, uniform, between = np.array([(one.sampling, one.uniform, one.between_prompts) for one in measured]).T
@@ -48,7 +58,7 @@ def pooled(target: float, predicted: float | None, measured: Sequence[MeasuredVa
         measured=max(ratio, 0.0),
         margin=margin,
         between_prompts=max(ratio + excess, 0.0),
-        mostly_between=of_excess is not None and excess > of_excess / 2,
+        mostly_between=not chosen and of_excess is not None and excess > of_excess / 2,
     )
 
 

@@ -16,7 +16,7 @@ from rich.text import Text
 from threadpoolctl import threadpool_limits
 
 from gvm_stream.allocator import Settings
-from gvm_stream.allocator.policies.elimination import Elimination
+from gvm_stream.allocator.published.elimination import Elimination
 from gvm_stream.commands.simulate.records import Records, read_records
 from gvm_stream.commands.simulate.replay import carry_over, oracle, replay, sample_rows
 from gvm_stream.errors import ConfigError, plain

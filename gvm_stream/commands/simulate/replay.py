@@ -9,7 +9,7 @@ import numpy as np
 
 from gvm_stream.allocator import OnlineAllocator, Settings
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.policies.elimination import Elimination
+from gvm_stream.allocator.published.elimination import Elimination
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.commands.simulate.records import Records
 

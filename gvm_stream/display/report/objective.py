@@ -15,8 +15,9 @@ from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.planner import Planner
 from gvm_stream.allocator.policies import make_policy
-from gvm_stream.allocator.policies.adaptive import ReinforceAda
-from gvm_stream.allocator.policies.upfront import GvmTwoStage, ReinforceAdaEst
+from gvm_stream.allocator.published.reinforce_ada import ReinforceAda
+from gvm_stream.allocator.published.upfront import GvmTwoStage, ReinforceAdaEst
+from gvm_stream.allocator.rule import Adaptive
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.stopping import Counts, Rule, StoppingRule, Weights, implied_objective, pool_baseline
@@ -84,8 +85,11 @@ def _emphasis(settings: Settings) -> Floats:
     planner = Planner(settings, settings.make_estimates(), seed=0)
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)
+    view = replace(planner.view(np.arange(len(POINTS)), 0), posterior=known)
+    if isinstance(planner.policy, Adaptive):
+        return planner.policy.curriculum_weights(view, np.zeros(len(POINTS), np.int64))
     if planner.capabilities.curriculum:
-        return planner.selector.elimination.chances(replace(planner.view(np.arange(len(POINTS)), 0), posterior=known))
+        return planner.selector.elimination.chances(view)
     return np.ones(len(POINTS)) * planner.policy.objective_factors(known)
 
 

@@ -46,7 +46,7 @@ def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int, *, resp
     """`response` is the mean length of responses, if it is known."""
     learner, rates, frozen = config.learner, LearnerRates.of(config, shape, gpu), frozen_models(config)
     replayed = learner.advantage_options.get("replay", 0) if learner.advantage == "posterior" else 0
-    trains_on_all = frozen or learner.advantage == "posterior"
+    trains_on_all = frozen or learner.advantage == "posterior" or config.allocation.policy == "adaptive"
     rollouts = step_budget(config.allocation) * ((1 if trains_on_all else SIGNAL_SHARE) + replayed) / ranks
     lengths = _Lengths.of(config, response)
     tokens = rollouts * sum(lengths)

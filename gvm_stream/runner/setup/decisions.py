@@ -17,6 +17,7 @@ from gvm_stream.checks.engine import kept_message_mib
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.overrides import AnyOverrides
+from gvm_stream.config.recipes import CURRENT_FORM
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
@@ -133,7 +134,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         prompts = _read(config.data, reader, rows, draft.wording)
         if single_for_size and _may_need_groups(reader):
             draft.revise(
-                "run.recipe", "recommended", "the rewards may be graded or compare responses, which takes groups"
+                "run.recipe", CURRENT_FORM, "the rewards may be graded or compare responses, which takes groups"
             )
         if "code" in used_kinds(reader):
             form = _decide_code(draft, tokenizer, prompts, tiny=size < TINY)
@@ -169,7 +170,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
 def _describe_recipe(draft: Draft) -> None:
     """Name only those parts of `recommended` that the other keys have left on."""
     config = draft.config()
-    if config.run.recipe != "recommended" or "run.recipe" in draft.fixed or config.allocation.variance_target:
+    if config.run.recipe != CURRENT_FORM or "run.recipe" in draft.fixed or config.allocation.variance_target:
         return
     parts = {
         "selected prompts": config.allocation.policy == "elimination",
@@ -177,7 +178,7 @@ def _describe_recipe(draft: Draft) -> None:
         "replay of rare successes": config.learner.advantage_options.get("replay"),
     }
     groups = f"groups of about {config.allocation.rollouts_per_prompt:g}"
-    draft.revise("run.recipe", "recommended", ", ".join([groups, *filter(parts.get, parts)]))
+    draft.revise("run.recipe", CURRENT_FORM, ", ".join([groups, *filter(parts.get, parts)]))
 
 
 def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) -> float:

@@ -7,7 +7,8 @@ from collections.abc import Collection, Sequence
 
 from gvm_stream.config import UNLIMITED_STEPS
 from gvm_stream.config.learner import MUON_FACTOR
-from gvm_stream.config.recipes import LARGER_GROUP, RECIPES
+from gvm_stream.config.recipe_forms import LARGER_GROUP
+from gvm_stream.config.recipes import CURRENT_FORM, RECIPES
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
@@ -32,9 +33,11 @@ def decide_recipe(draft: Draft, *, tiny: bool) -> bool:
     else:
         shaped = draft.count("verifier.weights") + draft.count("verifier.functions") > 1
         single = (tiny and not shaped) or 1 in sizes
-    recipe = "single" if single else "recommended"
+    recipe = "single" if single else CURRENT_FORM
     targeted = "the variance target takes the place of its selection, group sizes and baseline"
     draft.decide("run.recipe", recipe, targeted if draft.given(TARGET) else RECIPES[recipe].description)
+    if draft.given("run.recipe") == "recommended":
+        draft.revise("run.recipe", CURRENT_FORM, "the present form of `recommended`, which this file keeps")
     return single and free
 
 
@@ -51,7 +54,8 @@ def decide_training(
     their number with the duplicates that the run keeps."""
     heldout = decide_share(draft, checksums)
     config, train = draft.config(), (len(checksums) - heldout) * (rows or len(checksums)) // len(checksums)
-    allocation, recommended_on_cpu = config.allocation, config.run.recipe == "recommended" and not (gpu or tiny)
+    recommended = config.run.recipe.startswith("recommended")
+    allocation, recommended_on_cpu = config.allocation, recommended and not (gpu or tiny)
     if recommended_on_cpu and allocation.rollouts_per_prompt < LARGER_GROUP <= allocation.max_rollouts:
         draft.decide("allocation.rollouts_per_prompt", LARGER_GROUP, "on a CPU, a prompt costs more than a response")
         config = draft.config()
@@ -59,7 +63,7 @@ def decide_training(
     prompts = max(1, min(int((256 if gpu else 64) // group), train))
     rollouts = prompts * config.allocation.usual_group
     draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {rollouts:g} rollouts")
-    if not recommended_on_cpu:
+    if gpu or tiny or not (recommended or config.run.recipe == "adaptive"):
         draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     else:
         draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")
@@ -85,7 +89,7 @@ def decide_training(
     _decide_rate(draft)
     if draft.given("learner.lr") == "auto":
         _decide_decay(draft)
-    elif config.run.recipe == "recommended" and not tiny:
+    elif recommended and not tiny:
         _decide_given_schedule(draft, train)
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from gvm_stream.allocator import BatchAllocator, Capabilities, Costs, FixedGroups, Settings
 from gvm_stream.allocator.fixed_n import Multiples
-from gvm_stream.allocator.policies.cochran import Cochran
-from gvm_stream.allocator.policies.elimination import Elimination
-from gvm_stream.allocator.policies.upfront import Neyman
+from gvm_stream.allocator.published.cochran import Cochran
+from gvm_stream.allocator.published.elimination import Elimination
+from gvm_stream.allocator.published.upfront import Neyman
 
 IDS = [str(i) for i in range(32)]
 

@@ -272,7 +272,7 @@ def test_a_recipe_is_written_by_name_and_none_of_its_keys_is_replaced(tmp_path, 
 def test_what_is_given_changes_what_depends_on_it(tmp_path, monkeypatch):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     plain = drafted(tmp_path, PLAIN).config()
-    assert (plain.run.recipe, plain.run.steps) == ("recommended", 100)
+    assert (plain.run.recipe, plain.run.steps) == ("recommended-4", 100)
     assert drafted(tmp_path, PLAIN, "run.max_seconds=60").config().run.steps > 100
     for given, words in (("kind=math", "\\boxed{}"), ("kind=exact", "nothing but"), ("answer_marker=A:", "with A: ")):
         assert words in drafted(tmp_path, PLAIN, f"verifier.{given}").config().data.system
@@ -318,7 +318,7 @@ def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measure
         str(save_family(family, tmp_path / "model")), str(data), ["sampling.max_tokens=64", *devices, *given]
     ).config()
     assert (config.producer.engine, config.learner.mini_batches, config.learner.lr) == expected
-    assert config.allocation.max_lag == (2 if config.run.recipe == "recommended" else 1)
+    assert config.allocation.max_lag == (2 if config.run.recipe == "recommended-4" else 1)
     assert config.producer.kv_policy == {"transformers": "keep", "vllm": "recompute"}[expected[0]]
 
 

@@ -80,12 +80,14 @@ SELECTING = [
     Row("Gemma-3", "bfloat16", policy="sequential", extra="prefix"),
     Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="target", reward="shaped"),
     Row("Gemma-2", source="environment", policy="target"),
+    Row("Mistral", source="environment", policy="adaptive"),
 ]
 SHAPED = [
     Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
     Row("Gemma-3", ranks=2, policy="neyman", reward="shaped"),
     Row("Qwen3", "bfloat16", "vllm", "lora", policy="seconds", reward="ranks"),
     Row("Mistral", ranks=2, policy="dapo", reward="ranks"),
+    Row("Gemma-2", "bfloat16", policy="adaptive", reward="ranks"),
     Row("Gemma-2", "bfloat16", "vllm-server", policy="elimination", reward="model"),
     Row("Qwen2", weights="lora", reward="model"),
     Row("Gemma-3", "bfloat16", ranks=2, reward="outage"),
@@ -116,6 +118,7 @@ EXTRA = [
     Row("Qwen2", engine="vllm-server", extra="stop"),
     Row("Gemma-3", "bfloat16", weights="lora", optimizer="muon", extra="auto_lr"),
     Row("gpt-oss", source="environment", optimizer="adamw_8bit", extra="auto_lr"),
+    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="adaptive", extra="auto_lr"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -143,6 +146,7 @@ EPISODES = [
     Row("Mistral", "bfloat16", "vllm-server", "lora", source="tools"),
     Row("Qwen2", "bfloat16", ranks=2, source="agent", policy="target", extra="top_p"),
     Row("Llama", weights="adapter", source="agent", policy="seconds", extra="carry_over"),
+    Row("Qwen3", source="agent", policy="adaptive", reward="shaped", extra="carry_over"),
 ]
 
 
@@ -271,8 +275,10 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.policy in ("seconds", "sequential"):
         design = {"options": {"choose_size": True}} if row.policy == "seconds" else {"design": "sequential"}
         config["allocation"] |= {"policy": "elimination", "cost": "seconds", **design}
-    if row.policy == "seconds":
-        config["run"]["recipe"] = "recommended"
+    if row.policy == "adaptive":
+        config["allocation"] = {"prompts_per_step": 8, "max_lag": 0}
+    if row.policy in ("seconds", "adaptive"):
+        config["run"]["recipe"] = "recommended" if row.policy == "seconds" else "adaptive"
         config["learner"]["mini_batches"] = 1  # in a second step, log-probs differ from the engine's
     if row.extra == "budget":
         config["run"]["recipe"] = "grpo"

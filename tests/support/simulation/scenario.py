@@ -17,6 +17,7 @@ METHODS = [
     {"run.recipe": "single", "allocation.policy": "gvm_two_stage", "allocation.rollouts_per_prompt": 12},
     {"run.recipe": "rloo"},
     {"run.recipe": "recommended", "allocation.variance_target": 0.7},
+    {"run.recipe": "adaptive"},
 ]
 KILLS = ("kill_producer", "kill_learner", "kill_allocator", "kill_all")
 FAULTS = (

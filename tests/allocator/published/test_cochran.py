@@ -10,7 +10,7 @@ import pytest
 
 from gvm_stream.allocator import Disposition, OnlineAllocator, Rollouts, Scored, Settings, Tokens, Variance
 from gvm_stream.allocator.coefficients import accepted, reinforce
-from gvm_stream.allocator.policies.cochran import Cochran
+from gvm_stream.allocator.published.cochran import Cochran
 from gvm_stream.allocator.stopping import AcceptedRule
 from gvm_stream.commands.simulate.drive import drive
 from gvm_stream.commands.simulate.measure import measure

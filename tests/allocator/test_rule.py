@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
+from gvm_stream.allocator.estimates.variance import PromptEvidence
+from gvm_stream.allocator.rule import PriorBaseline, TargetRule
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
-from gvm_stream.allocator.target.rule import PromptEvidence, TargetRule
 from tests.support.allocator_host import scored
 
 
@@ -43,6 +44,51 @@ def test_the_gradient_is_exact_although_rewards_lengths_and_norms_decide_when_to
     assert 2 <= min(sizes) < max(sizes) <= 6
     assert weighted == pytest.approx(gradient, abs=1e-12)
     assert plain != pytest.approx(gradient, rel=0.01)
+
+
+@pytest.mark.parametrize("rewards", [(1, 0, 0), (7, 7, -3), (0.9, 0.3, -2)])
+@pytest.mark.parametrize("prior", [(0.5, 0.5), (0.05, 3), (9, 0.2)])
+def test_the_gradient_is_exact_under_a_wrong_prior_in_groups_of_one_to_six(prior, rewards):
+    rewards, sizes = np.array(rewards, float), set()
+    chances, scores, gradient = bandit(0, rewards)
+    outcomes = [scored(r, tokens=t, energy=e) for r, t, e in zip(rewards, (3, 40, 10), (9, 0.1, 1), strict=True)]
+    evidence, baseline = PromptEvidence(*prior, 10, 1, 1, 1, 1, 0, 1, 1), PriorBaseline(*prior, -1.0, 2.5)
+    for scale in (1, 12, 25, 40):
+        rule, mean = TargetRule(evidence, (1, 0.5, 0.7, 0.3, 0.2), scale, 1, 6, True, -0.3, baseline), np.zeros(3)
+        for path, progress in ends(rule, outcomes):
+            coefficients = baseline.coefficients(rewards[path], rewards[path] >= 0.5, progress.weights)
+            mean += chances[path].prod() * coefficients @ scores[path]
+            sizes.add(len(path))
+        assert mean == pytest.approx(gradient, abs=1e-12)
+    assert 1 in sizes
+    assert len(sizes) > 2
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_at_a_fixed_size_the_baseline_is_the_posterior_mean_without_the_rollout(size):
+    for won in map(np.array, product((0, 1), repeat=size)):
+        found = PriorBaseline(2, 3, -1.0, 4.0).coefficients(4.0 * won - 1, won > 0, [1 / size] * size)
+        assert found == pytest.approx(4 * (won - (2 + won.sum() - won) / (4 + size)) / size)
+
+
+@pytest.mark.parametrize("weights", [[1.0], [0.5, 0.5], [0.5, 0.25, 0.25]])
+def test_only_the_expected_outcome_of_a_nearly_solved_prompt_has_no_gradient(weights):
+    baseline, size = PriorBaseline(5, 0.3, 0.1, 0.7 - 0.1), len(weights)
+    assert not baseline.coefficients([0.7] * size, [True] * size, weights).any()
+    assert (baseline.coefficients([0.1] * size, [False] * size, weights) < 0).all()
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_group_with_a_prior_baseline_tells_its_own_variance_and_that_of_equal_pairs(size):
+    rewards, weights, baseline = np.array([1.0, 0, 0]), np.full(size, 1 / size), PriorBaseline(2, 1, 0.0, 1.0)
+    (chances, scores, gradient), found, exact = bandit(1, rewards), np.zeros(2), np.zeros(2)
+    for path in map(list, product(range(3), repeat=size)):
+        coefficients = baseline.coefficients(rewards[path], rewards[path] > 0, weights)
+        group = SampledGroup(coefficients, rewards[path], rewards[path] > 0, (2, 1), weights, 1.0)
+        found += chances[path].prod() * np.array(group.by_products(scores[path] @ scores[path].T, 2))
+        estimates = coefficients @ scores[path], rloo(rewards[path[:2]]) @ scores[path[:2]]
+        exact += chances[path].prod() * np.square(estimates - gradient).sum(1)
+    assert found == pytest.approx(exact)
 
 
 @pytest.mark.parametrize(("size", "uniform_size"), [(2, 5), (3, 2), (6, 4)])

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.policies import make_policy
-from gvm_stream.allocator.policies.upfront import GvmTwoStage, ReinforceAdaEst, gvm_sample_sizes
+from gvm_stream.allocator.published.upfront import GvmTwoStage, ReinforceAdaEst, gvm_sample_sizes
 from tests.support.policies import outcomes, view
 
 

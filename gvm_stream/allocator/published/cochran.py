@@ -11,7 +11,7 @@ from gvm_stream.allocator.apportionment import SLACK, Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.policies.base import PromptStats, register
-from gvm_stream.allocator.policies.upfront import Neyman
+from gvm_stream.allocator.published.upfront import Neyman
 from gvm_stream.allocator.stopping import AcceptedRule
 
 PRICES = 80

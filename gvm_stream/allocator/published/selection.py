@@ -10,7 +10,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import Capabilities, Outcomes, PromptStats, register
-from gvm_stream.allocator.policies.upfront import Neyman, Uniform, check_edges
+from gvm_stream.allocator.published.upfront import Neyman, Uniform, check_edges
 from gvm_stream.allocator.statistics.posterior import Posterior
 
 

@@ -12,8 +12,8 @@ from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts
 from gvm_stream.allocator.policies.base import Capabilities, PromptStats, register
-from gvm_stream.allocator.policies.cochran import FLAT, accepted_rounds, groups_of_size, variance_between
-from gvm_stream.allocator.policies.upfront import Neyman
+from gvm_stream.allocator.published.cochran import FLAT, accepted_rounds, groups_of_size, variance_between
+from gvm_stream.allocator.published.upfront import Neyman
 from gvm_stream.allocator.selection.inclusion import capped_shares
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior

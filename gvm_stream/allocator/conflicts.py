@@ -1,4 +1,4 @@
-"""The settings that are incompatible with a variance target."""
+"""The settings that are incompatible with a variance target, whether it is given or that of the policy `adaptive`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from gvm_stream.allocator.budget import Rollouts, uniform_size
 def target_conflicts(values: Mapping[str, Any], rollouts: float) -> Iterator[tuple[str, object, str]]:
     """Yield the name, the value and what is expected of each conflicting field of `Settings` or key of [allocation].
     `rollouts` is the size of the equal groups that the target refers to."""
-    if not (target := values["variance_target"]):
+    target, policy, budget = values["variance_target"], values["policy"], values["budget"]
+    if not (target or policy == "adaptive"):
         return
-    needed, budget = math.ceil(uniform_size(rollouts, target) - 1e-9), values["budget"]
+    needed = math.ceil(uniform_size(rollouts, target) - 1e-9) if target else 0
     for name, fits, expected in (
-        ("policy", values["policy"] in ("neyman", "elimination"), '"neyman", or "elimination" to select prompts too'),
+        ("policy", policy in ("adaptive", "neyman", "elimination"), '"adaptive", "neyman" or "elimination"'),
         ("coefficient", values["coefficient"] == "rloo", '"rloo", whose variance the target is'),
         ("design", values["design"] != "reference", '"sequential" or "planned"'),
         ("budget", budget == "rollouts" or isinstance(budget, Rollouts), "the default, as the target is the budget"),
@@ -26,6 +27,6 @@ def target_conflicts(values: Mapping[str, Any], rollouts: float) -> Iterator[tup
     ):
         if not fits:
             yield name, values[name], expected
-    for name in ("round_size", "choose_size"):
+    for name in ("round_size", "choose_size", "keep_size") if target else ():
         if value := values["options"].get(name):
             yield f"options.{name}", value, "no such option, as the target sets the sizes"

@@ -1,0 +1,1 @@
+"""Published policies, and our own beside `adaptive`, which is in `allocator/rule.py`."""

@@ -1,0 +1,238 @@
+"""The rule of the policy `adaptive`: select prompts, and sample each until its share of the variance target is met.
+
+    n             = scale * sqrt(V / c)                    rollouts that a prompt needs (Neyman allocation)
+    probability   ~ u * min(n, 1)                          of drawing it; its importance weight is 1 / min(n, 1)
+    w[j]          = weight left / rollouts left            of rollout j; sampling stops when the weights add up to 1
+    v[k]          = 1 if k < j else w[k] / w[j]            for each other rollout k
+    baseline[j]   = (a + sum(v * r)) / (a + b + sum(v))    the estimated pass rate, for rewards r of 0 and 1
+    gradient      = sum(w * (r - baseline) * grad log pi)
+
+V is the variance of one rollout's gradient, c its tokens, Beta(a, b) the prior of the pass rate, and u the prompt's
+weight in the curriculum. V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts
+that were launched earlier, so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance
+spending: Fisher, Statistics in Medicine 17, 1998).
+
+The scale is that which meets a given target. By default it is that at which a further rollout lowers the variance as
+much for its tokens as a further prompt does (two-stage sampling: Cochran, Sampling Techniques, 1977, chapter 10).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import copy
+from dataclasses import replace
+from math import ceil, sqrt
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.estimates.variance import PromptEvidence, predicted_variance
+from gvm_stream.allocator.policies.base import Capabilities, Policy, PromptStats, register
+from gvm_stream.allocator.types import Scored
+from gvm_stream.reward_signal import SAME_REWARD
+
+BETWEEN_PROMPTS = 0.4
+"""Variance between the gradients of prompts, over that of one rollout. Norms alone cannot tell it, so it is assumed."""
+MAX_RATIO = 4.0
+"""Greatest factor by which the curriculum weights a prompt more or less than the average one."""
+MAX_WEIGHT = 10.0
+"""Greatest importance weight. So even a solved prompt is sampled now and then, and a change is noticed."""
+MIN_PRIOR_SHARE = 0.15
+"""Share of the baseline below which a count of the prior is left out. A group with the expected outcomes then has no
+gradient, and the learner skips it."""
+SCALES, FLAT = 64, 1.02
+"""Number of scales that are tried. Of those within this factor of the best one, that with the most prompts is taken."""
+MIN_TYPICAL = 1.5
+"""Least n of the median prompt at the default scale. With single rollouts alone, nothing would tell how much prompts
+differ, which the prior and the baseline rest on."""
+FIRST_ROUND, GROWTH, SMALL_GROUP = 1 / 3, 2, 4
+"""A round launches this share of the rollouts that seem to be needed, or this multiple of those that have ended. A
+small group is launched whole."""
+
+
+@register("adaptive")
+class Adaptive(Policy, frozen=True, kw_only=True):
+    """Selects prompts, and samples each until its share of a variance target is met. The estimated pass rate is the
+    baseline, so a group may have one rollout.
+
+    Without a given target, a batch has about `prompts_per_step` times the budget's rollouts, and the policy divides
+    them among as many prompts as give the least variance for their tokens.
+    """
+
+    designs = ("sequential", "planned")
+
+    curriculum: float = 1.0
+    """Exponent with which a prompt's reward variance per token sets its weight in the objective, within a factor of
+    four. With 0, the gradient is that of the mean reward."""
+    keep_size: bool = False
+    """Keep the number of prompts and the mean group size as they are given."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.curriculum <= 4:
+            raise ValueError(f"curriculum = {self.curriculum} must be from 0 to 4")
+
+    def capabilities(self) -> Capabilities:
+        return replace(
+            super().capabilities(),
+            meets_target=True,
+            draws_prompts=True,
+            curriculum=self.curriculum > 0,
+            sets_prompt_count=not self.keep_size,
+            learned_estimates=True,
+        )
+
+    def curriculum_weights(self, view: PromptStats, strata: Ints) -> Floats:
+        """Return u [B], whose mean is 1 in each stratum."""
+
+        def relative(values: Floats) -> Floats:
+            return np.asarray(values * np.bincount(strata)[strata] / np.bincount(strata, values)[strata])
+
+        signal = view.reward_variance() / (view.cost + view.group_cost / 2)
+        return relative(relative(signal**self.curriculum).clip(1 / MAX_RATIO, MAX_RATIO))
+
+    def between_prompts(self, view: PromptStats) -> Floats:
+        return BETWEEN_PROMPTS * view.variance()
+
+
+class Forecast(NamedTuple):
+    """The expected batch at each of K rising scales. Arrays are [K]."""
+
+    scales: Floats
+    typical: Floats
+    """n of the median prompt."""
+    size: Floats
+    """Mean number of rollouts in a group."""
+    variance: Floats
+    """Sampling variance, over that of one rollout of each prompt with a perfect baseline."""
+    inefficiency: Floats
+    """Variance, with that between prompts, times tokens."""
+
+    def best_scale(self) -> float:
+        inefficiency = np.where(self.typical >= MIN_TYPICAL, self.inefficiency, np.inf)
+        return float(self.scales[np.argmax(inefficiency <= FLAT * inefficiency.min())])
+
+    def scale_for_size(self, size: float) -> float:
+        return float(np.interp(max(size, self.size[0]), np.maximum.accumulate(self.size.round(9)), self.scales))
+
+    def scale_for_variance(self, variance: float) -> float:
+        return float(np.interp(-variance, np.maximum.accumulate(-self.variance), self.scales))
+
+    def at(self, scale: float) -> tuple[float, float]:
+        """Return the size and the variance at any scale."""
+        return float(np.interp(scale, self.scales, self.size)), float(np.interp(scale, self.scales, self.variance))
+
+
+class Candidates(NamedTuple):
+    """Estimates for the M prompts that a batch is drawn from. Arrays are [M]."""
+
+    variance: Floats
+    cost: Floats
+    prompt_cost: Floats
+    """Cost of a group before its first rollout, in generated tokens."""
+    prior_strength: Floats
+    """a + b, as far as the baseline uses the prior."""
+    curriculum: Floats
+    min_rollouts: int
+    max_rollouts: int
+
+    def needed(self, scale: Floats | float) -> Floats:
+        return np.asarray(scale * np.sqrt(self.variance / self.cost))
+
+    def kept(self, scale: Floats | float) -> Floats:
+        """Return the probability with which a prompt is not skipped."""
+        return (self.needed(scale) / self.min_rollouts).clip(1 / MAX_WEIGHT, 1)
+
+    def forecast(self) -> Forecast:
+        typical = np.geomspace(0.25, 2 * self.max_rollouts, SCALES)
+        scales = typical[:, None] / np.median(self.needed(1.0))
+        kept, size = self.kept(scales), self.needed(scales).clip(self.min_rollouts, self.max_rollouts)
+        whole, rest = np.floor(size), size % 1  # sizes are rounded at random
+        noise = (1 - rest) * self._group_variance(whole) + rest * self._group_variance(whole + 1)
+        drawn, weighted = self.curriculum * kept, self.curriculum * self.variance / kept
+        sampling, between = (weighted * noise).sum(1), BETWEEN_PROMPTS * weighted.sum(1)
+        tokens = (drawn * (self.prompt_cost + size * self.cost)).sum(1)
+        mean_size = (drawn * size).sum(1) / drawn.sum(1)
+        return Forecast(scales[:, 0], typical, mean_size, sampling / weighted.sum(1), (sampling + between) * tokens)
+
+    def _group_variance(self, n: Floats) -> Floats:
+        """Return the variance of n rollouts over V: 1 / n, and more by the error of the baseline."""
+        return (1 + 1 / (self.prior_strength + n - 1)) / n
+
+
+class PriorBaseline(msgspec.Struct, frozen=True):
+    """The prior of a prompt's pass rate, and the rewards that it stands for. Both come from earlier groups."""
+
+    a: float
+    b: float
+    failure: float
+    """Reward of a failure."""
+    gap: float
+    """Reward of a success over a failure. What it does not explain has the mean of the others as its baseline."""
+
+    def coefficients(self, rewards: Sequence[float], successes: Sequence[bool], weights: Sequence[float]) -> Floats:
+        """Return w (r - baseline) [n] of a complete group, in launch order."""
+        least = MIN_PRIOR_SHARE * (self.a + self.b + 1 / weights[0] - 1)  # no outcome has entered the first weight
+        a, b = self.a * (self.a >= least), self.b * (self.b >= least)
+        if len(rewards) == 1:
+            return np.array([rewards[0] - self.failure - self.gap * (a / (a + b))])
+        r, s, w = np.array([rewards, successes, weights], float)
+        differ = max(rewards) - min(rewards) > SAME_REWARD * max(map(abs, rewards))
+        values = np.array([(r - r[0]) * differ, s - s[0], np.ones(len(w))])  # so that equal outcomes give exactly 0
+        later = (w * values)[:, ::-1].cumsum(1)[:, ::-1] - w * values
+        *sums, others = values.cumsum(1) - values + later / w
+        of_reward, of_success = values[:2] - sums / others
+        with_prior = (a * (s - 1) + b * s + others * of_success) / (a + b + others)
+        return np.asarray(w * (of_reward + self.gap * (with_prior - of_success)))
+
+
+class TargetProgress(NamedTuple):
+    wanted: int
+    """Number of scored rollouts at the end of the current round. The group is complete if it has so many."""
+    weights: list[float]
+    predictors: list[tuple[float, ...]]
+    """Predictors of the variance before each rollout."""
+    variance_ratio: float
+    """Predicted variance over the prompt's share of the target. It is above 1 only if `max_rollouts` were too few."""
+
+
+class TargetRule(msgspec.Struct, frozen=True):
+    """The stopping rule of one group. Its share of the target is V / n."""
+
+    evidence: PromptEvidence
+    slopes: tuple[float, ...]
+    scale: float
+    min_rollouts: int
+    max_rollouts: int
+    rounds: bool
+    """False to launch all rollouts at once, by the evidence of earlier groups."""
+    offset: float = 0.5
+    """Term that is added to n before it is rounded up. A random one from -1 to 0 keeps the mean of n."""
+    baseline: PriorBaseline | None = None
+    """None for the leave-one-out baseline."""
+
+    def read(self, scored: Sequence[Scored]) -> TargetProgress:
+        """Return the state of a group after these rollouts, which are in launch order."""
+        evidence, weights, predictors = copy(self.evidence), list[float](), []
+        weight_left, round_end, variance, share, last_reward = 1.0, 0, 0.0, 0.0, dict[bool, float]()
+        first_round = max(self.min_rollouts, SMALL_GROUP if self.baseline else 0)
+        for ended, outcome in enumerate([*scored, None]):
+            per_rollout = predicted_variance(self.slopes, known := evidence.predictors())
+            needed = max(self.offset + self.scale * sqrt(per_rollout / evidence.cost), 1.0)
+            rollouts_left = ceil(weight_left * max(needed, self.min_rollouts) - 1e-9)
+            rollouts_left = min(max(rollouts_left, round_end - ended), self.max_rollouts - ended)
+            if round_end == ended:
+                size = max(GROWTH * ended, ceil(FIRST_ROUND * rollouts_left), first_round)
+                round_end += min(rollouts_left, size) if self.rounds else rollouts_left
+            if outcome is None:
+                break
+            weights.append(weight := weight_left / rollouts_left)
+            predictors.append(known)
+            weight_left -= weight
+            variance += weight**2 * per_rollout
+            share += weight * per_rollout / needed
+            if self.rounds:
+                evidence.add(outcome, last_reward.get(outcome.accepted))
+                last_reward[outcome.accepted] = outcome.reward
+        return TargetProgress(round_end, weights, predictors, round(variance / share, 6) if share else 0.0)

@@ -1,0 +1,117 @@
+"""The policy `adaptive` on prompts with known pass rates, whose rollouts have orthogonal gradients."""
+
+import random
+from collections import Counter
+from statistics import fmean
+
+import msgspec
+import numpy as np
+import pytest
+
+from gvm_stream.allocator import BatchAllocator, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
+from tests.support.allocator_host import run_steps, scored, tell
+
+MIXED = [*np.random.default_rng(0).beta(0.3, 0.3, 96)]
+
+
+class Pool:
+    def __init__(self, rates=MIXED, prompt_cost=0.0, noise=0.0, rollouts=2, **settings):
+        self.rates, self.noise, self.chance = rates, noise, random.Random(0)
+        given = {"policy": "adaptive", "max_lag": 0, "prompts_per_step": 16, "budget": Rollouts(rollouts=rollouts)}
+        self.allocator = OnlineAllocator(Settings(**given | settings), seed=0)
+        self.allocator.add(map(str, range(len(rates))), [prompt_cost] * len(rates))
+
+    def outcome(self, item):
+        reward = (self.chance.random() < self.rates[int(item.prompt)]) + self.chance.gauss(0, self.noise)
+        return scored(reward, version=item.step, energy=self.chance.lognormvariate(0, 0.5))
+
+    def groups(self, steps, after=20):
+        return [group for batch in run_steps(self.allocator, after + steps, self.outcome)[after:] for group in batch]
+
+    def rate(self, group):
+        return self.rates[int(group.prompt)]
+
+
+def mean_size(groups):
+    return fmean(len(group.members) for group in groups)
+
+
+def test_noisy_prompts_get_more_groups_and_larger_ones_and_each_stops_at_its_target():
+    groups = (pool := Pool()).groups(40)
+    noisy = [group for group in groups if 0.25 < pool.rate(group) < 0.75]
+    quiet = [group for group in groups if not 0.02 < pool.rate(group) < 0.98]
+    assert len(noisy) / len({g.prompt for g in noisy}) > 2 * len(quiet) / len({g.prompt for g in quiet})
+    assert mean_size(noisy) > 1.3 * mean_size(quiet)
+    assert {1, 2, 3} <= {len(group.members) for group in groups}
+    assert Counter(group.stop for group in groups).keys() == {"variance_target", "control"}
+    assert sum(len(group.members) for group in groups) / 40 == pytest.approx(32, rel=0.1)
+
+
+def test_costly_prompts_get_larger_groups_and_the_batch_keeps_its_rollouts():
+    cheap, costly = Pool().groups(10), Pool(prompt_cost=100).groups(10)
+    assert mean_size(costly) > 1.5 * mean_size(cheap)
+    assert len(costly) * mean_size(costly) == pytest.approx(len(cheap) * mean_size(cheap), rel=0.15)
+
+
+@pytest.mark.parametrize("target", [None, 0.5])
+def test_solved_prompts_get_few_rollouts(target):
+    groups = Pool([1.0] * 96, rollouts=8 if target else 2, variance_target=target, shadow_uniform=0).groups(10)
+    assert mean_size(groups) < 3
+
+
+def test_without_a_curriculum_the_weights_undo_the_skipping():
+    pool = Pool([0.5, 0.995] * 60, options={"curriculum": 0}, variance_target=2, shadow_uniform=0)
+    groups = pool.groups(60, after=60)
+    solved = [group for group in groups if pool.rate(group) > 0.5]
+    assert len(solved) < 0.45 * len(groups)
+    assert sum(group.weight for group in solved) / sum(group.weight for group in groups) == pytest.approx(0.5, abs=0.03)
+
+
+@pytest.mark.parametrize(
+    ("target", "given"),
+    [(None, {}), (0.5, {}), (1, {"rollouts": 4}), (0.5, {"design": "planned"}), (0.4, {"noise": 0.15})],
+)
+def test_the_target_is_met_in_the_unit_of_equal_groups(target, given):
+    pool = Pool(variance_target=target, **given)
+    groups, size = pool.groups(60), given.get("rollouts", 2)
+    squares = sum(g.weight**2 * member.coefficient**2 for g in groups for member in g.members)
+    uniform = sum(g.weight**2 * (pool.rate(g) * (1 - pool.rate(g)) + pool.noise**2) / (size - 1) for g in groups)
+    assert squares / uniform == pytest.approx(target or pool.allocator.monitor.variance_meter.target, rel=0.15)
+    assert not target or len(groups) == 60 * 16
+
+
+@pytest.mark.parametrize("size", [1, 2, 8])
+def test_a_size_that_is_to_be_kept_holds_on_average(size):
+    groups = Pool(rollouts=size, options={"keep_size": True}).groups(15)
+    assert (len(groups), mean_size(groups)) == (15 * 16, pytest.approx(size, rel=0.08))
+
+
+def test_graded_rewards_get_no_group_of_one():
+    assert min(len(group.members) for group in Pool(noise=0.1).groups(10, after=0)) == 2
+
+
+def test_a_restored_allocator_continues_exactly_in_whatever_order_rollouts_end():
+    pool, restored = Pool(), Pool().allocator
+    pool.groups(0)
+    restored.load_state_dict(msgspec.msgpack.decode(msgspec.msgpack.encode(pool.allocator.state_dict())))
+    found = []
+    for allocator, order in ((pool.allocator, 1), (restored, -1)):
+        while (groups := allocator.batch(20)) is None:
+            for item in allocator.ask(1000, 20)[::order]:
+                seed = int(item.prompt) + item.index
+                tell(allocator, item, scored(float(seed % 3 == 0), version=20, energy=seed % 7))
+        found.append([(g.prompt, g.weight, [member.coefficient for member in g.members]) for g in groups])
+    assert found[0] == found[1]
+
+
+@pytest.mark.parametrize("given", [{"keep": 2}, {"coefficient": "raft"}, {"budget": Tokens(tokens=9, rollouts=2)}])
+def test_a_conflicting_setting_is_named(given):
+    with pytest.raises(ValueError, match=f"^{next(iter(given))} = .* conflicts with policy = 'adaptive'; expected"):
+        Settings(policy="adaptive", **given)
+
+
+def test_allocators_of_whole_batches_say_what_to_use_instead():
+    settings = Settings(policy="adaptive", design="planned", options={"keep_size": True})
+    for make in (lambda: BatchAllocator(settings, seed=0), lambda: FixedGroups(settings, 2, ["a"], seed=0)):
+        with pytest.raises(ValueError, match="use OnlineAllocator"):
+            make()
