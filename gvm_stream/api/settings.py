@@ -107,9 +107,8 @@ def _keeping_method(
     except GvmStreamError:  # the changes are needed to continue at all
         return config
     given = {key: after[key] for key in _method(dotted(nested(keys)))}
-    values = (
-        {key: value for key, value in values.items() if key not in after} | follow(old, before, after, given) | given
-    )
+    method = follow(old, before, after, given) | given
+    values = {key: value for key, value in values.items() if key not in after} | method
     return parse_config(nested(values), "the keys of the run and the call", with_recipe=False)
 
 

@@ -91,7 +91,7 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
     config = _resolve_paths(parse_config(raw, str(path), given, with_recipe=not of_run), path.parent)
     if len(written(config)) > MAX_BYTES:
         raise ConfigError(f"{path} with its overrides and chat template is larger than {MAX_BYTES >> 20} MiB as JSON")
-    if typed.get("run.recipe") not in (None, values.get("run.recipe")):
+    if "run.recipe" in typed and config.run.recipe != values.get("run.recipe"):
         own = {key: value for key, value in with_options(dotted(raw)).items() if origins[key].is_given}
         _warn_of_hidden_keys(dotted(nested(own)), typed, path)
     if not of_run:

@@ -99,8 +99,8 @@ def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[
 def follow(stored: Keys, before: Keys, after: Keys, given: Collection[str] = ()) -> Keys:
     """Return the `stored` keys with the changes between two decisions of this release: the one for what the run was
     given `before`, and the one for what it is given now. Differences between `stored` and `before` are those between
-    releases, and stay. So a run gains no option that its recipe did not have, and keeps
-    those in `BY_LENGTH` unless they are `given`."""
+    releases, and stay. So a run gains no option that its recipe did not have, and keeps those in `BY_LENGTH` unless
+    they are `given`."""
     changed = {key for key in before | after if before.get(key) != after.get(key)}
     newer = {key for key in before.keys() - stored.keys() if _table(key) in OPTIONS}
     steady = {key for key in BY_LENGTH if key not in given and _keeps(key, before, after)}

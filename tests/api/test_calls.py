@@ -129,6 +129,7 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
     first |= {"run.recipe": "recommended", "sampling.max_tokens": 60, "learner.mini_batches": 2}
     inputs = InputFiles(tmp_path)
     stored = values_of(new_config(first, inputs, [])) | {
+        "run.recipe": "recommended",
         "allocation.options": {"focus": 1.0, "choose_size": True},
         "allocation.rollouts_per_prompt": 4,
         "allocation.prompts_per_step": 16,

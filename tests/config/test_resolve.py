@@ -81,6 +81,13 @@ def test_an_unrelated_key_changes_no_other_key_of_a_stored_run(file, form, chang
     assert values_of(load_config(stored, change | {"run.recipe": "recommended"})) == values | change
 
 
+def test_the_plain_name_resumes_a_numbered_form_without_a_warning(file, caplog):
+    keys = {"run.recipe": "recommended-3", "allocation.rollouts_per_prompt": 8}
+    stored = store(resolve_config(file, keys), file.parent)
+    assert load_config(stored, {"run.recipe": "recommended"}) == load_config(stored)
+    assert not caplog.messages
+
+
 def test_a_file_that_continues_a_run_means_the_form_of_that_run(file):
     file.write_text(f'{file.read_text()}\nrun = {{recipe = "recommended", dir = "{file.parent}"}}')
     assert resolve_joining(file).config.learner.advantage == "posterior"

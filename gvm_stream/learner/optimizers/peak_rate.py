@@ -38,6 +38,8 @@ MIN_GROWTH, MAX_GROWTH = 4.0, 30.0
 """Bounds on the factor by which the peak rises after an update that was too small to measure."""
 BRAKE, WARNING = 3.0, 4.0
 """Rate over the fitting rate from which a measured rate is lowered, and from which a given one is warned of."""
+LARGE_MISMATCH = 1.0
+"""Mismatch in nats per token from which the policy has clearly left its own samples behind."""
 
 
 class Movement(NamedTuple):
@@ -183,15 +185,15 @@ class PeakRate:
         return math.sqrt((1 - remainder) / (1 + remainder))
 
     def _after_first_measurement(self) -> None:
-        """The fewer measurements there are, the more a given rate must exceed their mean. One that has already halved
-        the entropy need only exceed it as much as for the brake."""
-        count, entropies = len(self._state.unit_rates), self._state.entropies
+        """The fewer measurements there are, the more a given rate must exceed their mean. After a large mismatch, the
+        worst one counts, because a policy that is already wrecked moves less."""
+        state, count = self._state, len(self._state.unit_rates)
         if self._measured and not self._is_new:
             log.info("the learning rate is measured: %.2g, before its schedule", self._peak)
-        elif not self._measured and count:
-            far_too_high = self._peak > WARNING * 2 ** (1 / count - 1 / 5) * self._fitting
-            if far_too_high or entropies[-1] < entropies[0] / 2:
-                self._warn(self._fitting)
+        elif not self._measured and count and state.mismatch > LARGE_MISMATCH:
+            self._warn(min(state.unit_rates) * math.sqrt(state.share))
+        elif not self._measured and count and self._peak > WARNING * 2 ** (1 / count - 1 / 5) * self._fitting:
+            self._warn(self._fitting)
 
     def _watch(self, fitting: float, rate: float) -> None:
         """Single measurements have heavy tails, so it takes two in a row to lower the peak for good, or to warn."""

@@ -125,11 +125,22 @@ def test_the_advice_after_a_wrecking_update_follows_the_published_rates(kl):
     assert "about 2e-05 would do" in run.peak.warning
 
 
-@pytest.mark.parametrize(("entropy", "warned"), [(0.5, False), (0.2, True)])
-def test_a_given_rate_that_halves_the_entropy_is_warned_of_sooner(entropy, warned):
-    run = Run(1e-5, lr=3.6e-5).train(3)
-    run.entropy, run.fitting = entropy, run.fitting * math.sqrt(0.5 / entropy)
-    assert bool(run.train(2).peak.warning) == warned
+@pytest.mark.parametrize(
+    ("kls", "entropies", "mismatches"),
+    [
+        ((0.313, 0.076, 0.083, 0.035), (1.18, 1.51, 0.83, 0.29), (0.19, 0.89, 1.17, 0.31)),
+        ((0.254, 0.101, 0.042, 0.124), (1.40, 1.00, 1.69, 1.03), (0.23, 0.92, 1.31, 0.55)),
+        ((0.179, 0.098, 0.265, 0.006), (1.36, 1.18, 1.43, 0.59), (0.20, 0.82, 1.24, 1.44)),
+    ],
+)
+def test_a_rate_that_has_wrecked_smollm2_on_calls_is_warned_of_by_its_mismatch(kls, entropies, mismatches):
+    for scale in (1, 0.2):
+        run = Run(0, lr=1.5e-4)
+        for batch, (kl, entropy, mismatch) in enumerate(zip(kls, entropies, mismatches, strict=True)):
+            run.peak.begin_batch(run.bounds, 0.0015)
+            run.peak.observe(Movement(kl, entropy), 1.5e-4, 2 * batch)
+            run.peak.saw_mismatch(scale * mismatch)
+        assert bool(run.peak.warning) == (scale == 1)
 
 
 def test_a_given_rate_that_becomes_too_high_later_is_warned_of():

@@ -49,7 +49,7 @@ def full_run(row: Row, folder: Path) -> None:
             if row.reward == "outage":
                 (folder / "down").touch()
                 wait_for_pause(forks)
-        steps = max(3, batches_in(run / SPOOL)[0]) + 2
+        steps = max(3, batches_in(run / SPOOL)[0]) + (7 if row.extra == "auto_lr" else 2)  # the rate has to rise
         epochs = 4 * steps / len(load_prompt_set(run / "prompts.msgpack").train)
         end = f"--run.epochs={epochs}" if row.extra == "budget" else f"--run.steps={steps}"
         with processes(row, file, "resumed", end) as forks:
@@ -90,7 +90,8 @@ def full_run(row: Row, folder: Path) -> None:
             with Fork(folder / "eval.log", "eval", "--config", file, "--checkpoint", checkpoint) as evaluation:
                 assert f"{8 if row.reward == 'ranks' else 4} scored samples" in evaluation.output()
     with _transformers:
-        assert_readable(row, folder, checkpoints[0])
+        if row.extra != "carry_over":  # it is evaluated during training, so its best model need not be the last
+            assert_readable(row, folder, checkpoints[0])
         assert_readable(row, folder, checkpoints[-1])
 
 
