@@ -19,25 +19,25 @@ MIN_DEATHS = 3
 class _Deaths:
     deadline: float
     count: int = 0
-    last: str = ""
 
 
 class CrashLoops:
     def __init__(self, peers: PeerTable, progress_s: float) -> None:
         self._peers, self._progress_s = peers, progress_s
         self._deaths: dict[Role, _Deaths] = {}
+        self._last: dict[Role, str] = {}
 
     def left(self, peer: Peer, why: str, now: float) -> None:
-        deaths = self._deaths.setdefault(peer.role, _Deaths(now + self._progress_s))
-        deaths.count, deaths.last = deaths.count + 1, f"{peer.label} is gone ({why})"
+        self._deaths.setdefault(peer.role, _Deaths(now + self._progress_s)).count += 1
+        self._last[peer.role] = f"{peer.label} is gone ({why})"
 
     def reset(self, role: Role) -> None:
-        """Forget the deaths of a role, because it has delivered a result or the run does not wait for it."""
+        """Count the deaths of a role afresh, because it has delivered a result or the run does not wait for it."""
         self._deaths.pop(role, None)
 
     def last_death(self, role: Role) -> str:
-        """Return who of this role has gone last and why, unless a result has followed."""
-        return self._deaths[role].last if role in self._deaths else ""
+        """Return who of this role has gone last and why; an empty string if nobody has."""
+        return self._last.get(role, "")
 
     def too_late(self, peer: Peer) -> bool:
         """Return whether the peer is a restart in a loop whose time was up."""
@@ -51,6 +51,6 @@ class CrashLoops:
             if deaths.count >= MIN_DEATHS and now > deaths.deadline and all(map(self.too_late, peers)):
                 return (
                     f"no progress for {self._progress_s:g} s, in which a {role} has ended {deaths.count} times without "
-                    f"a result; {deaths.last}, and its log has the cause"
+                    f"a result; {self._last[role]}, and its log has the cause"
                 )
         return ""

@@ -80,6 +80,16 @@ def test_new_producers_do_not_stretch_the_wait_for_a_dead_learner():
     assert stage.broker.failure.endswith("learner l is gone (left: interrupted)")
 
 
+def test_a_producer_that_has_left_is_named_although_the_learner_worked_on():
+    stage, learner, (producer,) = ready(config(progress_s=60), p=4)
+    stage.deliver()
+    producer.leave(m.Goodbye(reason="interrupted"))
+    stage.deliver()
+    learner.say(m.Heartbeat())
+    stage.wait(70, l="batch 0")
+    assert stage.broker.failure.endswith("producer p is gone (left: interrupted)")
+
+
 @pytest.mark.parametrize("kind", [Learner, Producer])
 @pytest.mark.parametrize(("fate", "seconds"), [("alive", 5), ("disconnected", 1), ("silent", 11)])
 def test_a_second_start_replaces_the_first_only_if_that_is_dead(kind, fate, seconds):
