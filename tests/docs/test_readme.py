@@ -121,7 +121,8 @@ def test_watching_a_run(checkout: Path) -> None:
 def test_the_allocator_in_an_asyncio_loop() -> None:
     (block,) = blocks("Use the allocator in your own loop")
     script = f"import random, sys\nrandom.seed(0)\n{block}\nassert 'torch' not in sys.modules"
-    counts, reason = subprocess.check_output([sys.executable, "-c", script], text=True).split(" stopped after ")
-    spent = ast.literal_eval(counts)
+    spent, stops = map(
+        ast.literal_eval, subprocess.check_output([sys.executable, "-c", script], text=True).splitlines()
+    )
     assert spent["medium"] > spent["easy"] + spent["hard"] > spent["medium"] / 10
-    assert "of its target" in reason
+    assert stops["variance_target"] > 0.9 * sum(stops.values())
