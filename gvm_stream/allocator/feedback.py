@@ -37,9 +37,14 @@ class TargetShares(msgspec.Struct):
     """Usual number of rollouts over that which was planned before the first."""
     prompts: int = 0
     """Number of prompts that the newest batch asked for."""
+    miss_unit: float = 0.0
+    """Usual variance of a batch of equal groups, in which a pooled miss is counted."""
 
-    def observe(self, target: float, groups: Sequence[tuple[GroupVariance, TargetProgress | None]]) -> None:
-        """Learn from the groups of a batch. Control groups have no progress."""
+    def observe(
+        self, target: float, groups: Sequence[tuple[GroupVariance, TargetProgress | None]], *, pooled: bool = False
+    ) -> None:
+        """Learn from the groups of a batch. Control groups have no progress. A `pooled` miss is a difference of sums
+        and no ratio, because with a prior baseline a batch can have variance where equal groups have none."""
         if ruled := [progress.weights for _, progress in groups if progress]:
             planned = sum(1 / weights[0] for weights in ruled)
             self.overrun, _ = _follow(self.overrun, sum(map(len, ruled)) / planned)
@@ -48,7 +53,11 @@ class TargetShares(msgspec.Struct):
         count = len(groups)
         self.norm_unit, _ = _follow(self.norm_unit, sum(group.norm for group, _ in groups) / count)
         self.variance_unit, weight = _follow(self.variance_unit, uniform / count)
-        miss = weight * (sum(group.variance for group, _ in groups) / uniform / target - 1)
+        actual = sum(group.variance for group, _ in groups)
+        if pooled:
+            size = (abs(actual) / target + uniform) / 2
+            self.miss_unit += (size - self.miss_unit) * (UNIT_RATE if self.miss_unit else 1)
+        miss = (actual / target - uniform) / self.miss_unit if pooled else weight * (actual / uniform / target - 1)
         self.groups += count
         rate = min(count / min(CORRECTION_GROUPS[0] + self.groups, CORRECTION_GROUPS[1]), 1 / MAX_CHANGE)
         self.correction = round(float(np.clip(self.correction + rate * miss, -MAX_CORRECTION, MAX_CORRECTION)), 6)

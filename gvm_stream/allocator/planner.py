@@ -24,7 +24,7 @@ from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.published.target import leave_one_out_rules
-from gvm_stream.allocator.rule import Adaptive, Candidates, Forecast, PriorBaseline, TargetRule
+from gvm_stream.allocator.rule import Adaptive, Candidates, Forecast, PriorBaseline, TargetRule, norm_ratios
 from gvm_stream.allocator.selection.base import (
     SELECTION_STREAM,
     PolicyPick,
@@ -175,6 +175,7 @@ class Planner:
             view.cost,
             view.group_cost,
             np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
+            norm_ratios(view) if pass_or_fail else np.ones(len(positions)),
             policy.curriculum_weights(view, strata),
             fewest,
             view.max_rollouts,
@@ -184,7 +185,7 @@ class Planner:
         share = self.shadow_share * (view.max_rollouts > 1)
         drawn = draw.select(view, count, strata, shares, share, candidates.curriculum * kept)
         rounds, spread = self.capabilities.design == "sequential", policy.between_prompts(view)
-        groups = []
+        groups, ratios = [], candidates.norm_ratio.tolist()
         for place, (i, chance) in enumerate(zip(drawn.indices.tolist(), drawn.chances.tolist(), strict=True)):
             known, weight, offset = evidence[i], float(view.weight[i]), -view.rng.random()
             importance = 1.0 if place < drawn.shadows else float(candidates.curriculum[i]) / chance
@@ -192,7 +193,7 @@ class Planner:
             rule, rollouts = None, math.ceil(max(self.control_rollouts, 2) + offset)
             if not control:
                 own_scale = scale * weight / float(kept[i])
-                prior = PriorBaseline(known.a, known.b, self.recent_rewards.failure, rewards.gap)
+                prior = PriorBaseline(known.a, known.b, self.recent_rewards.failure, rewards.gap, ratios[i])
                 rule = TargetRule(known, slopes, own_scale, fewest, view.max_rollouts, rounds, offset, prior)
                 rollouts = rule.read(()).wanted
             required = int(positions[i]), rollouts, weight * importance, (known.a, known.b), bool(control), None
@@ -367,7 +368,7 @@ class Planner:
         return plan(view, budget)
 
     def _size_candidates(self, prompts: Ints) -> None:
-        if self.capabilities.draws_prompts and not self.capabilities.meets_target:
+        if self.capabilities.draws_prompts:
             self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
     def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:

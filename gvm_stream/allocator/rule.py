@@ -3,14 +3,16 @@
     n             = scale * sqrt(V / c)                    rollouts that a prompt needs (Neyman allocation)
     probability   ~ u * min(n, 1)                          of drawing it; its importance weight is 1 / min(n, 1)
     w[j]          = weight left / rollouts left            of rollout j; sampling stops when the weights add up to 1
-    v[k]          = 1 if k < j else w[k] / w[j]            for each other rollout k
-    baseline[j]   = (a + sum(v * r)) / (a + b + sum(v))    the estimated pass rate, for rewards r of 0 and 1
-    gradient      = sum(w * (r - baseline) * grad log pi)
+    v[i]          = 1 if i < j else w[i] / w[j]            for each other rollout i
+    p[j]          = (a + sum(v * r)) / (a + b + sum(v))    the estimated pass rate, for rewards r of 0 and 1
+    gradient      = sum(w * (r - k * p) * grad log pi)     k * p is the baseline
 
 V is the variance of one rollout's gradient, c its tokens, Beta(a, b) the prior of the pass rate, and u the prompt's
-weight in the curriculum. V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts
-that were launched earlier, so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance
-spending: Fisher, Statistics in Medicine 17, 1998).
+weight in the curriculum. k is the squared gradient norm of a success over that of a failure, and at most 1.
+
+V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts that were launched earlier,
+so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance spending: Fisher, Statistics
+in Medicine 17, 1998).
 
 The scale is that which meets a given target. By default it is that at which a further rollout lowers the variance as
 much for its tokens as a further prompt does (two-stage sampling: Cochran, Sampling Techniques, 1977, chapter 10).
@@ -63,9 +65,9 @@ class Adaptive(Policy, frozen=True, kw_only=True):
 
     designs = ("sequential", "planned")
 
-    curriculum: float = 1.0
-    """Exponent with which a prompt's reward variance per token sets its weight in the objective, within a factor of
-    four. With 0, the gradient is that of the mean reward."""
+    curriculum: float = 2.0
+    """Exponent with which a prompt's reward variance over the logarithm of its tokens sets its weight in the
+    objective, within a factor of four. It is at most 4. With 0, the gradient is that of the mean reward."""
     keep_size: bool = False
     """Keep the number of prompts and the mean group size as they are given."""
 
@@ -89,7 +91,7 @@ class Adaptive(Policy, frozen=True, kw_only=True):
         def relative(values: Floats) -> Floats:
             return np.asarray(values * np.bincount(strata)[strata] / np.bincount(strata, values)[strata])
 
-        signal = view.reward_variance() / (view.cost + view.group_cost / 2)
+        signal = view.reward_variance() / np.log1p(view.cost + view.group_cost / 2)
         return relative(relative(signal**self.curriculum).clip(1 / MAX_RATIO, MAX_RATIO))
 
     def between_prompts(self, view: PromptStats) -> Floats:
@@ -133,6 +135,8 @@ class Candidates(NamedTuple):
     """Cost of a group before its first rollout, in generated tokens."""
     prior_strength: Floats
     """a + b, as far as the baseline uses the prior."""
+    norm_ratio: Floats
+    """k, as far as the baseline uses it."""
     curriculum: Floats
     min_rollouts: int
     max_rollouts: int
@@ -158,7 +162,16 @@ class Candidates(NamedTuple):
 
     def _group_variance(self, n: Floats) -> Floats:
         """Return the variance of n rollouts over V: 1 / n, and more by the error of the baseline."""
-        return (1 + 1 / (self.prior_strength + n - 1)) / n
+        return (1 + self.norm_ratio**2 / (self.prior_strength + n - 1)) / n
+
+
+def norm_ratios(view: PromptStats) -> Floats:
+    """Return k [B]: the squared gradient norm of a success over that of a failure, and 1 if it is not clearly lower.
+
+    The baseline with the least variance is the mean reward weighted by squared norms. A wrong answer is often an
+    unlikely one, with a large gradient, so that baseline is below the pass rate."""
+    ratios = view.grad_sq_norm_success / view.grad_sq_norm_failure
+    return np.where(ratios < 1 - MIN_PRIOR_SHARE, ratios, 1.0)
 
 
 class PriorBaseline(msgspec.Struct, frozen=True):
@@ -170,20 +183,23 @@ class PriorBaseline(msgspec.Struct, frozen=True):
     """Reward of a failure."""
     gap: float
     """Reward of a success over a failure. What it does not explain has the mean of the others as its baseline."""
+    norm_ratio: float = 1.0
+    """Factor k on the estimated pass rate, from `norm_ratios`."""
 
     def coefficients(self, rewards: Sequence[float], successes: Sequence[bool], weights: Sequence[float]) -> Floats:
         """Return w (r - baseline) [n] of a complete group, in launch order."""
         least = MIN_PRIOR_SHARE * (self.a + self.b + 1 / weights[0] - 1)  # no outcome has entered the first weight
-        a, b = self.a * (self.a >= least), self.b * (self.b >= least)
+        k = self.norm_ratio
+        a, b = self.a * (k * self.a >= least), self.b * (self.b >= least or k < 1)
         if len(rewards) == 1:
-            return np.array([rewards[0] - self.failure - self.gap * (a / (a + b))])
+            return np.array([rewards[0] - self.failure - self.gap * k * (a / (a + b))])
         r, s, w = np.array([rewards, successes, weights], float)
         differ = max(rewards) - min(rewards) > SAME_REWARD * max(map(abs, rewards))
         values = np.array([(r - r[0]) * differ, s - s[0], np.ones(len(w))])  # so that equal outcomes give exactly 0
         later = (w * values)[:, ::-1].cumsum(1)[:, ::-1] - w * values
         *sums, others = values.cumsum(1) - values + later / w
         of_reward, of_success = values[:2] - sums / others
-        with_prior = (a * (s - 1) + b * s + others * of_success) / (a + b + others)
+        with_prior = k * (a * (s - 1) + b * s + others * of_success) / (a + b + others) + (1 - k) * s
         return np.asarray(w * (of_reward + self.gap * (with_prior - of_success)))
 
 

@@ -432,7 +432,8 @@ class GroupScheduler:
         self._monitor.observe_stops([(group, self._closed[group.number]) for group in groups])
         target = batch.relative_target
         if target and (self._capabilities.meets_target or target == self._settings.variance_target):
-            self._planner.shares.observe(target, [(one, self.groups[n].progress()) for n, one in variances.items()])
+            observed = [(one, self.groups[number].progress()) for number, one in variances.items()]
+            self._planner.shares.observe(target, observed, pooled=self._capabilities.meets_target)
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))
 

@@ -86,6 +86,31 @@ def test_a_size_that_is_to_be_kept_holds_on_average(size):
     assert (len(groups), mean_size(groups)) == (15 * 16, pytest.approx(size, rel=0.08))
 
 
+class UnlikelyFailures(Pool):
+    def outcome(self, item):
+        found = super().outcome(item)
+        return msgspec.structs.replace(found, energy=found.energy * (1 if found.accepted else 10))
+
+
+def test_failures_with_large_gradients_lower_the_baseline_and_with_it_the_variance():
+    def variance(pool):
+        groups = [group for group in pool.groups(20) if not group.shadow]
+        return fmean(sum(m.coefficient**2 * (1 if m.accepted else 10) for m in g.members) for g in groups)
+
+    pairs = {"rates": [0.5] * 96, "min_rollouts": 2, "max_rollouts": 2}
+    least = 0.5 * 5 / (0.5 + 5) / 2  # at the baseline E[r |g|^2] / E[|g|^2]
+    assert variance(UnlikelyFailures(**pairs)) == pytest.approx(least, rel=0.15)
+    assert variance(Pool(**pairs)) > 2.5 * least
+
+
+def test_a_task_with_tenfold_responses_keeps_half_of_its_share_of_the_prompts():
+    pool = Pool([0.5] * 200)
+    pool.outcome = lambda item: scored(
+        float(pool.chance.random() < 0.5), version=item.step, tokens=2000 if int(item.prompt) % 2 else 200
+    )
+    assert 0.25 < fmean(int(group.prompt) % 2 for group in pool.groups(30, after=30)) < 0.5
+
+
 def test_graded_rewards_get_no_group_of_one():
     assert min(len(group.members) for group in Pool(noise=0.1).groups(10, after=0)) == 2
 

@@ -52,8 +52,9 @@ def test_the_gradient_is_exact_under_a_wrong_prior_in_groups_of_one_to_six(prior
     rewards, sizes = np.array(rewards, float), set()
     chances, scores, gradient = bandit(0, rewards)
     outcomes = [scored(r, tokens=t, energy=e) for r, t, e in zip(rewards, (3, 40, 10), (9, 0.1, 1), strict=True)]
-    evidence, baseline = PromptEvidence(*prior, 10, 1, 1, 1, 1, 0, 1, 1), PriorBaseline(*prior, -1.0, 2.5)
-    for scale in (1, 12, 25, 40):
+    evidence = PromptEvidence(*prior, 10, 1, 1, 1, 1, 0, 1, 1)
+    for scale, norm_ratio in product((1, 12, 25, 40), (1, 0.3)):
+        baseline = PriorBaseline(*prior, -1.0, 2.5, norm_ratio)
         rule, mean = TargetRule(evidence, (1, 0.5, 0.7, 0.3, 0.2), scale, 1, 6, True, -0.3, baseline), np.zeros(3)
         for path, progress in ends(rule, outcomes):
             coefficients = baseline.coefficients(rewards[path], rewards[path] >= 0.5, progress.weights)
@@ -65,10 +66,11 @@ def test_the_gradient_is_exact_under_a_wrong_prior_in_groups_of_one_to_six(prior
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_at_a_fixed_size_the_baseline_is_the_posterior_mean_without_the_rollout(size):
+@pytest.mark.parametrize("k", [1, 0.6])
+def test_at_a_fixed_size_the_baseline_is_the_scaled_posterior_mean_without_the_rollout(size, k):
     for won in map(np.array, product((0, 1), repeat=size)):
-        found = PriorBaseline(2, 3, -1.0, 4.0).coefficients(4.0 * won - 1, won > 0, [1 / size] * size)
-        assert found == pytest.approx(4 * (won - (2 + won.sum() - won) / (4 + size)) / size)
+        found = PriorBaseline(2, 3, -1.0, 4.0, k).coefficients(4.0 * won - 1, won > 0, [1 / size] * size)
+        assert found == pytest.approx(4 * (won - k * (2 + won.sum() - won) / (4 + size)) / size)
 
 
 @pytest.mark.parametrize("weights", [[1.0], [0.5, 0.5], [0.5, 0.25, 0.25]])
@@ -88,6 +90,18 @@ def test_a_group_with_a_prior_baseline_tells_its_own_variance_and_that_of_equal_
         found += chances[path].prod() * np.array(group.by_products(scores[path] @ scores[path].T, 2))
         estimates = coefficients @ scores[path], rloo(rewards[path[:2]]) @ scores[path[:2]]
         exact += chances[path].prod() * np.square(estimates - gradient).sum(1)
+    assert found == pytest.approx(exact)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_repeated_successes_tell_the_variance_without_a_baseline_from_norms_alone(size):
+    rewards = np.array([1.0, 0, 0])
+    (chances, scores, gradient), found, exact = bandit(1, rewards), 0.0, 0.0
+    for path in map(list, product(range(3), repeat=size)):
+        group = SampledGroup(rewards[path] / size, rewards[path], rewards[path] > 0, (1, 1), np.ones(size) / size, 1.0)
+        norms = np.square(scores[path]).sum(1)
+        found += chances[path].prod() * group.by_norms(norms, 2, 1, group.repeated_signal(norms, np.ones(size)))[0]
+        exact += chances[path].prod() * np.square(group.coefficients @ scores[path] - gradient).sum()
     assert found == pytest.approx(exact)
 
 

@@ -170,4 +170,7 @@ def _variances(group: OpenGroup, closed: ClosedGroup, norms: list[float], unifor
     coefficients, rewards, won, weights = np.array(rows, float).T
     baseline = group.target_rule and group.target_rule.baseline
     sampled = SampledGroup(coefficients, rewards, won > 0, closed.prior, weights, baseline.gap if baseline else 0.0)
-    return sampled.by_norms(np.array(norms, float), uniform_size, closed.weight)
+    squared, signal = np.array(norms, float), 0.0
+    if baseline and baseline.norm_ratio < 1 and closed.successes > 1:  # under a low baseline, S is a large part
+        signal = sampled.repeated_signal(squared, np.array([member.tokens for member in closed.members]))
+    return sampled.by_norms(squared, uniform_size, closed.weight, signal)

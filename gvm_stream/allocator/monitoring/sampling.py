@@ -48,4 +48,4 @@ class VarianceMeter(msgspec.Struct):
 
     @property
     def relative(self) -> float | None:
-        return self.variance / self.uniform if self.uniform else None
+        return max(self.variance, 0.0) / self.uniform if self.uniform else None

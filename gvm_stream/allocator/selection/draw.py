@@ -10,6 +10,7 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.published.elimination import STATES, Elimination
+from gvm_stream.allocator.rule import Adaptive
 from gvm_stream.allocator.selection.base import (
     SELECTION_STREAM,
     ChosenPrompts,
@@ -59,7 +60,11 @@ class WeightedDraw(PromptSelector):
     def expect(self, view: PromptStats) -> None:
         """Initialise the size of the candidate pool from a sample of prompts. Do nothing once a candidate has been
         skipped."""
-        if not self.has_skipped and len(view.prompts):
+        if self.has_skipped or not len(view.prompts):
+            return
+        if isinstance(self._policy, Adaptive):
+            self._mean_chance = 1 / float(self._policy.curriculum_weights(view, np.zeros_like(view.prompts)).max())
+        else:
             self._mean_chance = float(self.elimination.chances(view).mean())
 
     def select(

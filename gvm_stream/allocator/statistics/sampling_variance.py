@@ -6,8 +6,9 @@ of n rollouts has the variance
     ((n - 2) (E[(r - E r)^2 |g|^2] - S) + E[(r - r')^2 |g|^2]) / (n (n - 1)),   where S = -E[(r - r')^2 g.g'] / 2
 
 for two independent rollouts. Groups of any size and design estimate these terms, because sum_j c_j f(y_j) estimates the
-covariance of the reward with any f. The allocator has only norms, and takes S for 0. The learner has inner products.
-A single rollout cannot tell S either, and its prior says how often a second one would have had another reward.
+covariance of the reward with any f. The allocator has only norms, and sees S only in repeated responses. The learner
+has inner products. A single rollout cannot tell S, and its prior says how often a second one would have had another
+reward.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ import numpy as np
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 
+SAME_NORM = 0.01
+"""Relative difference that rounding gives the squared norms of equal responses."""
 LARGE_GROUP = 6
 """Size from which that estimate of S would be noisier than the variance is large. Such a group counts as one of a fixed
 size, times what its unequal weights add."""
@@ -50,10 +53,18 @@ class SampledGroup(NamedTuple):
     def has_variance(self, uniform_size: float) -> bool:
         return bool(self.coefficients.any() or self._uniform_factors(uniform_size).any())
 
-    def by_norms(self, norms: Floats, uniform_size: float, weight: float) -> GroupVariance:
+    def by_norms(self, norms: Floats, uniform_size: float, weight: float, signal: float = 0.0) -> GroupVariance:
+        """`signal` is an estimate of S."""
         uniform = weight**2 * self._uniform_factors(uniform_size) * norms
-        variance = float(weight**2 * self.coefficients**2 @ norms)
+        variance = float(weight**2 * self.coefficients**2 @ norms) - weight**2 * signal / len(norms)
         return GroupVariance(variance, uniform.tolist(), weight, float(norms.mean()))
+
+    def repeated_signal(self, norms: Floats, tokens: Floats) -> float:
+        """Return the part of S = E[r r' g.g'] that comes from successes which are the same response, as far as equal
+        lengths and norms show that."""
+        size, norms, tokens = len(norms), norms[self.successes], tokens[self.successes]
+        same = (abs(norms[:, None] - norms) <= SAME_NORM * norms) & (tokens[:, None] == tokens)
+        return float(self.gap**2 * (same.sum(0) - 1) @ norms) / max(size * (size - 1), 1)
 
     def by_products(self, products: Floats, uniform_size: float) -> tuple[float, float]:
         """Return the variances of this group and of a uniform one, given the scores' inner products [n, n]."""
