@@ -23,7 +23,7 @@ def test_a_full_cache_preempts_a_response_and_computes_it_again(cache, preemptio
 
 
 def test_the_settings_of_init_keep_simulated_gpus_busier_than_small_batches_with_a_lag_of_one():
-    run = replace(schedules.chosen(8, Lengths(16384, "4000", unit=512)), warm_up=2, batches=3)
+    run = replace(schedules.chosen(8, Lengths(16384, "4000", unit=512)), warm_up=4, batches=3)
     small = {schedules.BATCH: 64, schedules.LAG: 1, schedules.CARRY_OVER: False, schedules.SLOTS: 32}
     chosen, plain = simulate(run), simulate(schedules.with_keys(run, small))
     assert chosen.tokens_per_s > 1.5 * plain.tokens_per_s

@@ -52,7 +52,8 @@ def planned_group(given: Mapping[str, Any]) -> GroupOfCall:
     except (TypeError, ValueError):
         return GroupOfCall(0, False, {})
     size = allocation.rollouts_per_prompt
-    may_grow = str(keys.get("run.recipe")).startswith("recommended") and GROUP not in given and size < LARGER_GROUP
+    former = str(keys.get("run.recipe")).startswith("recommended") and keys.get("allocation.policy") != "adaptive"
+    may_grow = former and GROUP not in given and size < LARGER_GROUP
     return GroupOfCall(
         allocation.usual_group,
         bool(allocation.variance_target),

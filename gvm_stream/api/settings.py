@@ -60,7 +60,7 @@ def resumed_config(keys: Mapping[str, object], match: Match, inputs: InputFiles,
         kept = {key: stored[key] for key in ("learner.lora_rank", "data.images")}  # whatever would fit here
         flat = with_options(stored)
         form = stored_form(flat, read_origins(folder, flat))
-        recipe = {"run.recipe": form} if form else {}
+        recipe = {"run.recipe": name} if (name := form or stored["run.recipe"]) else {}
         new_config({**kept, **kept_evaluation(stored, before), **keys, **recipe}, inputs, notes)
         config = load_config(inputs.folder / "run.toml", Overrides(decided | files, PYTHON_CALL))
         config = _keeping_method(stored, config, keys, kept | _last_keys(keys, before, match.changed) | recipe, inputs)

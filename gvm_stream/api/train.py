@@ -196,7 +196,7 @@ def train(
         agent: A function `async fn(row, client)` that plays a rollout, and reaches the model through its `AsyncOpenAI`
             client. It returns the reward or, if `reward` is given, the response to judge (docs/environments.md).
         recipe: The training method, such as `"recommended"`, `"grpo"`, `"dapo"` or `"rloo"`. The default is
-            `"recommended"`, or `"single"` for a tiny model. With arguments of TRL, the method is TRL's.
+            `"recommended"`. With arguments of TRL, the method is TRL's.
         eval_data: Held-out rows, in the forms of `data`. By default, they are its validation or test split, or else a
             share of its rows. With `heldout_share=0`, or a single task, there are none and nothing is evaluated.
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.

@@ -23,8 +23,8 @@ from gvm_stream.config.limits import MAX_BYTES, TOO_DEEP, check_limits, from_tom
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins, write_origins
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.config.printing import shortened, toml_value
-from gvm_stream.config.recipe_forms import GROUP, LARGER_GROUP, TARGET
-from gvm_stream.config.recipes import CURRENT_FORM, check_recipe, recipe_keys
+from gvm_stream.config.recipe_forms import CURRENT_FORM, GROUP, PLANNED_FORM, TARGET, form_of
+from gvm_stream.config.recipes import check_recipe, recipe_keys
 from gvm_stream.config.resolve import origins_of, resume, stored_form, with_options
 from gvm_stream.config.verifier import with_function_files
 from gvm_stream.errors import ConfigError
@@ -95,7 +95,7 @@ def resolve_config(path: str | os.PathLike[str], overrides: AnyOverrides = ()) -
         own = {key: value for key, value in with_options(dotted(raw)).items() if origins[key].is_given}
         _warn_of_hidden_keys(dotted(nested(own)), typed, path)
     if not of_run:
-        _warn_of_other_batch(dotted(raw), config, path)
+        _warn_of_other_form(dotted(raw), config, path)
     return Resolved(config, origins)
 
 
@@ -106,7 +106,8 @@ def resolve_joining(path: Path, overrides: AnyOverrides = ()) -> Resolved:
     stored = Path(resolved.config.run.dir, "config.json")
     if resolved.config.run.recipe == "recommended" and path.suffix == ".toml" and os.path.isfile(stored):
         values = with_options(dotted(_read(stored)))
-        if (form := stored_form(values, read_origins(stored.parent, values))) not in ("", CURRENT_FORM):
+        of_file = CURRENT_FORM if resolved.config.allocation.policy == "adaptive" else PLANNED_FORM
+        if (form := stored_form(values, read_origins(stored.parent, values))) not in ("", of_file):
             return resolve_config(path, Overrides({**given.values, "run.recipe": form}, given.wording))
     return resolved
 
@@ -187,17 +188,26 @@ def _warn_of_hidden_keys(given: Mapping[str, Any], typed: Mapping[str, Any], pat
         log.warning('%s has keys that win over run.recipe = "%s": %s', path, given["run.recipe"], ", ".join(hidden))
 
 
-def _warn_of_other_batch(given: Mapping[str, Any], config: Config, path: Path) -> None:
-    """Say if a file that has only the number of prompts got other batches from former forms of `recommended`."""
-    prompts, sized = given.get("allocation.prompts_per_step"), given.keys() & {GROUP, TARGET}
-    if config.run.recipe == "recommended" and prompts and not sized:
-        now, before = step_budget(config.allocation), LARGER_GROUP * prompts
-        if now != before:
-            log.warning(
-                '%s: with allocation.prompts_per_step = %d, "recommended" makes batches of %d rollouts, and '
-                '"recommended-3" and earlier forms made %d; to keep a form, name it, as in run.recipe = "%s"',
-                *(path, prompts, now, before, CURRENT_FORM),
+def _warn_of_other_form(given: Mapping[str, Any], config: Config, path: Path) -> None:
+    """Say if the number of prompts or the learning rate in a file meant something else under a former form."""
+    if config.run.recipe != "recommended":
+        return
+    form, changes = form_of(given), []
+    if (prompts := given.get("allocation.prompts_per_step")) and not given.keys() & {GROUP, TARGET}:
+        now, names = step_budget(config.allocation), (PLANNED_FORM, "recommended-3")
+        before = {name: prompts * recipe_keys({**given, "run.recipe": name})[GROUP] for name in names}
+        if name := next((name for name in names if before[name] != now), ""):
+            changes.append(
+                f'allocation.prompts_per_step = {prompts} makes batches of {now} rollouts, where "{name}" made '
+                f"{before[name]}"
             )
+    if form == CURRENT_FORM and given.get("learner.lr", "auto") != "auto" and "learner.mini_batches" not in given:
+        changes.append(f'learner.lr = {config.learner.lr:g} gets twice the optimiser steps of "{PLANNED_FORM}"')
+    if changes:
+        log.warning(
+            '%s: "recommended" now stands for "%s", in which %s; set run.recipe to the form that you mean',
+            *(path, form, ", and ".join(changes)),
+        )
 
 
 def written(config: Config, *, for_all_hosts: bool = False) -> bytes:

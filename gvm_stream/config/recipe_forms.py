@@ -22,8 +22,24 @@ _FIRST = {
 _BY_SECONDS = _FIRST | {"allocation.cost": "seconds"}
 _POSTERIOR = {"learner.advantage": "posterior", "learner.mini_batches": 2}
 
+CURRENT_FORM, PLANNED_FORM = "recommended-5", "recommended-4"
+"""The form with the adaptive rule, and the last one with groups of a planned size."""
+
 RECOMMENDED_FORMS: dict[str, tuple[str, dict[str, Any]]] = {
-    "recommended-4": (  # of 2370dab9
+    CURRENT_FORM: (
+        "selected prompts, each sampled until its variance target is met, with a baseline from its estimated pass rate",
+        {
+            "allocation.policy": "adaptive",
+            OPTIONS: {"keep_size": False},  # so that a printed configuration, which has every size, means the same
+            "allocation.coefficient": "rloo",
+            GROUP: 2,
+            "learner.advantage": "allocated",
+            "learner.loss": "pg",
+            "learner.aggregate": "seq_sum",
+            "learner.mini_batches": 4,
+        },
+    ),
+    PLANNED_FORM: (  # of 2370dab9
         "small groups on selected prompts, the estimated pass rate as the baseline, and replay of rare successes",
         _FIRST
         | _POSTERIOR
@@ -61,12 +77,47 @@ LARGER_GROUP = 4
 SHORT_ANSWERS, SHORT_ANSWER_OPTIONS = 16, {"threshold": 0.4, "replay": 0.0}
 """The `sampling.max_tokens` up to which prompts take most of the learner's time, and the advantage options of larger
 groups then. A replayed response or a group of equal rewards costs almost as much as a mixed group there."""
+_WITH_RULE: dict[str, tuple[object, ...]] = {
+    "allocation.policy": ("adaptive",),
+    "allocation.coefficient": ("rloo",),
+    "allocation.design": ("auto", "planned", "sequential"),
+    "allocation.budget": ("rollouts",),
+    "allocation.cost": ("tokens",),
+    "allocation.keep": (0,),
+    "allocation.rounds_ahead": (0,),
+    "learner.advantage": ("allocated",),
+}
+"""The values of these keys that the adaptive rule works with."""
+
+
+def key_against_rule(given: Mapping[str, Any]) -> str:
+    """Return a given key that needs another policy than `adaptive`; an empty string if there is none."""
+    keys = [key for key, values in _WITH_RULE.items() if given.get(key, values[0]) not in values]
+    if isinstance(options := given.get(OPTIONS), dict) and options:
+        from gvm_stream.allocator.published.elimination import Elimination  # imports numpy
+
+        keys += [f"{OPTIONS}.{name}" for name in options if name in Elimination.__struct_fields__]
+    return next(iter(keys), "")
+
+
+def key_of_former_form(given: Mapping[str, Any]) -> str:
+    """Return a given key that shows a file or a call to be written for a former form; else an empty string."""
+    if _asks_for_rule(given):
+        return ""
+    return key_against_rule(given) or "learner.advantage_options" * bool(given.get("learner.advantage_options"))
+
+
+def form_of(given: Mapping[str, Any]) -> str:
+    """Return the form that the plain name stands for in a new run with these keys."""
+    return PLANNED_FORM if key_of_former_form(given) else CURRENT_FORM
 
 
 def fitted(name: str, keys: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `keys` of a form as they go with the `given` ones, whose values need not be valid."""
     own = found if isinstance(found := given.get(OPTIONS), dict) else {}
-    if name == "recommended-4":
+    if name == CURRENT_FORM:
+        return keys | _fitting_rule(given)
+    if name == PLANNED_FORM:
         length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
         if isinstance(length, int) and length > SHORT_RESPONSES and not own.get("unbiased"):
             keys = keys | {OPTIONS: keys[OPTIONS] | {"cost_power": MILD_COST_POWER}}
@@ -86,6 +137,28 @@ def fitted(name: str, keys: dict[str, Any], given: Mapping[str, Any]) -> dict[st
     if _advantage(given) == "allocated":
         keys = keys | {"learner.advantage": "allocated", "learner.advantage_options": {"failed": 0.5}}
     return keys | {OPTIONS: options}
+
+
+def _asks_for_rule(given: Mapping[str, Any]) -> bool:
+    """Return whether the keys name the policy or its curriculum. A key against the rule is then refused."""
+    options = given.get(OPTIONS)
+    return given.get("allocation.policy") == "adaptive" or (isinstance(options, dict) and "curriculum" in options)
+
+
+def _fitting_rule(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that keep a given group size or the unit of a given target. Keys that the rule cannot work with
+    get the selection and the groups of the fourth form."""
+    if key_against_rule(given) and not _asks_for_rule(given):
+        former = fitted(PLANNED_FORM, RECOMMENDED_FORMS[PLANNED_FORM][1], given)
+        return {key: value for key, value in former.items() if key.startswith("allocation.")}
+    if given.get(TARGET):
+        return {GROUP: LARGER_GROUP}
+    if GROUP in given:
+        return {OPTIONS: {"keep_size": True}}
+    if given.get("allocation.max_rollouts") == 1:
+        return {GROUP: 1}
+    least = given.get("allocation.min_rollouts")
+    return {GROUP: max(least, LARGER_GROUP)} if isinstance(least, int) and least > 2 else {}
 
 
 def _rounds(given: Mapping[str, Any]) -> dict[str, int]:

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import AllocationSection, SamplingSection
-from gvm_stream.config.recipe_forms import GROUP, LARGER_GROUP, RECOMMENDED_FORMS, fitted
-from gvm_stream.config.variance_target import TARGET, under_target
+from gvm_stream.config.recipe_forms import CURRENT_FORM, RECOMMENDED_FORMS, fitted, form_of
+from gvm_stream.config.variance_target import under_target
 from gvm_stream.errors import ConfigError
 
 
@@ -38,24 +38,9 @@ _ONE_ROLLOUT = {
 }
 _SMALL_STEPS = {"learner.aggregate": "token_mean", "learner.mini_batches": 8}
 
-CURRENT_FORM = "recommended-4"
-"""The form that the plain name `recommended` stands for in a new run."""
-
 RECIPES = {
     "recommended": Recipe(*RECOMMENDED_FORMS[CURRENT_FORM]),
     **{name: Recipe(*form) for name, form in RECOMMENDED_FORMS.items()},
-    "adaptive": Recipe(
-        "selected prompts, each sampled until its variance target is met, and the estimated pass rate as the baseline",
-        {
-            "allocation.policy": "adaptive",
-            "allocation.coefficient": "rloo",
-            "allocation.rollouts_per_prompt": 2,
-            "learner.advantage": "allocated",
-            "learner.loss": "pg",
-            "learner.aggregate": "seq_sum",
-            "learner.mini_batches": 2,
-        },
-    ),
     "single": Recipe(
         "one rollout a prompt, few for solved and hopeless prompts, and many small steps on the accepted ones",
         {
@@ -169,7 +154,7 @@ def check_recipe(name: object, place: str) -> None:
 def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of the recipe that `given` names, as they go with the other keys in `given`, whose values need
     not be valid."""
-    name = CURRENT_FORM if given.get("run.recipe") == "recommended" else given.get("run.recipe")
+    name = form_of(given) if given.get("run.recipe") == "recommended" else given.get("run.recipe")
     if not isinstance(name, str) or name not in RECIPES:
         return {}
     keys = dict(RECIPES[name].keys)
@@ -189,8 +174,6 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
         del keys["learner.advantage_options"]
     if name in RECOMMENDED_FORMS:
         keys = fitted(name, keys, given)
-    elif name == "adaptive":
-        keys |= _sizes_of_rule(given)
     keys = under_target(keys, {**given, "run.recipe": name})
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
@@ -205,13 +188,3 @@ def option_keys() -> dict[str, str]:
     of_recipes = {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}
     names = *Adaptive.__struct_fields__, *Elimination.__struct_fields__
     return {name: f"allocation.options.{name}" for name in names} | of_recipes
-
-
-def _sizes_of_rule(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys that keep a given group size, or the unit that a given target has under `recommended`."""
-    if given.get(TARGET):
-        return {GROUP: LARGER_GROUP}
-    if GROUP in given:
-        return {"allocation.options": {"keep_size": True}}
-    least = given.get("allocation.min_rollouts")
-    return {GROUP: max(least, LARGER_GROUP)} if isinstance(least, int) and least > 2 else {}

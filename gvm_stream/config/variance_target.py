@@ -17,13 +17,16 @@ if TYPE_CHECKING:
 UNBIASED = ("seq_sum", "seq_const")
 """The aggregates in which neither the size of a group nor the length of a response changes its weight."""
 ADAPTING_RECIPES = ("recommended", *RECOMMENDED_FORMS, "single", "rloo")
-"""The recipes that a target overrides. `adaptive` takes one as it is, and the others would no longer be the methods
-that they are named for."""
+"""The recipes that take a target. The others would no longer be the methods that they are named for."""
 
 
 def under_target(recipe: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of a recipe without those that a target needs at their defaults."""
-    if not given.get(TARGET) or given["run.recipe"] not in ADAPTING_RECIPES:
+    if (
+        not given.get(TARGET)
+        or given["run.recipe"] not in ADAPTING_RECIPES
+        or recipe["allocation.policy"] == "adaptive"
+    ):
         return recipe
     selects = given.get("allocation.policy") == "elimination"
     selection = () if selects else ("allocation.policy", "allocation.options", "allocation.cost")
@@ -65,11 +68,11 @@ def _conflicts(config: Config) -> Iterator[tuple[str, object, str]]:
     from gvm_stream.allocator.conflicts import target_conflicts
 
     allocation, learner = config.allocation, config.learner
-    if allocation.variance_target and config.run.recipe not in ("", "adaptive", *ADAPTING_RECIPES):
+    if allocation.variance_target and config.run.recipe not in ("", *ADAPTING_RECIPES):
         yield (
             "run.recipe",
             config.run.recipe,
-            '"adaptive", "recommended", "rloo" or none, which leave the group sizes to the target',
+            '"recommended", "rloo" or none, which leave the group sizes to the target',
         )
     for name, value, expected in target_conflicts(msgspec.structs.asdict(allocation), allocation.rollouts_per_prompt):
         yield f"allocation.{name}", value, expected

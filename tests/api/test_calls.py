@@ -128,7 +128,7 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
     first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
     first |= {"run.recipe": "recommended", "sampling.max_tokens": 60, "learner.mini_batches": 2}
     inputs = InputFiles(tmp_path)
-    stored = values_of(new_config(first, inputs, [])) | {
+    stored = values_of(new_config(first | {"run.recipe": "recommended-4"}, inputs, [])) | {
         "run.recipe": "recommended",
         "allocation.options": {"focus": 1.0, "choose_size": True},
         "allocation.rollouts_per_prompt": 4,
@@ -140,6 +140,14 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
     assert resumed(stored, first, changes, tmp_path) == stored | changes | following
 
 
+@pytest.mark.parametrize("recipe", ["single", "recommended-4"])
+def test_a_call_without_a_recipe_keeps_the_one_that_its_release_chose(tmp_path, recipe):
+    first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
+    stored = values_of(new_config(first | {"run.recipe": recipe}, InputFiles(tmp_path), []))
+    change = {"sampling.max_tokens": 70}
+    assert resumed(stored, first, change, tmp_path) == stored | change
+
+
 def resumed(stored, first, changes, folder):
     (folder / "config.json").write_text(json.dumps(nested(stored)))
     (folder / SPOOL).parent.mkdir()
@@ -148,7 +156,7 @@ def resumed(stored, first, changes, folder):
     return values_of(resumed_config(first | changes, match, InputFiles(folder), []))
 
 
-@pytest.mark.parametrize(("recipe", "steps"), [("recommended", 2), ("single", 8)])
+@pytest.mark.parametrize(("recipe", "steps"), [("recommended-5", 4), ("recommended-4", 2), ("single", 8)])
 def test_a_rate_that_is_given_on_a_resume_changes_no_other_key(tmp_path, monkeypatch, recipe, steps):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}

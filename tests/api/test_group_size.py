@@ -40,7 +40,8 @@ def test_eight_generations_are_kept_although_they_are_the_default_of_trl(tmp_pat
     [
         ({}, 2, 64),
         ({"advantage": "rloo"}, 4, 64),
-        ({"design": "sequential"}, 4, 64),
+        ({"design": "sequential"}, 2, 64),
+        ({"design": "sequential", "recipe": "recommended-4"}, 4, 64),
         ({"variance_target": 0.5}, 4, 63),
         ({"variance_target": 0.5, "num_generations": 8}, 8, 60),
         ({"variance_target": 0.5, "recipe": "single"}, 8, 60),
@@ -56,7 +57,7 @@ def test_the_batch_is_kept_whatever_becomes_of_the_groups(tmp_path, monkeypatch,
 
 @pytest.mark.parametrize("keys", [{"rollouts_per_prompt": 2}, {"max_rollouts": 4}])
 def test_own_keys_overrule_the_default_group_of_trl(tmp_path, keys):
-    assert translated(tmp_path, trl.GRPOConfig(**FIELDS), **keys).keys[GROUP] == 2
+    assert translated(tmp_path, trl.GRPOConfig(**FIELDS), **keys).keys["allocation.prompts_per_step"] == 64 / 2
 
 
 @pytest.mark.parametrize("key", ["rollouts_per_prompt", "variance_target"])

@@ -254,9 +254,9 @@ def test_a_recipe_wins_over_the_defaults_of_trl_and_own_keys_over_everything(tra
     args = trl.GRPOConfig(**ON_CPU, per_device_train_batch_size=32, learning_rate=1e-5)
     config, notes = translated(args=args, recipe="recommended", lr=2e-5, max_seconds=60)
     assert (config.allocation.policy, config.learner.loss, config.learner.advantage) == (
-        "elimination",
+        "adaptive",
         "pg",
-        "posterior",
+        "allocated",
     )
     assert (config.allocation.prompts_per_step, config.learner.lr, config.run.steps) == (4, 2e-5, 1_000_000)
     assert "Ignored: learning_rate; learner.lr is given" in notes

@@ -27,7 +27,8 @@ def prepared(folder, *keys, heldout_column="topic"):
         rows = [{"prompt": f"{i}+1=", "answer": i + 1, column: list(TOPICS)[i % 3]} for i in numbers]
         (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
     files = [f"data.{name}={folder / name}.jsonl" for name in ("train", "heldout")]
-    config = load_config(ROOT / "examples" / "arithmetic.toml", [*files, "eval.samples=1", "eval.greedy=false", *keys])
+    usual = "run.recipe=single", "allocation.prompts_per_step=64", "eval.samples=1", "eval.greedy=false"
+    config = load_config(ROOT / "examples" / "arithmetic.toml", [*files, *usual, *keys])
     return config, prepare_prompts(config.data, load_tokenizer(config.model.source), end_tokens=(1,))
 
 
@@ -52,6 +53,11 @@ def first_batch(config, prompts, restart_after=None):
 def test_the_first_batch_prefers_labels_with_short_responses_and_mixed_rewards(named, split, tmp_path):
     counts = Counter(map(topic, first_batch(*prepared(tmp_path, *named, *split))))
     assert counts["short"] > 3 * max(counts["long"], counts["hard"])
+
+
+def test_the_adaptive_rule_selects_from_its_first_batch_on(tmp_path):
+    counts = Counter(map(topic, first_batch(*prepared(tmp_path, "run.recipe=recommended"))))
+    assert counts["short"] > counts["long"] + counts["hard"]
 
 
 @pytest.mark.parametrize("restart_after", [40, -1])

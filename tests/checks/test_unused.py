@@ -54,7 +54,7 @@ def warnings(*overrides: str) -> list[str]:
         ("allocation.prompt_token_cost=1", "", "allocation.policy=cochran"),
         ("allocation.rounds_ahead=1", "", "allocation.design=sequential"),
         ("allocation.rounds_ahead=1", "allocation.policy=reinforce_ada_est", "run.recipe=reinforce_ada"),
-        ("allocation.design=sequential", "allocation.rollouts_per_prompt=4", "run.recipe=recommended"),
+        ("allocation.design=sequential", "allocation.rollouts_per_prompt=4", "run.recipe=recommended-4"),
         ("learner.muon_lr=0.1", "", "learner.optimizer=muon"),
         ("learner.lr=0.1", "learner.optimizer=muon learner.lora_rank=4", "learner.optimizer=muon"),
         ("learner.betas=[0.1,0.2]", "learner.optimizer=torch.optim:SGD", ""),

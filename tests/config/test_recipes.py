@@ -37,7 +37,7 @@ def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str)
     config = with_recipe(name)
     keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
     if name == "recommended-3":
-        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 64 // 4}
+        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 32 // 4}
     assert {key: values_of(config)[key] for key in keys} == keys
     without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
     assert not list(unused_keys(without_name))
@@ -81,16 +81,22 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("grpo", "allocation.rollouts_per_prompt=64", "allocation.max_rollouts", 64),
         ("recommended", "allocation.policy=uniform", "learner.advantage", "posterior"),
         ("recommended", "allocation.policy=reinforce_ada_pos", "learner.advantage", "allocated"),
-        ("recommended", "allocation.design=sequential", "learner.advantage", "allocated"),
+        ("recommended-4", "allocation.design=sequential", "learner.advantage", "allocated"),
         ("recommended", "allocation.coefficient=reinforce", "learner.advantage", "allocated"),
         ("recommended", "allocation.keep=2", "learner.advantage", "allocated"),
-        ("recommended", "learner.advantage=allocated", "learner.advantage_options", {"failed": 0.5, "graded": True}),
+        ("recommended-4", "learner.advantage=allocated", "learner.advantage_options", {"failed": 0.5, "graded": True}),
         ("recommended", "allocation.policy=uniform", "allocation.cost", "tokens"),
         ("recommended", "learner.advantage=rloo", "learner.advantage_options", {}),
-        ("adaptive", "allocation.variance_target=0.5", "allocation.policy", "adaptive"),
-        ("adaptive", "allocation.variance_target=0.5", "allocation.rollouts_per_prompt", 4),
-        ("adaptive", "allocation.rollouts_per_prompt=8", "allocation.options", {"keep_size": True}),
-        ("adaptive", "allocation.policy=uniform", "allocation.min_rollouts", 2),
+        ("recommended", "allocation.variance_target=0.5", "allocation.policy", "adaptive"),
+        ("recommended", "allocation.variance_target=0.5", "allocation.rollouts_per_prompt", 4),
+        ("recommended", "allocation.rollouts_per_prompt=8", "allocation.options", {"keep_size": True}),
+        ("recommended", "allocation.options.max_ratio=2", "learner.advantage", "posterior"),
+        ("recommended", "learner.advantage_options.replay=0", "allocation.policy", "elimination"),
+        ("recommended", "allocation.options.curriculum=0", "allocation.policy", "adaptive"),
+        ("recommended-5", "learner.advantage=rloo", "allocation.policy", "elimination"),
+        ("recommended-5", "allocation.max_rollouts=1", "allocation.rollouts_per_prompt", 1),
+        ("recommended-5", "allocation.keep=2", "learner.advantage_options", {}),
+        ("recommended-5", "allocation.policy=uniform", "allocation.min_rollouts", 2),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
         ("dapo", "sampling.max_tokens=3", "verifier.overlong.buffer_tokens", 1),
         ("dapo", "eval.max_tokens=5", "verifier.overlong.buffer_tokens", 5),
@@ -120,7 +126,7 @@ def test_an_explicit_key_wins_and_the_recipe_follows_it(name: str, override: str
     ],
 )
 def test_group_size_and_replay_of_the_recommended_recipe_follow_the_other_keys(override, group, replay):
-    config = with_recipe("recommended", override)
+    config = with_recipe("recommended-4", override)
     assert (config.allocation.rollouts_per_prompt, config.learner.advantage_options.get("replay")) == (group, replay)
     assert not list(unused_keys(config))
 
@@ -138,7 +144,7 @@ def test_group_size_and_replay_of_the_recommended_recipe_follow_the_other_keys(o
     ],
 )
 def test_larger_groups_of_short_answers_get_a_higher_threshold_and_no_replay(override, threshold, replay):
-    config = with_recipe("recommended", "sampling.max_tokens=16", "allocation.rollouts_per_prompt=4", override)
+    config = with_recipe("recommended-4", "sampling.max_tokens=16", "allocation.rollouts_per_prompt=4", override)
     options = config.learner.advantage_options
     assert (options.get("threshold"), options.get("replay")) == (threshold, replay)
     assert not list(unused_keys(config))
@@ -146,7 +152,7 @@ def test_larger_groups_of_short_answers_get_a_higher_threshold_and_no_replay(ove
 
 def test_replay_is_refused_with_a_loss_that_compares_a_group():
     with pytest.raises(ConfigError, match=r'replay = 0.5 must be 0 with learner.loss = "gvpo"'):
-        with_recipe("recommended", "learner.loss=gvpo", "learner.advantage_options.replay=0.5")
+        with_recipe("recommended-4", "learner.loss=gvpo", "learner.advantage_options.replay=0.5")
 
 
 @pytest.mark.parametrize(("name", "hint"), [("RAFT++", 'did you mean "raft_pp"?'), ("x", "there are recommended, ")])
@@ -222,7 +228,7 @@ def test_every_recipe_is_documented() -> None:
 
 
 def test_a_stored_run_keeps_its_keys_although_its_recipe_has_changed(tmp_path: Path) -> None:
-    before = msgspec.json.decode(written(with_recipe("recommended")))
+    before = msgspec.json.decode(written(with_recipe("recommended-4")))
     before["allocation"]["options"] = before["learner"]["advantage_options"] = {}
     del before["allocation"]["cost"]
     (tmp_path / "config.json").write_bytes(msgspec.json.encode(before))
@@ -232,5 +238,5 @@ def test_a_stored_run_keeps_its_keys_although_its_recipe_has_changed(tmp_path: P
 
 @pytest.mark.parametrize("override", ["allocation.policy=uniform", "run.recipe=grpo", "run.recipe=single"])
 def test_a_stored_run_loses_the_options_of_a_policy_that_is_replaced(override: str, tmp_path: Path) -> None:
-    allocation = load_config(stored(with_recipe("recommended"), tmp_path), [override]).allocation
+    allocation = load_config(stored(with_recipe("recommended-4"), tmp_path), [override]).allocation
     assert (allocation.options, allocation.cost) == ({}, "tokens")

@@ -52,7 +52,10 @@ def store(resolved, folder, *, recorded=True):
 
 
 @pytest.mark.parametrize("recorded", [True, False])
-@pytest.mark.parametrize("recipe", effort(["recommended", "dapo"], ["", *sorted(RECIPES.keys() - {"distill"})]))
+@pytest.mark.parametrize(
+    "recipe",
+    effort(["recommended-5", "recommended-4", "dapo"], ["", *sorted(RECIPES.keys() - {"distill", "recommended"})]),
+)
 def test_a_change_on_a_resume_gives_what_it_gives_at_the_start(file, recipe, recorded):
     compared = 0
     for first, second in product(CHANGES, repeat=2):
@@ -74,11 +77,36 @@ def released(file, keys=None, form="recommended-4"):
 
 
 @pytest.mark.parametrize("change", [{}, {"sampling.max_tokens": 17}, {"sampling.max_tokens": 900}, {"run.steps": 7}])
-@pytest.mark.parametrize("form", [f"recommended-{number}" for number in range(1, 5)])
+@pytest.mark.parametrize("form", [f"recommended-{number}" for number in range(1, 6)])
 def test_an_unrelated_key_changes_no_other_key_of_a_stored_run(file, form, change):
     values = released(file, {"sampling.max_tokens": 16, "allocation.rollouts_per_prompt": 4}, form)
     (stored := file.with_name("config.json")).write_text(json.dumps(nested(values)))
     assert values_of(load_config(stored, change | {"run.recipe": "recommended"})) == values | change
+
+
+@pytest.mark.parametrize("change", [{"allocation.policy": "uniform"}, {"learner.advantage_options.failed": 0.5}])
+def test_a_key_of_a_former_form_brings_no_replay_into_a_stored_run(file, change):
+    stored = store(resolve_config(file, {"run.recipe": "recommended"}), file.parent)
+    assert values_of(load_config(stored, change)) == released(file, change, "recommended-5")
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ({"learner.lr": 1e-5}, 'twice the optimiser steps of "recommended-4"'),
+        ({"allocation.prompts_per_step": 8, "allocation.design": "sequential"}, 'where "recommended-4" made 32'),
+    ],
+)
+def test_a_file_for_the_fourth_form_is_told_what_changes(file, caplog, keys, words):
+    load_config(file, {"run.recipe": "recommended"} | keys)
+    assert words in caplog.text
+
+
+def test_a_key_against_the_rule_is_named_beside_an_option_of_the_rule(file):
+    with pytest.raises(ConfigError, match='advantage = "grpo" conflicts with'):
+        load_config(
+            file, {"run.recipe": "recommended", "allocation.options.curriculum": 0, "learner.advantage": "grpo"}
+        )
 
 
 def test_the_plain_name_resumes_a_numbered_form_without_a_warning(file, caplog):
@@ -90,6 +118,8 @@ def test_the_plain_name_resumes_a_numbered_form_without_a_warning(file, caplog):
 
 def test_a_file_that_continues_a_run_means_the_form_of_that_run(file):
     file.write_text(f'{file.read_text()}\nrun = {{recipe = "recommended", dir = "{file.parent}"}}')
+    assert resolve_joining(file).config.allocation.policy == "adaptive"
+    file.with_name("config.json").write_text(json.dumps(nested(released(file))))
     assert resolve_joining(file).config.learner.advantage == "posterior"
     file.with_name("config.json").write_text(json.dumps(nested(released(file, form="recommended-2"))))
     assert resolve_joining(file).config.learner.advantage_options == {"failed": 0.0}

@@ -13,14 +13,18 @@ from tests.support import ROOT
 EXAMPLE = ROOT / "examples" / "variance_target.toml"
 
 
-@pytest.mark.parametrize("recipe", ['""', "recommended", "single", "rloo"])
+@pytest.mark.parametrize("recipe", ['""', "recommended", "recommended-4", "single", "rloo"])
 @pytest.mark.parametrize("selects", [False, True])
 def test_rounds_priors_bounds_and_an_unbiased_estimator_follow_from_the_one_key(recipe, selects):
     given = [f"run.recipe={recipe}", "allocation.variance_target=0.05", *["allocation.policy=elimination"] * selects]
     config = load_config(EXAMPLE, given)
     settings, learner = allocator_settings(config.allocation, max_tokens=80, steps=1), config.learner
     does = settings.capabilities
-    assert (does.design, does.draws_prompts, settings.learns) == ("sequential", selects, True)
+    assert (does.design, does.draws_prompts, settings.learns) == (
+        "sequential",
+        selects or recipe == "recommended",
+        True,
+    )
     assert (learner.advantage, learner.advantage_options, learner.aggregate) == ("allocated", {}, "seq_sum")
     assert settings.max_rollouts == 4 * settings.control_rollouts
     assert not list(unused_keys(config))

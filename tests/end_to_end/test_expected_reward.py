@@ -1,4 +1,4 @@
-"""Training under `recommended` and `adaptive` goes up the expected reward: bandits, enumerated and in whole runs."""
+"""Training under the forms of `recommended` goes up the expected reward: bandits, enumerated and in whole runs."""
 
 import math
 import random
@@ -40,7 +40,7 @@ GUESSES = {
 
 
 def started(keys):
-    usual = {"model.path": "m", "data.train": "d", "run.recipe": "recommended", "allocation.max_lag": 0}
+    usual = {"model.path": "m", "data.train": "d", "run.recipe": "recommended-4", "allocation.max_lag": 0}
     state = RunState(parse_config(nested(usual | keys), "test"), [f"train-{n}" for n in range(400)], [])
     state.apply(Upgraded(REVISION))
     return state
@@ -77,7 +77,8 @@ def whole_run(keys, shares, wrong_verdicts, policy, batches=100):
 
         def outcome(item, chances=chances, answers=answers):
             answers[item.rollout_id] = answer = rng.choice(len(chances), p=chances)
-            return {"reward": float((answer == right[int(item.prompt[6:])]) != (rng.random() < wrong_verdicts))}
+            reward = float((answer == right[int(item.prompt[6:])]) != (rng.random() < wrong_verdicts))
+            return {"reward": reward, "energy": float(1 - chances[answer]) ** 2}
 
         closed = played(state, outcome)
         advantages = state.methods.advantage.of_batch(sampled(state, outcome))
@@ -90,11 +91,11 @@ def whole_run(keys, shares, wrong_verdicts, policy, batches=100):
 
 @pytest.mark.parametrize("task", GUESSES)
 def test_a_whole_run_of_adaptive_ends_at_the_best_answer(task):
-    assert whole_run({"run.recipe": "adaptive"}, *GUESSES[task]) > 0.9
+    assert whole_run({"run.recipe": "recommended-5"}, *GUESSES[task]) > 0.9
 
 
 def test_halved_failures_stop_short_of_the_best_guess():
-    keys = {"run.recipe": "adaptive", "learner.advantage_options.failed": 0.5}
+    keys = {"run.recipe": "recommended-4", "learner.advantage_options.failed": 0.5}
     assert whole_run(keys, *GUESSES["a guess between two"]) < 0.9
 
 

@@ -75,7 +75,9 @@ def test_a_producer_that_is_killed_during_episodes_costs_only_its_unfinished_rol
     assert content["outcome"] == "finished"
     assert content["attempts"]["expired"] > 0
     by_fate = content["rollouts_by_fate"]
-    assert by_fate["trained"] + by_fate.get("zero_signal", 0) == 3 * 8
+    planned = [row["census"]["sampling"] for row in content["history"]["steps"]]
+    assert by_fate["trained"] + by_fate.get("zero_signal", 0) == sum(batch["rollouts"] for batch in planned)
+    assert {stop for batch in planned for stop in batch["stops"]} <= {"variance_target", "control"}
     assert by_fate["evaluation"] == 2 * 2 * 8
     assert by_fate.get("unscorable", 0) == 0
     assert_account_sums(content)

@@ -25,7 +25,8 @@ def accuracies(task: Task, rows: list[Row], model: Path) -> dict[str, Any]:
     """Return the greedy accuracy, overall and by kind, and of the first prompts that at temperature 1 and pass@8."""
     heldout, engine = _loaded(task, rows, model)
     greedy = heldout.rewards(engine, range(len(rows)), 1, temperature=0)
-    sampled, kinds = heldout.rewards(engine, range(SAMPLED_PROMPTS), SAMPLES), np.array([row["kind"] for row in rows])
+    sampled = heldout.rewards(engine, range(min(SAMPLED_PROMPTS, len(rows))), SAMPLES)
+    kinds = np.array([row["kind"] for row in rows])
     figures = {"greedy": greedy, "sampled": sampled, "pass": sampled.any(1)}
     by_kind = {str(kind): round(float(greedy[kinds == kind].mean()), 3) for kind in np.unique(kinds)}
     return {name: round(float(values.mean()), 4) for name, values in figures.items()} | {"kinds": by_kind}

@@ -69,7 +69,7 @@ def headline(results: Path) -> str:
         accuracies = (f"{mean(runs, 'greedy'):.2f}" for runs in (start, grpo, own))
         return [task, *accuracies, f"{mean(own, 'seconds') / mean(grpo, 'seconds'):.0%}"]
 
-    header = "Task", "Before", "Tuned GRPO", "`recommended`, on a third of the tokens", "Its share of GRPO's CPU time"
+    header = "Task", "Before", "Tuned GRPO", "`recommended-4`, on a third of the tokens", "Its share of GRPO's CPU time"
     return markdown(header, (row(*item) for item in published(results).items()))
 
 

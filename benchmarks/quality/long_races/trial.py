@@ -6,6 +6,7 @@ import json
 from typing import Any, NamedTuple
 
 from benchmarks.quality.long_races.tasks import TASKS
+from gvm_stream.config.recipe_forms import PLANNED_FORM
 from gvm_stream.config.recipes import recipe_keys
 from gvm_stream.config.resolve import with_options
 
@@ -33,7 +34,8 @@ class Trial(NamedTuple):
     """Budget in generated tokens, within which the rate decays; 0 if the arm has another budget or none."""
     arm: str
     """A recipe, `oracle`, `trl`, `start`, `supervised` or `train`, followed by KEY=JSON for each key that differs from
-    it. `train` is the untuned call, with none of the keys that the other arms have in common."""
+    it. `train` is the untuned call, with none of the keys that the other arms have in common. `recommended` is
+    `recommended-4`, for which the keys of the races were tuned."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
@@ -60,9 +62,9 @@ class Trial(NamedTuple):
         run = {"run.seed": self.seed, "run.max_generated_tokens": self.tokens, "sampling.max_tokens": task.max_tokens}
         if self.recipe == UNTUNED:
             return run | {"metrics.port": 0} | self.own_keys
-        keys = COMMON | run | {"run.recipe": self.recipe} | task.keys | self.own_keys
+        recipe = PLANNED_FORM if self.recipe in ("recommended", "oracle") else self.recipe
+        keys = COMMON | run | {"run.recipe": recipe} | task.keys | self.own_keys
         if self.recipe != "oracle":
             return keys
-        keys = keys | {"run.recipe": "recommended"}
         places = {"allocation.options.model": model, "allocation.options.folder": folder}
         return with_options(recipe_keys(keys)) | keys | places | {"allocation.policy": ORACLE, "run.recipe": ""}

@@ -66,15 +66,34 @@ class Epochs(NamedTuple):
     tokens: Floats
 
 
+def started(prompts: Sequence[Exact], settings: Settings, seed: int) -> OnlineAllocator:
+    """Return a new allocator that knows what it would in a run: labels and token ids."""
+    allocator = OnlineAllocator(settings, seed=seed)
+    allocator.add(ids := [*map(str, range(len(prompts)))])
+    if settings.learns:
+        labels, tokens = zip(*(prompt.responses[:2] for prompt in prompts), strict=True)
+        allocator.describe(ids, Features(labels={"kind": labels}, tokens=tokens))
+    return allocator
+
+
+def play(prompts: Sequence[Exact], allocator: OnlineAllocator, drawn: Sequence[Ints]) -> Sequence[ClosedGroup]:
+    """Sample and commit a batch. `drawn` has the responses that each prompt gives, in their order."""
+    step = allocator.committed_steps
+    while (groups := allocator.batch(step)) is None:
+        for item in allocator.ask(4096, step):
+            prompt, k = prompts[int(item.prompt)], drawn[int(item.prompt)][item.index]
+            reward, tokens = float(prompt.responses.rewards[k]), int(prompt.responses.tokens[k])
+            outcome = Scored(reward=reward, tokens=tokens, seconds=0, oldest_version=step, energy=prompt.proxies[k])
+            allocator.tell(item.rollout_id, item.attempt, outcome)
+    allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in groups for m in g.members]})
+    return groups
+
+
 def draw(prompts: Sequence[Exact], settings: Settings, seeds: Sequence[int]) -> Epochs:
-    """Run new allocators. They get what they get in a run: labels, token ids, rewards, lengths and proxies of norms."""
+    """Run new allocators."""
     rows = []
     for seed in seeds:
-        allocator, rng = OnlineAllocator(settings, seed=seed), np.random.default_rng(seed)
-        allocator.add(ids := [*map(str, range(len(prompts)))])
-        if settings.learns:
-            labels, tokens = zip(*(prompt.responses[:2] for prompt in prompts), strict=True)
-            allocator.describe(ids, Features(labels={"kind": labels}, tokens=tokens))
+        allocator, rng = started(prompts, settings, seed), np.random.default_rng(seed)
         rows.append([*zip(*(_epoch(prompts, allocator, rng) for _ in range(EPOCHS)), strict=True)])
     return Epochs(*map(np.array, zip(*rows, strict=True)))
 
@@ -83,15 +102,7 @@ def _epoch(prompts: Sequence[Exact], allocator: OnlineAllocator, rng: np.random.
     drawn = [rng.choice(len(one.gradient), MAX_GROUP, p=one.responses.probabilities) for one in prompts]
     closed, before, size = {}, allocator.account.generated, round(allocator.settings.control_rollouts)
     for _ in range(len(prompts) // allocator.settings.prompts_per_step):
-        step = allocator.committed_steps
-        while (groups := allocator.batch(step)) is None:
-            for item in allocator.ask(4096, step):
-                prompt, k = prompts[int(item.prompt)], drawn[int(item.prompt)][item.index]
-                reward, tokens = float(prompt.responses.rewards[k]), int(prompt.responses.tokens[k])
-                outcome = Scored(reward=reward, tokens=tokens, seconds=0, oldest_version=step, energy=prompt.proxies[k])
-                allocator.tell(item.rollout_id, item.attempt, outcome)
-        closed |= {int(group.prompt): group for group in groups}
-        allocator.commit(step, step + 1, {Disposition.TRAINED: [m.rollout_id for g in groups for m in g.members]})
+        closed |= {int(group.prompt): group for group in play(prompts, allocator, drawn)}
     errors = (prompt.errors(drawn[i], closed.get(i), size) for i, prompt in enumerate(prompts))
     error, uniform, *others = map(sum, zip(*errors, strict=True))
     return error, uniform - fixed_variance(prompts, size), *others, allocator.account.generated - before

@@ -1,14 +1,14 @@
 """Sample a model and compute its gradients with plain transformers.
 
-    python -m benchmarks.quality.variance_target.freeze FOLDER KEEP tiny spans smollm2
+    python -m benchmarks.quality.variance_target.freeze FOLDER KEEP tiny spans smollm2 [--prompts N]
 
 FOLDER has the data (benchmarks/README.md). KEEP gets the models, and a table of each (`frozen.py`).
 """
 
 from __future__ import annotations
 
+import argparse
 import json
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -58,7 +58,7 @@ def smollm2(folder: Path, keep: Path) -> Subject:
     if not model.exists():
         keys = {"run.steps": 20, "sampling.max_tokens": task.max_tokens, "eval.every_steps": 0, "eval.samples": 1}
         data = {"eval_data": proof[:32], "output_dir": keep / "smollm2.run"}
-        gvm_stream.train(task.model, train, task.reward, **data, config=keys).save_model(model)
+        gvm_stream.train(task.model, train, task.reward, recipe="recommended-4", **data, config=keys).save_model(model)
     return Subject(model, tuning[:192], task.reward, task.max_tokens, 64)
 
 
@@ -104,22 +104,27 @@ def freeze(subject: Subject) -> Iterator[Responses]:
         prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True).input_ids
         responses, logprobs, counts = zip(*sample(model, prompt, end, subject), strict=True)
         rewards = [(ids[-1] == end) * subject.reward(tokenizer.decode(ids[:-1]), row["answer"]) for ids in responses]
-        gradients = np.zeros((len(responses), DIMENSIONS), np.float32)
-        if any(rewards):
-            gradients = torch.stack([gradient(model, prompt, ids, signs) for ids in responses]).numpy()
+        gradients = torch.stack([gradient(model, prompt, ids, signs) for ids in responses]).numpy()
         columns = np.divide(counts, subject.samples), rewards, [*map(len, responses)]
         yield Responses(str(row["kind"]), prompt, *map(np.array, columns), gradients, [*map(np.array, logprobs)])
         if number % 32 == 31:
             say(f"{number + 1} of {len(subject.rows)} prompts")
 
 
-def main(folder: str, keep: str, *names: str) -> None:
+def main() -> None:
+    subjects = {"tiny": tiny, "spans": spans, "smollm2": smollm2}
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("folder", type=Path)
+    arguments.add_argument("keep", type=Path)
+    arguments.add_argument("models", nargs="+", choices=subjects)
+    arguments.add_argument("--prompts", type=int, help="greatest number of prompts of a model")
+    options = arguments.parse_args()
     torch.set_num_threads(1)
-    Path(keep).mkdir(parents=True, exist_ok=True)
-    for name in names:
-        subject = {"tiny": tiny, "spans": spans, "smollm2": smollm2}[name](Path(folder), Path(keep))
-        save(list(freeze(subject)), Path(keep) / f"{name}.frozen")
+    options.keep.mkdir(parents=True, exist_ok=True)
+    for name in options.models:
+        subject = subjects[name](options.folder, options.keep)
+        save(list(freeze(subject._replace(rows=subject.rows[: options.prompts]))), options.keep / f"{name}.frozen")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -21,7 +21,7 @@ class Responses(NamedTuple):
     rewards: Floats
     tokens: Ints
     gradients: Floats
-    """Random projections of grad log pi in all parameters, [K, D]; zeros if no response is right."""
+    """Random projections of grad log pi in all parameters, [K, D]."""
     logprobs: list[Floats]
 
     @property

@@ -47,7 +47,7 @@ def with_scripted_engines(run: Run) -> dict[str, float]:
 
 def with_vllm(folder: str, warm_up: int = 5, batches: int = 60) -> dict[str, float]:
     """The simulation gets the times of single steps, batches and updates from the run, and must find the waits."""
-    keys = {"run.recipe": "recommended", BATCH: 8, LAG: 2, CARRY_OVER: True, SLOTS: 48, KV_POLICY: "keep"} | NO_REPLAY
+    keys = {"run.recipe": "recommended-4", BATCH: 8, LAG: 2, CARRY_OVER: True, SLOTS: 48, KV_POLICY: "keep"} | NO_REPLAY
     keys |= {"eval.prompts": 16, "eval.samples": 1, "eval.every_steps": 14, "allocation.rollouts_per_prompt": 4}
     engine = {"producer.engine": "vllm", "producer.engine_options.kv_cache_memory_bytes": 1 << 26}
     lengths = Lengths(384, "phi", folder)

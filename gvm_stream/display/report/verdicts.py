@@ -40,8 +40,8 @@ because they are off-policy."""
 SMALL_GAIN = 1.2
 """Gain over uniform sampling up to which uniform groups have learned as well in races (docs/results.md)."""
 NO_SAVING = (
-    'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform", and with the '
-    'recipe "recommended" also allocation.estimates = "learned".'
+    'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform" and '
+    'allocation.estimates = "learned".'
 )
 
 Tone = Literal["good", "bad", "unclear"]

@@ -17,7 +17,7 @@ from gvm_stream.checks.engine import kept_message_mib
 from gvm_stream.config import BUDGETS, Config, DataSection, VerifierSection
 from gvm_stream.config.data import prompt_sources
 from gvm_stream.config.overrides import AnyOverrides
-from gvm_stream.config.recipes import CURRENT_FORM
+from gvm_stream.config.recipe_forms import PLANNED_FORM
 from gvm_stream.config.verifier import MODEL_KINDS, used_kinds
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem
@@ -134,7 +134,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         prompts = _read(config.data, reader, rows, draft.wording)
         if single_for_size and _may_need_groups(reader):
             draft.revise(
-                "run.recipe", CURRENT_FORM, "the rewards may be graded or compare responses, which takes groups"
+                "run.recipe", PLANNED_FORM, "the rewards may be graded or compare responses, which takes groups"
             )
         if "code" in used_kinds(reader):
             form = _decide_code(draft, tokenizer, prompts, tiny=size < TINY)
@@ -152,8 +152,6 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     survey = decide_tasks(draft, survey)
     cards = visible_gpus() if gpus else ()
     decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
-    if not single_for_size:
-        _describe_recipe(draft)
     if size >= TINY:  # a tiny model is merged in no time
         decide_updates(draft, shape_of(source), cards)
     config = draft.config()
@@ -165,20 +163,6 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
         draft.decide("stream.max_message_mib", mebibytes, "holds a group with the tokens that sampling has kept")
     preflight(draft.config())  # what was given has to go with the rest
     return draft
-
-
-def _describe_recipe(draft: Draft) -> None:
-    """Name only those parts of `recommended` that the other keys have left on."""
-    config = draft.config()
-    if config.run.recipe != CURRENT_FORM or "run.recipe" in draft.fixed or config.allocation.variance_target:
-        return
-    parts = {
-        "selected prompts": config.allocation.policy == "elimination",
-        "the estimated pass rate as the baseline": config.learner.advantage == "posterior",
-        "replay of rare successes": config.learner.advantage_options.get("replay"),
-    }
-    groups = f"groups of about {config.allocation.rollouts_per_prompt:g}"
-    draft.revise("run.recipe", CURRENT_FORM, ", ".join([groups, *filter(parts.get, parts)]))
 
 
 def _mean_tokens(tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt]) -> float:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from gvm_stream.config import Config
-from gvm_stream.config.dotted_keys import nested
+from gvm_stream.config.dotted_keys import dotted, nested
 from gvm_stream.config.file import parse_config
 from gvm_stream.config.overrides import AnyOverrides, Overrides
 from gvm_stream.errors import plain
@@ -38,6 +38,10 @@ class Draft:
     def given(self, key: str) -> object:
         """Return the value that a key has so far; an empty string if it has none."""
         return self._lines.get(key, ("", ""))[0]
+
+    def values(self) -> dict[str, Any]:
+        """Return the dotted keys so far. A table of options is one value."""
+        return dotted(nested({key: value for key, (value, _) in self._lines.items()}))
 
     def count(self, key: str) -> int:
         """Return the number of entries that a table has so far."""

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from gvm_stream.config import Config, step_budget
 from gvm_stream.config.allocator_settings import capabilities_of
+from gvm_stream.config.recipe_forms import CURRENT_FORM
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import rollouts_in_engines
@@ -56,7 +57,9 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
     if long and LAG not in draft.fixed:
         batch = step_budget(draft.config().allocation)
         lag = min(1 + math.ceil(places / batch), MAX_LAG if batch >= MAX_CLUSTER_ROLLOUTS else USUAL_LAG)
-        lag = max(1, min(lag, MAX_STALE_STEPS // config.learner.mini_batches))
+        if config.run.recipe == CURRENT_FORM and lag * config.learner.mini_batches > MAX_STALE_STEPS:
+            draft.decide("learner.mini_batches", MAX_STALE_STEPS // lag, "bounds the lag in optimiser steps")
+        lag = max(1, min(lag, MAX_STALE_STEPS // draft.config().learner.mini_batches))
         draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; from a simulation")
     if long and draft.given(LAG) and not capabilities_of(config.allocation).two_stage:
         draft.decide("allocation.carry_over", True, "groups with long responses join a later batch")

@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 
 from gvm_stream.config import UNLIMITED_STEPS
 from gvm_stream.config.learner import MUON_FACTOR
-from gvm_stream.config.recipe_forms import LARGER_GROUP
-from gvm_stream.config.recipes import CURRENT_FORM, RECIPES
+from gvm_stream.config.recipe_forms import CURRENT_FORM, GROUP, LARGER_GROUP, PLANNED_FORM, form_of, key_of_former_form
+from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
@@ -21,8 +21,20 @@ LONG_RUN, WARMUP_STEPS = 50, 10
 
 
 def decide_recipe(draft: Draft, *, tiny: bool) -> bool:
-    """Decide between groups and single rollouts, whichever goes with the keys that are given. Return True if it is
-    single rollouts only because the model is tiny."""
+    """Decide on the adaptive rule, unless a given key belongs to another method. Return True if the recipe is `single`
+    only because the model is tiny."""
+    given = draft.values()
+    if given.get("run.recipe") == "recommended":
+        draft.revise("run.recipe", form_of(given), "the form of `recommended` that this file keeps")
+    one_rollout = [key for key in (GROUP, "allocation.max_rollouts") if given.get(key) == 1]
+    if key := key_of_former_form(given) or next(iter(one_rollout), ""):
+        return _decide_former_recipe(draft, key, tiny=tiny)
+    draft.decide("run.recipe", CURRENT_FORM, RECIPES[CURRENT_FORM].description)
+    return False
+
+
+def _decide_former_recipe(draft: Draft, cause: str, *, tiny: bool) -> bool:
+    """Decide between planned groups and single rollouts, as the releases did for which such a call was written."""
     sizes = [draft.given(f"allocation.{key}") for key in ("rollouts_per_prompt", "min_rollouts")]
     free = not (1 in sizes or "run.recipe" in draft or "allocation.coefficient" in draft)
     coefficient = draft.given("allocation.coefficient")
@@ -33,11 +45,7 @@ def decide_recipe(draft: Draft, *, tiny: bool) -> bool:
     else:
         shaped = draft.count("verifier.weights") + draft.count("verifier.functions") > 1
         single = (tiny and not shaped) or 1 in sizes
-    recipe = "single" if single else CURRENT_FORM
-    targeted = "the variance target takes the place of its selection, group sizes and baseline"
-    draft.decide("run.recipe", recipe, targeted if draft.given(TARGET) else RECIPES[recipe].description)
-    if draft.given("run.recipe") == "recommended":
-        draft.revise("run.recipe", CURRENT_FORM, "the present form of `recommended`, which this file keeps")
+    draft.decide("run.recipe", "single" if single else PLANNED_FORM, f"the default does not go with the given {cause}")
     return single and free
 
 
@@ -55,15 +63,16 @@ def decide_training(
     heldout = decide_share(draft, checksums)
     config, train = draft.config(), (len(checksums) - heldout) * (rows or len(checksums)) // len(checksums)
     recommended = config.run.recipe.startswith("recommended")
-    allocation, recommended_on_cpu = config.allocation, recommended and not (gpu or tiny)
-    if recommended_on_cpu and allocation.rollouts_per_prompt < LARGER_GROUP <= allocation.max_rollouts:
+    allocation, former = config.allocation, recommended and config.run.recipe != CURRENT_FORM
+    if former and not (gpu or tiny) and allocation.rollouts_per_prompt < LARGER_GROUP <= allocation.max_rollouts:
         draft.decide("allocation.rollouts_per_prompt", LARGER_GROUP, "on a CPU, a prompt costs more than a response")
         config = draft.config()
     group = config.allocation.rollouts_per_prompt
     prompts = max(1, min(int((256 if gpu else 64) // group), train))
     rollouts = prompts * config.allocation.usual_group
-    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {rollouts:g} rollouts")
-    if gpu or tiny or not (recommended or config.run.recipe == "adaptive"):
+    about = "about " * config.allocation.has_target
+    draft.decide("allocation.prompts_per_step", prompts, f"the size of a batch: {about}{rollouts:g} rollouts")
+    if gpu or tiny or not recommended:
         draft.decide("allocation.max_lag", 1, "the next batch is sampled while the learner trains")
     else:
         draft.decide("allocation.max_lag", 2, "two batches are sampled while the learner trains; with one, both wait")

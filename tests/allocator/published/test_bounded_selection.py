@@ -45,7 +45,7 @@ def test_a_task_with_tenfold_responses_keeps_half_of_its_share():
     long = ROWS % 2 == 0
     pool = long, np.full(len(IDS), 0.4), np.where(long, 2000, 200)
     assert relative_share({}, *pool) < 0.2 < 0.5 < relative_share(BOUNDED, *pool)
-    recipe = recipe_keys({"run.recipe": "recommended", "sampling.max_tokens": 2048})
+    recipe = recipe_keys({"run.recipe": "recommended-4", "sampling.max_tokens": 2048})
     assert relative_share(recipe["allocation.options"], *pool) > 0.5
 
 

@@ -21,7 +21,7 @@ def task_of(prompt: str) -> str:
 
 @pytest.mark.parametrize(("with_shares", "least"), [(False, 0.06), (True, 0.24)])
 def test_many_batches_have_every_prompt_and_keep_returning_to_every_task(with_shares: bool, least: float) -> None:
-    keys = recipe_keys({"run.recipe": "recommended", "allocation.prompts_per_step": 16})
+    keys = recipe_keys({"run.recipe": "recommended-4", "allocation.prompts_per_step": 16})
     random = np.random.default_rng(0)
     recipe = {name: keys[f"allocation.{name}"] for name in ("policy", "options", "coefficient")}
     allocator = OnlineAllocator(Settings(**recipe, budget=Rollouts(rollouts=4), prompts_per_step=16, max_lag=0), seed=0)

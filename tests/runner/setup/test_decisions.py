@@ -3,6 +3,7 @@
 import json
 import shutil
 import tomllib
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from datasets import Dataset, DatasetDict
 from openpyxl import Workbook
 
 from gvm_stream.commands.doctor.content import prefix_tree
+from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import ConfigError
@@ -17,7 +19,7 @@ from gvm_stream.runner.gpus.placement import Gpu, place
 from gvm_stream.runner.setup.answers import form_of
 from gvm_stream.runner.setup.decisions import decide, decide_machine
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.runner.setup.training import decide_training
+from gvm_stream.runner.setup.training import decide_recipe, decide_training
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerifyItem
 from tests.support.code_data import prepared
@@ -36,7 +38,7 @@ def test_the_file_is_a_configuration_that_names_the_reason_of_every_value(tmp_pa
     assert (config.data.prompt_column, config.data.answer_column, config.data.source) == ("Question", "Answer", "csv")
     assert config.data.train == str(tmp_path / "sums.csv")
     assert (config.verifier.kind, config.data.format, config.producer.engine) == ("gsm8k", "chat", "transformers")
-    assert (config.allocation.policy, config.allocation.coefficient) == ("elimination", "reinforce")
+    assert (config.allocation.policy, config.allocation.coefficient) == ("adaptive", "rloo")
     assert config.data.max_prompt_tokens + config.sampling.max_tokens <= 512  # the model's context window
     lines = out.read_text().splitlines()
     settings = [number for number, line in enumerate(lines) if " = " in line and not line.startswith("#")]
@@ -45,7 +47,8 @@ def test_the_file_is_a_configuration_that_names_the_reason_of_every_value(tmp_pa
 
 @pytest.mark.parametrize("given", ["--allocation.coefficient=rloo", "--verifier.weights={exact=1.0,math=0.5}"])
 def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
-    status, out = init(tmp_path, table(tmp_path / "sums.csv", ["question", "answer"], SUMS), given)
+    data = table(tmp_path / "sums.csv", ["question", "answer"], SUMS)
+    status, out = init(tmp_path, data, given, "--allocation.policy=elimination")
     assert status == 0
     found = load_config(out).allocation
     assert (found.coefficient, found.prompts_per_step, found.rollouts_per_prompt, found.min_rollouts) == (
@@ -59,7 +62,9 @@ def test_a_baseline_and_rewards_of_several_parts_get_groups(tmp_path, given):
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ([], ("rloo", 4)),
+        ([], ("rloo", 2)),
+        (["--run.recipe=recommended-4"], ("rloo", 4)),
+        (["--learner.advantage=grpo"], ("rloo", 4)),
         (["--allocation.coefficient=reinforce"], ("reinforce", 1)),
         (["--allocation.rollouts_per_prompt=1"], ("reinforce", 1)),
     ],
@@ -71,13 +76,21 @@ def test_a_pretrained_model_gets_groups_unless_single_rollouts_are_asked_for(tmp
     assert (found.coefficient, found.rollouts_per_prompt) == expected
 
 
-@pytest.mark.parametrize(("tokens", "replay"), [(16, False), (17, True)])
-def test_comments_name_only_what_the_run_does(tmp_path, monkeypatch, tokens, replay):
+@pytest.mark.parametrize(("tiny", "gpu", "tokens"), [*product([False, True], [False, True], [8, 17, 129, 4096])])
+def test_model_hardware_and_length_leave_the_method_as_it_is(tiny, gpu, tokens):
+    keys = {"model.path": "model", "data.train": "rows.jsonl", "sampling.max_tokens": tokens}
+    decide_recipe(draft := Draft("run.toml", keys), tiny=tiny)
+    decide_training(draft, range(0, 2**32, 2**22), tiny=tiny, gpu=gpu)
+    method = RECIPES["recommended"].keys | {"learner.advantage_options": {}}
+    assert {key: values_of(draft.config())[key] for key in method} == method
+
+
+def test_comments_name_only_what_the_run_does(tmp_path, monkeypatch):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     data = table(tmp_path / "sums.csv", ["question", "answer"], SUMS)
-    _, out = init(tmp_path, data, f"--sampling.max_tokens={tokens}", "--data.format=raw")
+    _, out = init(tmp_path, data, "--data.format=raw")
     text = out.read_text()
-    assert ("replay" in text) == bool(load_config(out).learner.advantage_options["replay"]) == replay
+    assert "replay" not in text
     assert ("begin with its answer" in text, "last number" in text) == (True, False)
 
 
@@ -272,7 +285,7 @@ def test_a_recipe_is_written_by_name_and_none_of_its_keys_is_replaced(tmp_path, 
 def test_what_is_given_changes_what_depends_on_it(tmp_path, monkeypatch):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
     plain = drafted(tmp_path, PLAIN).config()
-    assert (plain.run.recipe, plain.run.steps) == ("recommended-4", 100)
+    assert (plain.run.recipe, plain.run.steps) == ("recommended-5", 100)
     assert drafted(tmp_path, PLAIN, "run.max_seconds=60").config().run.steps > 100
     for given, words in (("kind=math", "\\boxed{}"), ("kind=exact", "nothing but"), ("answer_marker=A:", "with A: ")):
         assert words in drafted(tmp_path, PLAIN, f"verifier.{given}").config().data.system
@@ -292,17 +305,17 @@ def test_competition_problems_get_room_to_reason(tmp_path, monkeypatch, question
 @pytest.mark.parametrize(
     ("family", "given", "expected"),
     [
-        ("Llama", [], ("transformers", 2, "auto")),
-        ("Llama", ["sampling.max_tokens=16"], ("transformers", 2, "auto")),
-        ("Llama", ["sampling.max_tokens=16", "learner.lr=1e-5"], ("transformers", 2, 1e-5)),
-        ("Llama", ["learner.lora_rank=4"], ("transformers", 2, "auto")),
-        ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 2, 1e-6)),
+        ("Llama", [], ("transformers", 4, "auto")),
+        ("Llama", ["sampling.max_tokens=16"], ("transformers", 4, "auto")),
+        ("Llama", ["sampling.max_tokens=16", "learner.lr=1e-5"], ("transformers", 4, 1e-5)),
+        ("Llama", ["learner.lora_rank=4"], ("transformers", 4, "auto")),
+        ("Llama", ["sampling.max_tokens=65", "learner.lr=1e-6"], ("vllm", 4, 1e-6)),
         ("Llama", ["run.recipe=single"], ("transformers", 8, "auto")),
         ("Llama", ["producer.engine=vllm", "learner.mini_batches=8"], ("vllm", 8, "auto")),
         ("Llama", ["run.recipe=grpo"], ("transformers", 1, "auto")),
-        ("Llama", ["learner.optimizer=muon"], ("transformers", 2, "auto")),
-        ("Llama", ["learner.optimizer=muon", "learner.muon_lr=0.01"], ("transformers", 2, 1e-3)),
-        ("Mistral", [], ("vllm", 2, "auto")),
+        ("Llama", ["learner.optimizer=muon"], ("transformers", 4, "auto")),
+        ("Llama", ["learner.optimizer=muon", "learner.muon_lr=0.01"], ("transformers", 4, 1e-3)),
+        ("Mistral", [], ("vllm", 4, "auto")),
     ],
 )
 def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measured_rate(
@@ -318,7 +331,7 @@ def test_a_cpu_gets_the_faster_engine_with_the_steps_of_the_recipe_and_a_measure
         str(save_family(family, tmp_path / "model")), str(data), ["sampling.max_tokens=64", *devices, *given]
     ).config()
     assert (config.producer.engine, config.learner.mini_batches, config.learner.lr) == expected
-    assert config.allocation.max_lag == (2 if config.run.recipe == "recommended-4" else 1)
+    assert config.allocation.max_lag == (2 if config.run.recipe == "recommended-5" else 1)
     assert config.producer.kv_policy == {"transformers": "keep", "vllm": "recompute"}[expected[0]]
 
 

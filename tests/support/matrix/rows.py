@@ -278,7 +278,7 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.policy == "adaptive":
         config["allocation"] = {"prompts_per_step": 8, "max_lag": 0}
     if row.policy in ("seconds", "adaptive"):
-        config["run"]["recipe"] = "recommended" if row.policy == "seconds" else "adaptive"
+        config["run"]["recipe"] = "recommended"
         config["learner"]["mini_batches"] = 1  # in a second step, log-probs differ from the engine's
     if row.extra == "budget":
         config["run"]["recipe"] = "grpo"

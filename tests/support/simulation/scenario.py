@@ -12,12 +12,12 @@ from gvm_stream.config.file import load_config
 from gvm_stream.config.printing import toml_value
 
 METHODS = [
-    *({"run.recipe": name} for name in ("recommended", "single", "grpo", "dapo", "gvm_raft_pp", "reinforce_ada")),
-    {"run.recipe": "recommended", "allocation.design": "sequential"},
+    *({"run.recipe": name} for name in ("recommended-4", "single", "grpo", "dapo", "gvm_raft_pp", "reinforce_ada")),
+    {"run.recipe": "recommended-4", "allocation.design": "sequential"},
     {"run.recipe": "single", "allocation.policy": "gvm_two_stage", "allocation.rollouts_per_prompt": 12},
     {"run.recipe": "rloo"},
-    {"run.recipe": "recommended", "allocation.variance_target": 0.7},
-    {"run.recipe": "adaptive"},
+    {"run.recipe": "recommended-4", "allocation.variance_target": 0.7},
+    {"run.recipe": "recommended"},
 ]
 KILLS = ("kill_producer", "kill_learner", "kill_allocator", "kill_all")
 FAULTS = (
