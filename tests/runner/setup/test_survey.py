@@ -71,7 +71,7 @@ def test_a_late_conflict_is_dropped_and_repeated_first_rows_do_not_size_the_run(
     assert (config.data.conflicts, config.data.heldout_share, config.allocation.prompts_per_step) == (
         "drop",
         1 / 16,
-        64,
+        32,
     )
 
 
