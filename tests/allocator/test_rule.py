@@ -93,6 +93,20 @@ def test_a_group_with_a_prior_baseline_tells_its_own_variance_and_that_of_equal_
     assert found == pytest.approx(exact)
 
 
+@pytest.mark.parametrize(("size", "k", "tolerance"), [(4, 0, 1e-9), (4, 0.3, 0.1), (6, 0.3, 0.1), (6, 1, 0.1)])
+def test_a_larger_group_tells_its_variance_by_its_spread_which_is_never_negative(size, k, tolerance):
+    rewards, weights, baseline = np.array([1.0, 0, 0]), np.full(size, 1 / size), PriorBaseline(2, 2, 0.0, 1.0, k)
+    (chances, scores, gradient), found, exact = bandit(1, rewards), 0.0, 0.0
+    for path in map(list, product(range(3), repeat=size)):
+        coefficients = baseline.coefficients(rewards[path], rewards[path] > 0, weights)
+        group = SampledGroup(coefficients, rewards[path], rewards[path] > 0, (2, 2), weights, 1.0)
+        variance, _ = group.by_products(scores[path] @ scores[path].T, 2)
+        assert variance > -1e-12
+        found += chances[path].prod() * variance
+        exact += chances[path].prod() * np.square(coefficients @ scores[path] - gradient).sum()
+    assert found == pytest.approx(exact, rel=tolerance)
+
+
 @pytest.mark.parametrize("size", [2, 3])
 def test_repeated_successes_tell_the_variance_without_a_baseline_from_norms_alone(size):
     rewards = np.array([1.0, 0, 0])

@@ -22,6 +22,9 @@ from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 
 SAME_NORM = 0.01
 """Relative difference that rounding gives the squared norms of equal responses."""
+INDEPENDENT_TERMS = 4
+"""Size from which a prior baseline depends so little on any one rollout that a group's terms count as independent.
+Their spread is a far less noisy estimate of its variance than the squared gradient less S."""
 LARGE_GROUP = 6
 """Size from which that estimate of S would be noisier than the variance is large. Such a group counts as one of a fixed
 size, times what its unequal weights add."""
@@ -75,6 +78,8 @@ class SampledGroup(NamedTuple):
         else:
             signal = -self._pair_weight() * (np.subtract.outer(self.rewards, self.rewards) ** 2 * products).sum() / 2
         uniform = self._uniform_factors(n) @ norms - signal * (n - 2) / (n * (n - 1))
+        if len(c) >= INDEPENDENT_TERMS and self.weights is not None and self.weights.any():
+            return _variance_of_terms(self.coefficients, self.weights, products), float(uniform)
         return float(self.coefficients @ products @ self.coefficients - signal), float(uniform)
 
     def _leave_one_out(self) -> Floats:
@@ -102,6 +107,12 @@ class SampledGroup(NamedTuple):
         deviations = centred - gap * ((a + successes) / (a + b + size) - successes / size)
         pairs = self._pair_weight() * (size * centred**2 + centred @ centred)
         return np.asarray(((n - 2) * coefficients * deviations + pairs).clip(0) / (n * (n - 1)))
+
+
+def _variance_of_terms(coefficients: Floats, weights: Floats, products: Floats) -> float:
+    """Return the variance of a weighted mean of independent terms, from their deviations from it."""
+    deviations = np.diag(coefficients) - np.outer(weights, coefficients)
+    return float((deviations @ products * deviations).sum() / (1 - weights @ weights))
 
 
 def _variance_of_rloo(rewards: Floats, products: Floats) -> float:
