@@ -142,7 +142,10 @@ class PeakRate:
             state.growth *= max(MIN_GROWTH, factor)
         else:
             state.entropies.append(entropy)
-            state.unit_rates += [rate * math.sqrt(entropy / kl)] if is_clear else []
+            if is_clear:
+                state.unit_rates.append(rate * math.sqrt(entropy / kl))
+            elif self._measured and state.unit_rates and smallest == moved.error:
+                self._allow_for(rate * min(factor, MIN_GROWTH))
             self._after_first_measurement()
         return target
 
@@ -183,6 +186,12 @@ class PeakRate:
         fewer gradients so far, and cancels less of their noise."""
         remainder = self._learner.betas[0] ** (step + 1) if self._learner.optimizer in ("adamw", "adamw_8bit") else 0
         return math.sqrt((1 - remainder) / (1 + remainder))
+
+    def _allow_for(self, least: float) -> None:
+        """Count the lower bound on the fitting rate that an update hidden by rounding gives, if it contradicts the
+        measurements so far. One of those may have been rounding itself."""
+        if least > self._fitting:
+            self._state.unit_rates.append(least / math.sqrt(self._state.share))
 
     def _after_first_measurement(self) -> None:
         """The fewer measurements there are, the more a given rate must exceed their mean. After a large mismatch, the

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.config import LearnerSection
-from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
+from gvm_stream.learner.optimizers.lr_bounds import RateBounds, rate_bounds
 from gvm_stream.learner.optimizers.peak_rate import FIRST_MEASUREMENTS, Movement, PeakRate, target_share
 
 ROLLOUTS, BATCHES = 64, 100
@@ -176,3 +176,14 @@ def test_a_resume_with_another_setting_forgets_the_measurements_and_the_warning(
 def test_the_updates_of_a_run_share_one_total(keys, rollouts, batches, share):
     learner = LearnerSection(**{"lr": "auto", "schedule": "linear"} | keys)
     assert target_share(learner, rollouts, batches) == pytest.approx(share)
+
+
+@pytest.mark.parametrize(("error", "bounds"), [(5e-4, (3, 10)), (0.05, (0.99, 1.01))])
+def test_hidden_updates_raise_a_rate_that_one_noisy_measurement_has_set_if_the_target_would_show(error, bounds):
+    peak = PeakRate(LearnerSection(lr="auto"))
+    peak.begin_batch(RateBounds(1e-5, 0.0, 1.0), 0.01)
+    peak.observe(Movement(7e-4, 1.0, 5e-4), peak.rate(200), 200)
+    first = peak.rate(200)
+    for _ in range(4):
+        peak.observe(Movement(0.0, 1.0, error), peak.rate(200), 200)
+    assert bounds[0] < peak.rate(200) / first < bounds[1]
