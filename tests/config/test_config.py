@@ -298,7 +298,7 @@ def test_documented_configuration_reads_back_the_same(
 
 def test_documented_configuration_explains_every_key() -> None:
     lines = documented(load_config(SHIPPED[0])).splitlines()
-    assert lines[lines.index("steps = 280") - 1].startswith("# Training batches until the run is finished.")
+    assert lines[lines.index("steps = 170") - 1].startswith("# Training batches until the run is finished.")
     assert sum(not line.startswith(("#", "[")) and bool(line) for line in lines) == len(list(leaves(Config)))
 
 

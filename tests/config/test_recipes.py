@@ -37,7 +37,7 @@ def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str)
     config = with_recipe(name)
     keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
     if name == "recommended-3":
-        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 32 // 4}
+        keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 64 // 4}
     assert {key: values_of(config)[key] for key in keys} == keys
     without_name = msgspec.structs.replace(config, run=msgspec.structs.replace(config.run, recipe=""))
     assert not list(unused_keys(without_name))
