@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Everything that is worth knowing about a machine with GPUs, in one command: a call of `train`, the speeds, and
-# short runs with two ranks, a resume, LoRA, QLoRA, 8-bit AdamW, top-p, compilation, offloading, NCCL and a server.
+# short runs with two ranks, a resume, a variance target, LoRA, QLoRA, 8-bit AdamW, top-p, compilation,
+# offloading, NCCL and a server.
 #
 #     benchmarks/gpu_day.sh [FOLDER]        # FOLDER is new and gets gpu_day.json; the default is runs/gpu_day-TIME
 #     benchmarks/gpu_day.sh --device cpu    # the same steps with tiny models, and with a stand-in for NCCL alone
@@ -70,7 +71,7 @@ free_port() { "$python" -c 'from benchmarks.common.report import free_address; p
 
 gvm=("$python" -m gvm_stream)
 short+=(--plain --run.steps=4 --run.restarts=0 --learner.checkpoint_every=2 --eval.prompts=16 --eval.every_steps=0)
-short+=(--run.producers=1 --learner.ranks=1)
+short+=(--run.producers=1 --learner.ranks=1 --learner.weights_dir=auto)
 lora=(--learner.lora_rank=8 --learner.lr=1e-4)
 qlora=("${lora[@]}" --model.quantization=nf4-double)
 dtype=bfloat16
@@ -95,9 +96,9 @@ with_server() {
 }
 
 step readme "$python" -m benchmarks.gpu.readme_call "$config" "$folder/readme"
-if [[ $device != cpu && -f $folder/readme/inputs/run.toml ]]; then # fitted to this card, which the example may not be
+if [[ -f $folder/readme/inputs/run.toml ]]; then # the default algorithm, fitted to this machine
     config=$folder/readme/inputs/run.toml
-    producer[1]=$config
+    [[ $device == cpu ]] || producer[1]=$config
 fi
 step doctor "${gvm[@]}" doctor "$config" --json
 for size in "${sizes[@]}"; do
@@ -122,7 +123,12 @@ fi
 step adamw-8bit "${gvm[@]}" run "$config" --run.dir="$folder/adamw-8bit" "${short[@]}" --learner.optimizer=adamw_8bit
 step top-p "${gvm[@]}" run "$config" --run.dir="$folder/top-p" "${short[@]}" --sampling.top_p=0.9
 step carry-over "${gvm[@]}" run "$config" --run.dir="$folder/carry-over" "${short[@]}" --run.steps=12 \
-    --allocation.carry_over=true --allocation.max_lag=4 --eval.every_steps=4
+    --allocation.carry_over=true --allocation.max_lag=4 --eval.every_steps=4 --learner.publish_every=2 \
+    --producer.kv_policy=keep --learner.checkpoint_s=1
+step target "${gvm[@]}" run "$config" --run.dir="$folder/target" "${short[@]}" --allocation.variance_target=1 \
+    --learner.gradient_checkpointing=true
+step lora-offload "${gvm[@]}" run "$config" --run.dir="$folder/lora-offload" "${short[@]}" "${lora[@]}" \
+    --learner.offload_state=true --producer.weights=file
 step rows "${gvm[@]}" run "$config" --run.dir="$folder/rows" "${short[@]}" --learner.prefix_trees=false
 step kernels "${gvm[@]}" run "$config" --run.dir="$folder/kernels" "${short[@]}" --learner.compile=true \
     --learner.attention="$attention" --learner.gradient_checkpointing=true --learner.offload_activations=true \

@@ -263,7 +263,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
         from gvm_stream.learner.no_model import require_learners_model
-        from gvm_stream.runner.launch import launch, ranks_to_start
+        from gvm_stream.runner.launch import launch, log_forecast, ranks_to_start
         from gvm_stream.runner.preflight import preflight
         from gvm_stream.wire.membership import Membership
 
@@ -275,6 +275,8 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
         if (ranks := ranks_to_start(config)) > 1:
             resume = ["--resume"] * options.resume
             return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])
+        if not options.supervised and os.environ.get("RANK", "0") == "0":
+            log_forecast(config)
         from gvm_stream.learner.main import main as run_learner
 
         return run_learner(config, resume=options.resume, membership=membership)

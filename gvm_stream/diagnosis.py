@@ -126,5 +126,6 @@ def _grown(max_tokens: int) -> str:
 def _all_truncated(max_tokens: int, overlong: str) -> str:
     return (
         f"nearly all responses are truncated: raise sampling.max_tokens = {max_tokens}, or correct data.format if the "
-        f"model does not end its answers{lost_rewards(overlong)}"
+        f"model does not end its answers{lost_rewards(overlong)}; a model that thinks first needs thousands of tokens, "
+        "or data.chat_template_kwargs.enable_thinking = false"
     )

@@ -50,6 +50,7 @@ from gvm_stream.models.tree_attention import BLOCK  # noqa: E402
 from gvm_stream.sample import Sample  # noqa: E402
 from gvm_stream.sizing.memory_needs import learner_memory, shape_of  # noqa: E402
 from gvm_stream.weights.canary import LENGTH, canary_logprobs  # noqa: E402
+from gvm_stream.wire.messages import Canary  # noqa: E402
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "qwen2.5-math-7b-16x80gb.toml"
 """bfloat16, gradient checkpointing, and passes of 16,384 tokens."""
@@ -169,8 +170,9 @@ def converted(module: torch.nn.Module, *arguments: Any, **options: Any) -> torch
 def faked(ranks: int) -> Iterator[None]:
     """Nothing has values in this block, so what reads them is left out."""
 
-    def canary(net: Any, weights: Any, rounding: float, merged: bool, text: object) -> None:  # noqa: ANN401
+    def canary(net: Any, weights: Any, rounding: float, merged: bool, text: object) -> Canary:  # noqa: ANN401
         canary_logprobs(partial(publisher._forward, net, weights, merged), torch.zeros(LENGTH, dtype=torch.int64))
+        return Canary(tokens=b"", logprobs=b"")
 
     with ExitStack() as stack:
         if ranks > 1:

@@ -24,7 +24,6 @@ from gvm_stream.dependencies.unmatched import hide_unmatched
 from gvm_stream.producers.engine_thread import difference_from
 from gvm_stream.producers.engines.base import Engine, Request
 from gvm_stream.producers.main import prepare_engine
-from gvm_stream.weights.files import verify_weights
 from gvm_stream.wire.kept import encode_kept
 
 REPEATS, PROMPTS, TOKENS = 2, 16, 8
@@ -51,7 +50,6 @@ def time_updates(config: Config, engine: Engine, folder: Path) -> dict[str, floa
             publisher.publish(version, version)
             publisher.wait()
             info = posted[-1].weights
-            verify_weights(info, Path(info.path))
             engine.load_weights(Path(info.path), version)
             loaded, forward = time.process_time(), passes[-1] - passes[-2]
             difference = difference_from(info.canary, engine)

@@ -201,7 +201,7 @@ def update(model: Any, origin: Origin, checkpoint: Path, computed_in: str = "flo
     `computed_in` is its `model.dtype`."""
     if not is_adapter(str(checkpoint)):
         base = _base(model)
-        trained = type(base).from_pretrained(checkpoint, dtype=torch.float32).state_dict()  # mapped into memory
+        trained = type(base).from_pretrained(checkpoint, dtype=torch.float32, use_kernels=False).state_dict()  # mapped
         for key, own in base.state_dict().items():
             own.copy_(as_evaluated(trained.pop(key), own.cpu(), own.dtype, getattr(torch, computed_in)))
     elif getattr(model, "peft_config", None):
@@ -248,7 +248,7 @@ def _loaded_again(model: PreTrainedModel, source: str) -> PreTrainedModel:
         options["quantization_config"] = BitsAndBytesConfig(**bitsandbytes_arguments(quantization, "float32"))
     elif layers:  # bitsandbytes would load to a GPU
         options["device_map"] = "cpu"
-    return type(model).from_pretrained(source, **options)
+    return type(model).from_pretrained(source, use_kernels=False, **options)
 
 
 def weights_checksum(model: torch.nn.Module) -> str:

@@ -32,6 +32,7 @@ from gvm_stream.data.prompts import PromptSet
 from gvm_stream.data.store import left_out
 from gvm_stream.errors import ConfigError, StreamError
 from gvm_stream.metrics import Metrics
+from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.processes.logs import set_version
 from gvm_stream.wire import messages as m
 from gvm_stream.wire.report import RunReport
@@ -39,8 +40,8 @@ from gvm_stream.wire.report import RunReport
 log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 10.0
-"""Time that producers have to say goodbye after a stop. The learner has `stream.progress_s`, because it saves its last
-checkpoint."""
+"""Time that producers have to say goodbye after a stop. The learner has up to an hour while it works, because it
+finishes its batch and saves a checkpoint."""
 LEARNER_RESTART_S = 45.0
 """Time that a learner which has died during the goodbyes has to come back."""
 
@@ -589,7 +590,8 @@ class Broker:
         if waited < self._linger_s:
             return False
         producers = "producer" in here and waited <= STOP_GRACE_S
-        learner = "learner" in here and waited <= self.config.stream.progress_s
+        idle_s = min(waited, now - self.progress_at) if waited <= PATIENCE_S else waited
+        learner = "learner" in here and idle_s <= self.config.stream.progress_s
         return not producers and not learner
 
     # --- status and report ---

@@ -381,6 +381,22 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     checkpoint_every: Annotated[
         int, Meta(ge=1, description="Number of batches between checkpoints. One more is saved at the end.")
     ] = 50
+    checkpoint_s: Annotated[
+        float,
+        Meta(
+            ge=0,
+            description="Longest time between checkpoints, in seconds: one is saved if the next batch would end later. "
+            "0: only checkpoint_every counts.",
+        ),
+    ] = 1500.0
+    weights_dir: Annotated[
+        str,
+        Meta(
+            description="Folder on the learner's host below which weights are published while the run lasts. auto: "
+            "shared memory if it has room, or else the folder for temporary files if run.dir is a mounted drive. "
+            "Empty: run.dir.",
+        ),
+    ] = ""
     keep_checkpoints: Annotated[
         int,
         Meta(

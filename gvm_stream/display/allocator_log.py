@@ -18,13 +18,16 @@ class AllocatorLog:
     def __init__(self) -> None:
         self._rates = terminal.Rates()
         self._lines = terminal.ProgressLines()
-        self._told = {""}
+        self._told, self._timed = {""}, False
 
     def show(self, status: Status) -> None:
         self._rates.see(status)
         for note in {status.reward_note, allocation.advice(status.variance)} - self._told:
             self._told.add(note)
             log.info("%s", note)
+        if not self._timed and (measured := terminal.measured_pace(status)):
+            self._timed = True
+            log.info("%s", measured)
         if line := self._lines.next(status, self._rates):
             log.info("%s", line.strip())
 

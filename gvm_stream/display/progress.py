@@ -80,7 +80,7 @@ class Progress:
         self._view = TopView(config.stream.address)
         self._told: set[str] = set()
         """The notes from the status that have been printed."""
-        self._paused = False
+        self._paused = self._timed = False
         self._check, self._checkable = extra.check, trio.Event()
         budgets = "".join(f"  {key} {limit:.12g}" for key in BUDGETS if (limit := getattr(config.run, key)))
         steps = "" if config.run.steps == UNLIMITED_STEPS else f"{config.run.steps} "
@@ -158,6 +158,9 @@ class Progress:
             if note not in self._told:
                 self._told.add(note)
                 self.note(note)
+        if not self._timed and (measured := terminal.measured_pace(status)):
+            self._timed = True
+            self.note(measured)
         self._note_outage(status)
         if self._live:
             self._live.update(picture(self._view, status, self._console.width, self._recent))

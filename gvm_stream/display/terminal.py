@@ -21,6 +21,9 @@ from gvm_stream.wire.messages import PeerStatus, Status
 
 UNKNOWN = "-"
 RATE_WINDOW_S = 10.0
+TIMED_BATCHES = 3
+LINES_PER_BATCH, START_LINES = 4, 10
+"""A log gets at most so many progress lines in the time of a batch, or before that is known, in the time so far."""
 QUIET_S = 3.0
 """Time without a token or a message that is no sign of trouble."""
 BLOCKS = "▁▂▃▄▅▆▇█"
@@ -162,7 +165,8 @@ class Rates:
         if self._seen and any(new < old for new, old in zip(now, self._seen[-1], strict=True)):
             self._seen.clear()  # the allocator was restarted and continues from an earlier saved state
         self._seen.append(now)
-        while self._seen[0][0] < now[0] - RATE_WINDOW_S and len(self._seen) > 2:
+        window_s = max(RATE_WINDOW_S, status.pace_s or 0)  # a long response counts only when it has ended
+        while self._seen[0][0] < now[0] - window_s and len(self._seen) > 2:
             self._seen.popleft()
 
     @property
@@ -187,6 +191,13 @@ def left(status: Status) -> str:
         return ""
     pace_s = status.seconds / status.step if status.pace_s is None else status.pace_s
     return f"about {duration(pace_s * (status.steps - status.step))} left" if pace_s else ""
+
+
+def measured_pace(status: Status) -> str:
+    """Return the sentence that replaces the calculated time, or an empty string before a batch has been timed."""
+    if not status.pace_s or status.step < TIMED_BATCHES:
+        return ""
+    return f"Measured: {'; '.join(filter(None, [f'a batch takes {duration(status.pace_s)}', left(status)]))}."
 
 
 def line(status: Status, rates: Rates, width: float = math.inf) -> str:
@@ -217,10 +228,14 @@ class ProgressLines:
     """Progress lines for a log, without those that repeat the previous one apart from the time."""
 
     def __init__(self) -> None:
-        self._previous = ""
+        self._previous, self._stage, self._due_s = "", (-1, ""), 0.0
 
     def next(self, status: Status, rates: Rates) -> str:
-        """Return the line, or an empty string for a repetition."""
+        """Return the line, or an empty string for a repetition, or if it is too early in a long batch."""
+        if (status.step, status.phase) == self._stage and status.seconds < self._due_s:
+            return ""
+        interval = status.pace_s / LINES_PER_BATCH if status.pace_s else min(60, status.seconds / START_LINES)
+        self._stage, self._due_s = (status.step, status.phase), status.seconds + interval * (interval > RATE_WINDOW_S)
         text = line(status, rates)
         previous, self._previous = self._previous, text.lstrip().removeprefix(duration(status.seconds))
         return "" if previous == self._previous else text

@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -47,7 +48,7 @@ def _link(source: Path, target: Path) -> None:
     target.unlink(missing_ok=True)
     try:
         os.link(source, target)
-    except OSError:  # a file system without hard links
+    except OSError:  # another file system, or one without hard links
         shutil.copyfile(source, target)
 
 
@@ -62,13 +63,18 @@ class BestModel:
         steps: int,
         describe: Callable[[Path], None],
         write_adapter: Callable[[Path, Path], bool] = lambda weights, folder: False,
+        published: Path | None = None,
     ) -> None:
         """`steps` is the run's number of batches. `describe` writes all files but the weights to a folder.
-        `write_adapter` is `Saver.write_adapter`."""
+        `write_adapter` is `Saver.write_adapter`. If weights are `published` outside the run directory, a thread
+        copies the best."""
         self._write_adapter = write_adapter
-        self._held, self._folder = run / "weights", run / "checkpoints" / "best"
+        self._held, self._folder = published or run / "weights", run / "checkpoints" / "best"
         self._every, self.steps, self._describe = evaluation.every_steps, steps, describe
         self._pinned = PinnedWeights(self._held)
+        self._thread = ThreadPoolExecutor(1, "best") if self._held != run / "weights" else None
+        self._copying: Future[None] | None = None
+        self._known: Evaluated | None = None
 
     def is_evaluated(self, step: int) -> bool:
         return step > 0 and (step == self.steps or (self._every > 0 and step % self._every == 0))
@@ -90,6 +96,23 @@ class BestModel:
     def evaluated(self, found: Evaluated | None) -> None:
         """Keep the best model and delete the other evaluated ones. Raise ModelError if it cannot be saved."""
         self._pinned.release(found)
+        if not self._thread:
+            self._sort_held(found)
+        elif found != self._known or not self._copying or self._copying.done():
+            self.wait()  # so that held files cannot pile up
+            self._known, self._copying = found, self._thread.submit(self._sort_held, found)
+
+    def wait(self) -> None:
+        """Wait until the best model is saved. Raise ModelError if that has failed."""
+        if self._copying:
+            copying, self._copying = self._copying, None
+            copying.result()
+
+    def close(self) -> None:
+        if self._thread:
+            self._thread.shutdown()
+
+    def _sort_held(self, found: Evaluated | None) -> None:
         for path in sorted(self._held.glob("evaluated-*.safetensors")):
             if found and (name := _HELD.match(path.name)) and (step := int(name[1])) <= found.newest:
                 version = int(name[2]) if name[2] else None

@@ -115,6 +115,10 @@ class Saver:
         tokens = ("bos_token_id", "eos_token_id")
         model.generation_config = GenerationConfig(**{key: getattr(model.generation_config, key) for key in tokens})
         self._complete = set(complete)
+        self._timed: set[int] = set()
+        """Steps of the checkpoints that were saved because of the time."""
+        self.size = 0
+        """Bytes of a checkpoint; known on rank 0 after `check_saving`."""
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._writing: Future[None] | None = None
 
@@ -148,8 +152,9 @@ class Saver:
         self._write_model(trial, {})
         weights = _size(p for p in self._model.parameters() if p.requires_grad or not has_adapter(self._model))
         state = _size(leaf for leaf in leaves(trainer_state) if isinstance(leaf, Tensor))
+        self.size = weights + state
         if at_once:
-            self._require_room(trial, at_once, weights + state, other_bytes)
+            self._require_room(trial, at_once, self.size, other_bytes)
         with (trial / "largest").open("wb") as file:
             file.truncate(max(weights, state // self._ranks.size))  # takes no room, and finds a limit on files
 
@@ -162,14 +167,23 @@ class Saver:
         if other_bytes > (free := shutil.disk_usage(run).free):
             raise ModelError(f'run.dir = "{run}" has {free / 2**20:.0f} MiB for {others}, unlike their own disk')
 
-    def save(self, step: int, version: int, trainer_state: dict[str, Any], *, copy: bool = True) -> Path:
+    def has_room(self, other_bytes: int) -> bool:
+        """Return whether a checkpoint that `check_saving` did not plan leaves room for the next, and `other_bytes`."""
+        free = shutil.disk_usage(self._root if self._root.exists() else self._root.parent).free
+        return free >= self.size * (1 + (len(self._complete) < self._keep)) + other_bytes
+
+    def save(
+        self, step: int, version: int, trainer_state: dict[str, Any], *, copy: bool = True, timed: bool = False
+    ) -> Path:
         """Begin to write `root/step-STEP`, which appears only when it is complete. After that, only the newest `keep`
         complete checkpoints are kept. Without `copy`, it is written a tensor at a time, before this returns.
+        A `timed` one gives way to the others, unless it is among the newest two.
 
         Wait for the previous save first. Raise `ModelError` if it failed; the older checkpoints are still there in that
         case.
         """
         self.wait()
+        self._timed |= {step} if timed else set()
         final = self._root / f"step-{step:06d}"
         if self._ranks.first:
             for left in [*self._root.glob(f"{_PARTIAL}*"), final]:  # left by a killed save, damaged, or abandoned
@@ -251,7 +265,9 @@ class Saver:
             raise ModelError(f"checkpoint of step {state.step} cannot be saved in {self._root}: {cause}") from error
         if self._ranks.first:
             log.info("checkpoint %s", final)
-            self._complete = set(sorted({*self._complete, state.step})[-self._keep :])
+            steps = sorted({*self._complete, state.step})
+            outdated = self._timed.intersection(steps[:-MIN_KEPT])
+            self._complete = set([step for step in steps if step not in outdated][-self._keep :])
             for step, path in checkpoint_folders(self._root):
                 if step not in self._complete:
                     shutil.rmtree(path, ignore_errors=True)

@@ -7,19 +7,19 @@ import math
 import os
 import signal
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from types import FrameType
 
 import msgspec
 import torch
+from cachetools.func import ttl_cache
 from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
-from gvm_stream.allocator.types import Disposition
 from gvm_stream.config import Config, EvalSection
 from gvm_stream.diagnosis import DIVERGED, has_diverged
 from gvm_stream.errors import (
@@ -47,6 +47,7 @@ from gvm_stream.learner.fast_paths import FastPathCheck, check_fast_paths
 from gvm_stream.learner.feed import Feed
 from gvm_stream.learner.model import load_and_shard
 from gvm_stream.learner.model_card import trained_files
+from gvm_stream.learner.monitoring import export_batch, export_pace
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import StepResult, Trainer
@@ -54,13 +55,15 @@ from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.gpu import watch_gpu
 from gvm_stream.metrics.health import Health
+from gvm_stream.metrics.pace import Pace
 from gvm_stream.metrics.trackers import Log, Tracked, open_trackers
 from gvm_stream.processes.attempts import failure_of, report_working
 from gvm_stream.processes.logs import Throttle, set_version
 from gvm_stream.processes.system import available_memory, keep_freed_memory, return_freed_memory
-from gvm_stream.sizing.disk_needs import bytes_to_come
+from gvm_stream.sizing.disk_needs import bytes_to_come, checkpoint_bytes, checkpoints_at_once
 from gvm_stream.sizing.memory_needs import copy_bytes
-from gvm_stream.weights.publish import delete_old_versions, published_versions
+from gvm_stream.weights.folder import WeightsFolder
+from gvm_stream.weights.publish import delete_old_versions, delete_partial_files, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching
 from gvm_stream.wire.membership import Membership
@@ -71,6 +74,11 @@ log = logging.getLogger(__name__)
 
 PERMANENT = (ConfigError, DataError, ModelError, TrainingError, WeightsError)
 """Errors that a restart would only repeat."""
+NO_ROOM = (
+    "the disk has no room for a checkpoint every learner.checkpoint_s = {:g} s, so a crash may cost more than that"
+)
+DISK_INTERVAL_S = 30.0
+"""Least time between two measurements of the run directory."""
 KEPT_BYTES = 2000 << 20
 """Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations again."""
 
@@ -103,7 +111,6 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
             metrics.watch_disk(root)
             watch_gpu(metrics, config.learner.device)
             stack.enter_context(metrics.serve(config.metrics, health))
-            serve_weights(config, root / "weights", stack)
         else:  # rank 0 decides when to stop, and writes the log
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -123,11 +130,17 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
         track = stack.enter_context(open_trackers(trackers, Tracked(root, "learner", msgspec.to_builtins(config))))
         try:
             behind = history(checkpoints, start, committed)
-            if ranks.first:
+            if ranks.first:  # only now, since a refused learner must not touch the files of a living one
+                folder = stack.enter_context(closing(WeightsFolder(config, resume=shared.version >= 0)))
+                delete_partial_files(folder.path)
+                serve_weights(config, folder.path, stack)
                 set_aside(c for c in checkpoints if c.step > start)
+            published = ranks.share(folder.path if ranks.first else None)
             with shared.busy():
                 config, warnings = checked or check_fast_paths(config, ranks)
-                learner = Learner(config, shared, metrics, track, behind, committed, ranks, model, "; ".join(warnings))
+                learner = Learner(
+                    config, shared, metrics, track, behind, committed, ranks, model, "; ".join(warnings), published
+                )
             health.waiting_for = ""
             with closing(learner):
                 learner.run()
@@ -135,7 +148,10 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
             if isinstance(error, PERMANENT) or shared.stop:  # the run must not wait for a new learner
                 shared.send(Goodbye(reason=failure_of(error).cause, failed=True))
             raise
-        return INTERRUPTED if ranks.first and not shared.stop else 0
+        if ranks.first and not shared.stop:
+            folder.keep()
+            return INTERRUPTED
+        return 0
 
 
 def _join_and_load(
@@ -234,12 +250,14 @@ class Learner:
         ranks: Ranks,
         model: PreTrainedModel | None = None,
         warning: str = "",
+        published: Path | None = None,
     ) -> None:
         """`checkpoints` are those from which the run continues, newest first. `committed` is the number of batches
         whose results the allocator has saved. Batches between the newest checkpoint and `committed` were trained on by
         a learner that died; training on them again gives the same model. `model` may be loaded already. `warning`
-        is reported with every batch."""
+        is reported with every batch. `published` is the folder of the weights."""
         root = Path(config.run.dir)
+        published = published or root / "weights"
         self._config, self._feed, self._metrics, self._committed = config, feed, metrics, committed
         self._track, self._ranks, self._warning = track, ranks, warning
         self._steps = feed.steps or config.run.steps
@@ -269,8 +287,9 @@ class Learner:
             self._steps,
             lambda to: self._saver.describe(to, config.model.dtype),
             self._saver.write_adapter,
+            published,
         )
-        self._publisher = Publisher(config, root / "weights", model, feed, ranks, self._best.announcement)
+        self._publisher = Publisher(config, published, model, feed, ranks, self._best.announcement)
         self._step = self._saved = 0
         self._progress = Throttle()
         self._history: list[StepStats] = []
@@ -278,7 +297,7 @@ class Learner:
         """True if the weights have changed since the newest version was published."""
         # Versions always increase, because producers may have some that were published after the checkpoint,
         # and the allocator may wait for one that was never written.
-        self._version = max([feed.version, *ranks.share(published_versions(root / "weights"))])
+        self._version = max([feed.version, *ranks.share(published_versions(published))])
         if checkpoint:
             state = self._trainer.state_dict()
             read_trainer_state(checkpoint.path, state, ranks)
@@ -288,7 +307,15 @@ class Learner:
             log.info("continuing from %s", checkpoint.path)
         every = config.learner.checkpoint_every
         saves = math.ceil(self._steps / every) - self._step // every if self._step < self._steps else 0
-        self._saver.check_saving(self._trainer.state_dict(), saves, bytes_to_come(config, *counts, self._steps))
+        self._other_bytes = partial(
+            bytes_to_come, config, *counts, self._steps, elsewhere=published != root / "weights"
+        )
+        self._saver.check_saving(self._trainer.state_dict(), saves, self._other_bytes())
+        self._saved_at, self._disk_warning = time.monotonic(), ""
+        self._pace = Pace(self._saved_at)
+        metrics.at_scrape(partial(export_pace, metrics, self._pace))
+        if ranks.first:
+            metrics.at_scrape(ttl_cache(ttl=DISK_INTERVAL_S)(self._export_disk))
         if self._step < committed:
             log.info("batches %d to %d are trained on again", self._step, committed - 1)
 
@@ -306,10 +333,13 @@ class Learner:
             if batch.last:
                 self._steps = self._best.steps = batch.step + 1
             if self._ranks.first:
-                self._best.evaluated(batch.evaluated)
+                with feed.busy():
+                    self._best.evaluated(batch.evaluated)
             self._train(batch, time.monotonic() - asked_at)
             if self._step % self._config.learner.checkpoint_every == 0 or self._step == self._steps:
                 self._save()
+            else:
+                self._save_by_time(time.monotonic() - asked_at)
         self._publisher.wait()
         if self._step == self._steps and not feed.problem:
             feed.wait_for_stop()
@@ -321,7 +351,10 @@ class Learner:
             raise feed.problem
         feed.wait_for_acks(self._config.stream.silence_s)
         if feed.stop:
-            self._best.evaluated(feed.stop.evaluated)
+            with feed.busy():
+                self._best.wait()
+                self._best.evaluated(feed.stop.evaluated)
+                self._best.wait()
             if feed.stop.final:
                 self._saver.finish()
                 delete_old_versions(Path(self._config.run.dir) / "weights")
@@ -331,6 +364,7 @@ class Learner:
     def close(self) -> None:
         """Wait for files that are being written. The feed announces them, so it must be closed later."""
         self._publisher.close()
+        self._best.close()
         self._saver.close()
 
     def _train(self, batch: Batch, waited_s: float) -> None:
@@ -380,15 +414,34 @@ class Learner:
             self._publisher.publish(self._version, self._step, copy=self._copies, groups=groups)
         self._metrics.observe("gvm_publish_seconds", time.monotonic() - started)
 
-    def _save(self) -> None:
+    def _save_by_time(self, batch_s: float) -> None:
+        """Save if a further batch of `batch_s` seconds would exceed `learner.checkpoint_s`. Rank 0 decides."""
+        limit = self._config.learner.checkpoint_s
+        if not (limit and self._ranks.share(time.monotonic() + batch_s > self._saved_at + limit)):
+            return
+        with self._feed.busy():
+            self._saver.wait()
+        if self._ranks.share(self._saver.has_room(self._other_bytes())):
+            self._save(timed=True)
+        else:
+            self._saved_at, self._disk_warning = time.monotonic(), NO_ROOM.format(limit)
+            log.warning("%s", self._disk_warning)
+
+    def _export_disk(self) -> None:
+        batch_s = self._pace.read(time.monotonic())[0]
+        count = checkpoints_at_once(self._config, self._steps, self._steps * batch_s if batch_s > 0 else 0)
+        checkpoints = max(0, count * self._saver.size - checkpoint_bytes(self._config))
+        self._metrics.set("gvm_disk_needed_bytes", checkpoints + self._other_bytes())
+
+    def _save(self, *, timed: bool = False) -> None:
         with self._feed.busy(), self._trainer.averaged():
             self._saver.wait()
             self._plan_copies()
             copy = self._copies and not (self._at_the_end and self._config.learner.device == "cpu")  # nothing waits
-            self._saver.save(self._step, self._version, self._trainer.state_dict(), copy=copy)
+            self._saver.save(self._step, self._version, self._trainer.state_dict(), copy=copy, timed=timed)
             if self._at_the_end:
                 self._saver.wait()
-        self._saved = self._step
+        self._saved, self._saved_at = self._step, time.monotonic()
 
     def _plan_copies(self) -> None:
         """Do without copies from now on if they would take more than half of the main memory that is available."""
@@ -404,7 +457,7 @@ class Learner:
             )
 
     def _report(self, batch: Batch, result: StepResult, waited_s: float) -> None:
-        warning = "; ".join(filter(None, (self._warning, self._publisher.warning)))
+        warning = "; ".join(filter(None, (self._warning, self._publisher.warning, self._disk_warning)))
         stats = msgspec.structs.replace(result.stats, wait_seconds=waited_s, warning=warning)
         self._feed.send(
             StepDone(
@@ -417,43 +470,8 @@ class Learner:
                 stats=stats,
             )
         )
-        self._export(batch, result)
+        export_batch(self._metrics, self._pace, batch, result, self._config.allocation.max_lag)
         self._track(self._step, self._metrics.scalars())
-
-    def _export(self, batch: Batch, result: StepResult) -> None:
-        metrics, stats = self._metrics, result.stats
-        metrics.count("gvm_learner_batches", label="trained" if result.trained else "skipped")
-        if result.cause:
-            metrics.count("gvm_learner_skips", label=result.cause)
-        metrics.observe("gvm_learner_step_seconds", stats.seconds)
-        trained = set(result.fates.get(Disposition.TRAINED, ()))
-        rollouts = [r for group in batch.groups for r in group.rollouts if r.rollout_id in trained]
-        lags = Counter(rollout.lag for rollout in rollouts)
-        metrics.count("gvm_learner_tokens", sum(len(rollout.tokens) // 4 for rollout in rollouts))
-        metrics.observe_counts("gvm_lag_batches", lags)
-        metrics.count("gvm_rollouts_at_max_lag", lags[self._config.allocation.max_lag])
-        metrics.count("gvm_tokens_clamped", result.clamped_tokens)
-        metrics.count("gvm_learner_shared_tokens", result.shared_tokens)
-        metrics.set("gvm_loss", stats.loss)
-        metrics.set("gvm_grad_norm", stats.grad_norm)
-        metrics.set("gvm_learning_rate", stats.lr)
-        metrics.set("gvm_reward_mean", stats.reward_mean)
-        metrics.set("gvm_zero_signal_share", stats.zero_signal_groups / max(stats.groups, 1))
-        metrics.set("gvm_unsolved_share", stats.unsolved_groups / max(stats.groups, 1))
-        metrics.set("gvm_cut_share", stats.cut_share)
-        metrics.set("gvm_mean_response_tokens", stats.response_tokens)
-        metrics.set("gvm_logprob_mismatch", stats.mismatch)
-        metrics.set("gvm_effective_sample_size", stats.effective_sample_size)
-        metrics.set("gvm_entropy", stats.entropy)
-        metrics.set("gvm_kl", stats.kl)
-        metrics.set("gvm_learning_rate_too_high", float(bool(stats.lr_warning)))
-        if stats.update_kl is not None and stats.update_kl_target is not None:
-            metrics.set("gvm_update_kl", stats.update_kl)
-            metrics.set("gvm_update_kl_target", stats.update_kl_target)
-        if stats.noise is not None:
-            metrics.set("gvm_gradient_variance", stats.noise.variance)
-            metrics.set("gvm_gradient_signal", stats.noise.signal)
-            metrics.set("gvm_noise_scale_tokens", stats.noise.noise_scale)
 
 
 def serve_weights(config: Config, folder: Path, stack: ExitStack) -> None:

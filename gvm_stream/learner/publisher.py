@@ -1,8 +1,11 @@
-"""Publishes weights during training. They are copied at once; a thread then writes, checks and announces them."""
+"""Publishes weights during training. They are copied at once; a thread then writes, checks and announces them.
+
+If their folder is in shared memory, the file is the only copy, and every rank writes its own part of it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -27,7 +30,9 @@ from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.vision.hooks import layout_argument, vision_of
 from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_tokens
 from gvm_stream.weights.causal_lm import checkpoint_names
-from gvm_stream.weights.publish import publish
+from gvm_stream.weights.files import stamp
+from gvm_stream.weights.folder import file_system
+from gvm_stream.weights.publish import publish, reserve
 from gvm_stream.weights.tensor_file import TensorStream
 from gvm_stream.wire.messages import Canary, Published, TrainGroup, WeightsInfo
 
@@ -64,6 +69,9 @@ class Publisher:
         """Names the weights as producers expect them, whatever checkpoint the model was loaded from."""
         self._rounding, self._merged = 0.0, not config.sends_adapters
         self._text: list[int] = []
+        seen = ranks.gather(file_system(folder) == "tmpfs" and stamp(folder))
+        self._in_place = all(seen) and len(set(seen)) == 1
+        """True if the folder is in shared memory that all ranks see."""
         self.warning = ""
         """Advice against the run's dtype, once its rounding has been found coarse."""
 
@@ -79,37 +87,28 @@ class Publisher:
         self.wait()
         model, dtype = self._model, self._config.model.dtype
         weights = None if has_adapter(model) else weights_of(model, dtype)
-        if groups and (not self._text or version % ROUNDING_EVERY == 0):
-            self._text, self._rounding = canary_text(groups, model), 0.0
-        with fast_products(compute_device(model), dtype, model):
-            if not self._rounding or version % ROUNDING_EVERY == 0:
-                self._rounding = self._ranks.share(rounding_of(model, weights, merged=self._merged, text=self._text))
-                self.warning = self.warning or rounding_warning(dtype, self._rounding)
-            canary = canary_of(model, weights, self._rounding, merged=self._merged, text=self._text)
-        if not self._merged:
-            factors = adapter_weights(model)
-            if self._ranks.first:
-                self._writing = self._thread.submit(self._write, version, step, replace(canary, adapter=True), factors)
-            if not copy:
-                self.wait()
-            return
-        adapter = adapter_weights(model) if has_adapter(model) and self._config.stream.weights_address else {}
-        if not copy:
+        served = has_adapter(model) and self._config.stream.weights_address
+        adapter = adapter_weights(model) if served or not self._merged else {}
+        stream = partial(TensorStream.of, model, self._skeleton, getattr(torch, dtype), reproducible=bool(adapter))
+        if self._merged and not (copy or self._in_place):
+            canary = self._canary(version, weights, groups)
             del weights
-            stream = TensorStream.of(model, self._skeleton, getattr(torch, dtype), reproducible=bool(adapter))
+            pieces = stream()
             if self._ranks.first:
-                self._write(version, step, canary, adapter, stream)
-            stream.skip()
+                self._announce(step, partial(self._write, version, adapter, pieces), canary)
+            pieces.skip()
             return
-        merged = iter_weights(model, getattr(torch, dtype), reproducible=bool(adapter))
-        for name, part in weights.items() if weights else merged:
-            tensor = whole(part)
-            if self._ranks.first:
-                if name not in self._host:
-                    self._host[name] = torch.empty(tensor.shape, dtype=tensor.dtype)
-                self._host[name].copy_(tensor)
-        if self._ranks.first:
-            self._writing = self._thread.submit(self._write, version, step, canary, adapter)
+        if self._merged and self._in_place:
+            self._fill(version, stream(weights=weights))
+        elif self._merged:
+            merged = iter_weights(model, getattr(torch, dtype), reproducible=bool(adapter))
+            self._copy(weights.items() if weights else merged)
+        file = self._thread.submit(self._write, version, adapter) if self._ranks.first else None
+        canary = self._canary(version, weights, groups)  # while the thread takes the checksum
+        if file:
+            self._writing = self._thread.submit(self._announce, step, file.result, canary)
+        if not copy:
+            self.wait()
 
     def wait(self) -> None:
         """Wait until the last version has been announced. Raise `WeightsError` if it could not be written."""
@@ -125,17 +124,45 @@ class Publisher:
     def close(self) -> None:
         self._thread.shutdown()
 
-    def _write(
-        self, version: int, step: int, canary: Canary, adapter: dict[str, Tensor], stream: TensorStream | None = None
-    ) -> None:
-        canary = replace(canary, dtype=self._config.model.dtype, device=torch.device(self._config.learner.device).type)
+    def _fill(self, version: int, stream: TensorStream) -> None:
+        ranks = self._ranks
+        path = ranks.share(reserve(self._folder, version, stream.layout()[2], KEEP) if ranks.first else Path())
+        stream.fill(path, first=ranks.first)
+        ranks.gather(None)  # all parts are there
+
+    def _copy(self, parts: Iterable[tuple[str, Tensor]]) -> None:
+        for name, part in parts:
+            tensor = whole(part)
+            if self._ranks.first:
+                if name not in self._host:
+                    self._host[name] = torch.empty(tensor.shape, dtype=tensor.dtype)
+                self._host[name].copy_(tensor)
+
+    def _canary(self, version: int, weights: dict[str, Tensor] | None, groups: Sequence[TrainGroup]) -> Canary:
+        model, dtype = self._model, self._config.model.dtype
+        if groups and (not self._text or version % ROUNDING_EVERY == 0):
+            self._text, self._rounding = canary_text(groups, model), 0.0
+        with fast_products(compute_device(model), dtype, model):
+            if not self._rounding or version % ROUNDING_EVERY == 0:
+                self._rounding = self._ranks.share(rounding_of(model, weights, merged=self._merged, text=self._text))
+                self.warning = self.warning or rounding_warning(dtype, self._rounding)
+            canary = canary_of(model, weights, self._rounding, merged=self._merged, text=self._text)
+        return replace(
+            canary, adapter=not self._merged, dtype=dtype, device=torch.device(self._config.learner.device).type
+        )
+
+    def _write(self, version: int, adapter: dict[str, Tensor], stream: TensorStream | None = None) -> WeightsInfo:
+        address = self._config.stream.weights_address
+        factors = adapter_file(self._model, adapter) if adapter else b""
+        with self._feed.busy():
+            if not self._merged:
+                return publish(factors, self._folder, version, address, canary=None, keep=KEEP)
+            weights = None if self._in_place else stream or checkpoint_names(self._skeleton, self._host)
+            return publish(weights, self._folder, version, address, canary=None, keep=KEEP, adapter=factors)
+
+    def _announce(self, step: int, file: Callable[[], WeightsInfo], canary: Canary) -> None:
         try:
-            address = self._config.stream.weights_address
-            factors = adapter_file(self._model, adapter) if adapter else b""
-            weights = (stream or checkpoint_names(self._skeleton, self._host)) if self._merged else factors
-            beside = factors if self._merged else b""
-            with self._feed.busy():
-                info = publish(weights, self._folder, version, address, canary=canary, keep=KEEP, adapter=beside)
+            info = replace(file(), canary=canary)
         except Exception:
             self._feed.interrupt()  # the main thread may be waiting for a batch that needs these weights
             raise

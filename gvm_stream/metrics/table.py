@@ -474,6 +474,14 @@ TABLE: tuple[Spec, ...] = (
         unit="seconds",
     ),
     # --- learner ---
+    *(
+        Spec("learner", "gauge", name, text, unit=unit, start=UNKNOWN)
+        for name, text, unit in (
+            ("gvm_batch_seconds", "Time per batch, with all waits, over the last batch or half minute.", "seconds"),
+            ("gvm_learner_tokens_per_second", "Trained response tokens per second, over the same batches.", "tokens"),
+            ("gvm_disk_needed_bytes", "Further space that the run directory is expected to take.", "bytes"),
+        )
+    ),
     Spec("learner", "counter", "gvm_learner_tokens", "Response tokens that the learner trained on.", unit="tokens"),
     Spec(
         "learner",

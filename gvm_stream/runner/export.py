@@ -187,11 +187,8 @@ def _export_model(config: Config, run: Path, source: Path, folder: Path, wanted:
 
 def _lost_update(kept: KeptUpdate, dtype: str, computed_in: str) -> str:
     """Return what an export loses of the update and what to do about it, or an empty string if that is little."""
-    if kept.share < MIN_KEPT and computed_in == "bfloat16":
-        return (
-            f"the export has the weights that were evaluated, but the run's bfloat16 has rounded {1 - kept.share:.0%} "
-            'of the update away; more steps, a higher learner.lr or model.dtype = "float32" lose less'
-        )
+    if computed_in == "bfloat16" and dtype != "float16":  # in bfloat16, it has the weights that were evaluated
+        return ""
     if kept.share < MIN_KEPT:
         return f"rounding to {dtype} keeps only {kept.share:.0%} of the update; the dtype float32 keeps all"
     if kept.share_in_bfloat16 < MIN_KEPT:

@@ -18,7 +18,10 @@ from gvm_stream.errors import INTERRUPTED, ConfigError, StreamError
 from gvm_stream.processes.attempts import HOPELESS, Attempts, Failure, watch_attempts
 from gvm_stream.processes.deadline import DEADLINE_FILE, Deadline
 from gvm_stream.processes.program import module_command
+from gvm_stream.runner.forecast import forecast
+from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import learner_ranks, visible_gpus
+from gvm_stream.sizing.memory_needs import engine_devices
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +40,17 @@ def ranks_to_start(config: Config) -> int:
         return 1
     gpus = visible_gpus() if config.learner.device.startswith("cuda") else []
     return learner_ranks(config, gpus) if gpus else wanted or 1
+
+
+def log_forecast(config: Config) -> None:
+    """Log what a new run will take, if it gets `run.producers` engines on GPUs like the learner's."""
+    if Path(config.run.dir, "checkpoints").exists():
+        return
+    ranks = int(os.environ.get("WORLD_SIZE", "1"))
+    kind = visible_gpus()[:1] if config.learner.device.startswith("cuda") else []
+    gpus = kind * (ranks + config.run.producers * engine_devices(config))
+    for sentence in forecast(changed(config, {"learner.ranks": ranks}), gpus):
+        log.info("%s", sentence)
 
 
 def launch(config: Config, ranks: int, arguments: Sequence[str]) -> int:

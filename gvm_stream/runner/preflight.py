@@ -42,6 +42,10 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
     machine need not have the user's policy, verifier and engine."""
     if config.learner.device != "cpu" or (config.producer.may_use_gpu and not learner_only):
         check_driver()
+    if config.learner.weights_dir not in ("", "auto"):
+        from gvm_stream.weights.host_cache import check_root
+
+        check_root(config.learner.weights_dir, "learner.weights_dir")
     try:
         check_settings(config)
         check_models(config)

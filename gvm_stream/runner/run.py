@@ -36,8 +36,10 @@ from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
 from gvm_stream.models.files import require_model
+from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.assignment import has_local_engines
+from gvm_stream.runner.gpus.fitting import changed
 from gvm_stream.runner.gpus.placement import (
     Placement,
     described,
@@ -48,6 +50,7 @@ from gvm_stream.runner.gpus.placement import (
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
 from gvm_stream.verify.code.protection import protection, require_sandbox
+from gvm_stream.weights.folder import delete_published
 from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wording import COMMAND_LINE, Wording
 
@@ -157,7 +160,7 @@ def supervise(
         _fork_server(config) as server,
         Progress(config, folder, plain=plain, extra=extra) as progress,
     ):
-        for line in resume_notices(config, folder) if resume else ():
+        for line in resume_notices(config, folder) if resume else _forecast(config, placements):
             progress.note(line)
         for change in changes:
             progress.note(f"changed: {change}")
@@ -167,6 +170,7 @@ def supervise(
             config, settings, placements, resume=resume is not None, progress=progress, server=server
         )
         trio.run(supervisor.run, embedded)
+    delete_published(config)
     if not supervisor.interrupted:
         progress.check()
     report_path = folder / "report.json"
@@ -199,6 +203,13 @@ def supervise(
             "sampled and trained on in their place"
         )
     return 0 if report["outcome"] == "finished" else 130
+
+
+def _forecast(config: Config, placements: Mapping[str, Placement]) -> list[str]:
+    if "learner" not in placements:
+        return forecast(config, ())
+    gpus = dict.fromkeys(gpu for one in placements.values() for gpu in one.gpus)
+    return forecast(changed(config, {"learner.ranks": len(placements["learner"].gpus)}), list(gpus))
 
 
 def _append_notes(path: Path, notes: Sequence[str]) -> None:

@@ -37,8 +37,8 @@ from gvm_stream.wire.link import open_link
 log = logging.getLogger(__name__)
 
 STATUS_INTERVAL_S = 0.5
-MEASURED_BATCHES = 10
-"""Number of batches after which the division of the GPUs is first judged by measured times."""
+MEASURED_BATCHES, MEASURED_S = 10, 900.0
+"""Number of batches, or time, after which the division of the GPUs is first judged by measured times."""
 STOP_GRACE_S = 30.0
 """Seconds that the processes have to end in order after a stop. This includes the learner's last checkpoint."""
 
@@ -200,11 +200,13 @@ class Supervisor:
                 self._config.stream, role="observer", name="run", shared_config={}, timeout_s=math.inf
             ) as link:
                 self._advise()
-                due = 0
+                due, timed = 0, False
                 while True:
                     self._progress.show(status := await link.status())
                     self._show_notices()
                     due = due or status.step + MEASURED_BATCHES
+                    if status.pace_s and not timed:
+                        timed, due = True, min(due, status.step + int(MEASURED_S / status.pace_s))
                     if status.step >= due and status.batch_seconds:
                         self._advise(status.batch_seconds)
                         due *= 4

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
+import os
 from contextlib import suppress
 from pathlib import Path
 
 from gvm_stream.config import Config
 from gvm_stream.config.sampling import max_kept
-from gvm_stream.sizing.memory_needs import DTYPE_BYTES
+from gvm_stream.sizing.memory_needs import DTYPE_BYTES, Shape, state_bytes, trained_parameters
 
 PUBLISHED = 6
 """Largest number of weight files at the same time: the newest four, the best, and one that is being evaluated."""
@@ -36,10 +38,34 @@ def rollout_bytes(config: Config, steps: int) -> int:
     return round(spool + min(config.run.rollouts_mib << 20, 4 * steps * tokens))
 
 
-def bytes_to_come(config: Config, parameters: int, trained: int, steps: int) -> int:
+def run_bytes(config: Config, shape: Shape, steps: int, seconds: float, *, elsewhere: bool) -> int:
+    """Return the greatest size of `run.dir` in a run of so many `steps` and `seconds`. If weights are published
+    `elsewhere`, it has only the best, and its successor while that is copied."""
+    weights = published_bytes(config, shape.parameters, trained_parameters(config, shape), 1 if elsewhere else steps)
+    return (
+        checkpoints_at_once(config, steps, seconds) * state_bytes(config, shape)
+        + weights
+        + rollout_bytes(config, steps)
+    )
+
+
+def checkpoints_at_once(config: Config, steps: int, seconds: float) -> int:
+    """Return the greatest number of checkpoints, with the one that is being written."""
+    learner = config.learner
+    timed = min(3, int(seconds // (learner.checkpoint_s or math.inf)))
+    return min(learner.keep_checkpoints + 1, steps, math.ceil(steps / learner.checkpoint_every) + timed)
+
+
+def checkpoint_bytes(config: Config) -> int:
+    """Return the present size of the checkpoints, with the one that is being written."""
+    return _size(*Path(config.run.dir, "checkpoints").glob("*step-*"))
+
+
+def bytes_to_come(config: Config, parameters: int, trained: int, steps: int, *, elsewhere: bool = False) -> int:
     """Return the bytes by which the learner's `run.dir` will grow, apart from checkpoints."""
     root = Path(config.run.dir)
-    weights = published_bytes(config, parameters, trained, steps) - _size(root / "weights", root / "checkpoints/best")
+    weights = published_bytes(config, parameters, trained, 1 if elsewhere else steps)
+    weights -= _size(root / "weights", root / "checkpoints/best")
     rollouts = rollout_bytes(config, steps) - _size(root / "allocator", root / "rollouts")
     has_allocator = (root / "prompts.msgpack").exists()
     return max(weights, 0) + max(rollouts, 0) * has_allocator
@@ -48,7 +74,7 @@ def bytes_to_come(config: Config, parameters: int, trained: int, steps: int) -> 
 def _size(*folders: Path) -> int:
     """Return the size of the files in the folders. Hard links count once."""
     sizes = {}
-    for file in (file for folder in folders for file in folder.rglob("*")):
+    for file in (Path(at, name) for folder in folders for at, _, names in os.walk(folder) for name in names):
         with suppress(OSError):  # the allocator may have deleted it
             found = file.stat()
             sizes[found.st_ino] = found.st_size

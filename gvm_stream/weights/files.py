@@ -35,6 +35,16 @@ def _digest(path: Path, algorithm: Callable[[], Any]) -> str:
     return digest
 
 
+def stamp(path: Path) -> str:
+    """Return the identity of this host's kernel and of a file, with the time of its last change; an empty string if one
+    is not known. While the stamp is the same, a checksum need not be taken again."""
+    try:
+        found, host = path.stat(), Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""
+    return f"{host} {found.st_dev} {found.st_ino} {found.st_size} {found.st_mtime_ns}"
+
+
 def published_path(folder: Path, version: int, *, adapter: bool = False) -> Path:
     return folder / f"v{version:08d}.{'adapter' if adapter else 'safetensors'}"
 

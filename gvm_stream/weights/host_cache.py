@@ -59,14 +59,12 @@ class HostCache(SharedFolder):
         return list(self.folder.glob("v" + "[0-9]" * 8 + ".safetensors"))
 
 
-def check_root(root: str) -> None:
-    """Raise ConfigError if `producer.weights_cache` is set, and no folder can be made there."""
+def check_root(root: str, key: str = "producer.weights_cache") -> None:
+    """Raise ConfigError if the `key` is set to a `root`, and no folder can be made there."""
     folder = Path(root).expanduser().absolute()
     existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
     if root and not (existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)):
-        raise ConfigError(
-            f'producer.weights_cache = "{root}": expected a folder that can be written, and {existing} is none'
-        )
+        raise ConfigError(f'{key} = "{root}": expected a folder that can be written, and {existing} is none')
 
 
 def run_of(info: WeightsInfo) -> str:

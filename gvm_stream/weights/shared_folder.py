@@ -21,12 +21,11 @@ class SharedFolder:
     def __init__(self, root: str, kind: str, key: str) -> None:
         """Join the folder for `key` below `root`. An empty `root` is the folder for temporary files. Raise OSError if
         it cannot be made, or belongs to somebody else."""
-        parent, prefix = Path(root or tempfile.gettempdir()).expanduser(), f"gvm-{kind}-{os.getuid()}-"
-        self.folder = parent / (prefix + xxhash.xxh3_64_hexdigest(key.encode()))
+        self.folder = shared_path(root, kind, key)
         self._stack = ExitStack()
         while not self._join():
             self._stack.close()
-        for other in parent.glob(f"{prefix}*"):
+        for other in self.folder.parent.glob(self.folder.name.rpartition("-")[0] + "-*"):
             delete_unless_held(other)
 
     def close(self) -> None:
@@ -50,6 +49,11 @@ class SharedFolder:
             raise PermissionError(f"{self.folder} belongs to another user")
         fcntl.flock(descriptor, fcntl.LOCK_SH)
         return self.exists()
+
+
+def shared_path(root: str, kind: str, key: str) -> Path:
+    name = f"gvm-{kind}-{os.getuid()}-{xxhash.xxh3_64_hexdigest(key.encode())}"
+    return Path(root or tempfile.gettempdir(), name).expanduser()
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -13,7 +14,7 @@ import trio
 from gvm_stream.config import Config, StreamSection
 from gvm_stream.errors import WeightsError
 from gvm_stream.weights.fetch import Base, Fetch
-from gvm_stream.weights.files import published_path, verify_weights
+from gvm_stream.weights.files import published_path, stamp, verify_weights
 from gvm_stream.weights.host_cache import HostCache, run_of
 from gvm_stream.weights.merger import Merger
 from gvm_stream.weights.transfer_times import TransferTimes
@@ -33,14 +34,16 @@ class WeightsSource:
         """Yield the path of a local file with these weights, which has been checked and exists while the block runs.
         Raise WeightsError if the weights cannot be read or fetched, or do not match `info`."""
         path = Path(info.path)
-        visible = await trio.Path(path).exists()
-        if not visible and not info.address and not await trio.Path(path.parent).exists():
+        visible = await trio.to_thread.run_sync(os.path.exists, path)
+        if not visible and not info.address and not await trio.to_thread.run_sync(os.access, path.parent, os.X_OK):
             raise WeightsError(
                 f"weights of version {info.version} at {path} cannot be read: No such file or directory; if this host "
-                "does not see the learner's files, give the learner a stream.weights_address"
+                "does not see the learner's files, give the learner a stream.weights_address, or a "
+                "learner.weights_dir that all producers can read"
             )
         if visible or not info.address:
-            await trio.to_thread.run_sync(verify_weights, info, path)
+            if not info.stamp or info.stamp != await trio.to_thread.run_sync(stamp, path):
+                await trio.to_thread.run_sync(verify_weights, info, path)
             yield path
             return
         async with self._copy(info) as copy:

@@ -243,6 +243,8 @@ class WeightsInfo(Message, frozen=True, kw_only=True):
     canary: Canary | None = None
     adapter_size: int = 0
     """Size in bytes of the adapter that gives this file when it is added to the base model; 0 if none is served."""
+    stamp: str = ""
+    """`weights.files.stamp` of the file when its checksum was taken."""
 
 
 class Published(Message, tag="published", frozen=True, kw_only=True):

@@ -255,11 +255,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, role: learner, run: a}
             exp_annotations:
-              summary: The disk of the learner is full within four hours
+              summary: The disk of the learner is running out of space
               runbook_url: docs/operating.md#gvmdiskfull
           - exp_labels: {severity: critical, role: producer, run: a}
             exp_annotations:
-              summary: The disk of the producer is full within four hours
+              summary: The disk of the producer is running out of space
               runbook_url: docs/operating.md#gvmdiskfull
 
   - name: hard prompts are two fifths of all and get a hundredth of the rollouts

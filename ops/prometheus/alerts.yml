@@ -34,9 +34,9 @@ groups:
       - alert: GvmLagAtBound
         # Not while a run starts, after its end, or if it is on-policy by choice.
         expr: |
-          sum by (run) (increase(gvm_rollouts_at_max_lag_total[15m]))
-            / sum by (run) (increase(gvm_lag_batches_count[15m])) > 0.9
-          and on (run) avg by (run) (rate(gvm_producer_wait_seconds_total{reason="work"}[15m])) > 0.2
+          sum by (run) (increase(gvm_rollouts_at_max_lag_total[30m]))
+            / sum by (run) (increase(gvm_lag_batches_count[30m])) > 0.9
+          and on (run) avg by (run) (rate(gvm_producer_wait_seconds_total{reason="work"}[30m])) > 0.2
           and on (run) (gvm_lag_batches_count and gvm_lag_batches_count offset 15m > 0)
           unless on (run) gvm_lag_batches_sum == 0
         for: 15m
@@ -70,8 +70,9 @@ groups:
 
       - alert: GvmUnscorableSurge
         expr: |
-          sum by (run) (increase(gvm_verdicts_total{verdict="unscorable"}[10m]))
-            / sum by (run) (increase(gvm_verdicts_total[10m])) > 0.05
+          sum by (run) (increase(gvm_verdicts_total{verdict="unscorable"}[30m]))
+            / sum by (run) (increase(gvm_verdicts_total[30m])) > 0.05
+          and sum by (run) (increase(gvm_verdicts_total{verdict="unscorable"}[30m])) >= 3
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -107,14 +108,18 @@ groups:
           runbook_url: docs/operating.md#gvmmodelgotworse
 
       - alert: GvmDiskFull
-        # The first weights and checkpoints of a run are no trend.
+        # Checkpoints are no trend: the slowest ten minutes of the last hour give the pace.
         expr: |
           gvm_disk_free_bytes < 5e9
-          or (predict_linear(gvm_disk_free_bytes[1h], 4 * 3600) < 0 and gvm_disk_free_bytes and gvm_disk_free_bytes offset 30m)
+          or gvm_disk_free_bytes < ignoring (role) group_left () gvm_disk_needed_bytes
+          or (
+            gvm_disk_free_bytes < -4 * 3600 * max_over_time(deriv(gvm_disk_free_bytes[10m])[1h:5m])
+            and gvm_disk_free_bytes offset 1h
+          )
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The disk of the {{ $labels.role }} is full within four hours
+          summary: The disk of the {{ $labels.role }} is running out of space
           runbook_url: docs/operating.md#gvmdiskfull
 
       - alert: GvmHardPromptsStarved

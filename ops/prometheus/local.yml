@@ -9,3 +9,4 @@ scrape_configs:
   - job_name: gvm-stream
     static_configs:
       - targets: ["127.0.0.1:9400", "127.0.0.1:9401", "127.0.0.1:9402"]
+        labels: {run: local}

@@ -18,3 +18,5 @@ scrape_configs:
         refresh_interval: 10s
     file_sd_configs:
       - files: [targets/*.yml]
+    relabel_configs: # targets that name no run
+      - {source_labels: [run], regex: "^$", target_label: run, replacement: default}

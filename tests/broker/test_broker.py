@@ -285,6 +285,17 @@ def test_a_producer_that_does_not_say_goodbye_is_waited_for_only_so_long() -> No
     assert stage.broker.done(stage.now)
 
 
+def test_a_stopped_run_waits_for_a_learner_that_works_on_a_long_batch_but_not_for_ever() -> None:
+    stage, _, _ = ready(config())
+    stage.deliver()
+    stage.broker.stop("interrupted", stage.now)
+    stage.wait(600)
+    assert not stage.broker.done(stage.now)
+    stage.now += 3000
+    stage.wait(1)
+    assert stage.broker.done(stage.now)
+
+
 def test_a_learner_has_the_time_to_save_its_last_checkpoint() -> None:
     stage, learner, _ = ready(config())
     stage.deliver()

@@ -8,6 +8,7 @@ import signal
 import sys
 from functools import cache, partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
@@ -16,21 +17,26 @@ import numpy as np
 import pytest
 import torch
 import zmq
+from safetensors.torch import save
+from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
-from gvm_stream.config import LearnerSection
+from gvm_stream.config import LearnerSection, ModelSection
 from gvm_stream.errors import TrainingError
 from gvm_stream.learner.checkpoint import Saver, complete_checkpoints, read_trainer_state
 from gvm_stream.learner.distributed import _Collective, gather_weights, shard, weights_of
 from gvm_stream.learner.model import load_model
-from gvm_stream.learner.publisher import canary_of
+from gvm_stream.learner.publisher import KEEP, Publisher, canary_of
 from gvm_stream.learner.ranks import Ranks, join_ranks
 from gvm_stream.learner.trainer import Trainer
+from gvm_stream.models.loading import skeleton
+from gvm_stream.weights.causal_lm import checkpoint_names
 from gvm_stream.wire.messages import Canary, TrainGroup
 from tests.support import forks
 from tests.support.families import save_family
 from tests.support.gate import Gate
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
+from tests.support.scripted_feed import ScriptedFeed
 from tests.support.stream_processes import (
     CONFIG,
     ROOT,
@@ -159,6 +165,29 @@ def measured_rates(ranks: Ranks) -> list[float]:
     return [trainer.train(step, make_groups(step), lambda: None).stats.lr for step in range(STEPS)]
 
 
+def published_in_place(ranks: Ranks) -> dict[str, tuple[bool, int]]:
+    """For each model: whether all its versions have the bytes of safetensors, and the tensors that were gathered."""
+    found = {}
+    for family in ("qwen2", "experts"):
+        model = make_model(family)
+        for rows in (1, 5):  # the second rank has none of them, or fewer
+            model.register_parameter(f"odd{rows}", torch.nn.Parameter(torch.arange(3.0 * rows).view(rows, 3)))
+        model, feed, equal, gathered = shard(model, ranks, "cpu", "bfloat16"), ScriptedFeed(), True, 0
+        config = msgspec.structs.replace(make_config(LearnerSection()), model=ModelSection(path="-", dtype="bfloat16"))
+        with TemporaryDirectory(dir="/dev/shm") as own:
+            publisher = Publisher(config, Path(ranks.share(own)), model, feed.shared(), ranks)
+            for version in range(KEEP + 1):
+                torch._foreach_add_([one.detach() for one in model.parameters()], 0.01)
+                with patch.object(DTensor, "full_tensor", autospec=True, side_effect=DTensor.full_tensor) as calls:
+                    publisher.publish(version, version, copy=False)
+                gathered, weights = gathered + calls.call_count, gather_weights(weights_of(model, "bfloat16"), ranks)
+                for one in feed.published[-1:]:
+                    expected = save(checkpoint_names(skeleton(model.config), weights), {"format": "pt"})
+                    equal &= Path(one.weights.path).read_bytes() == expected
+        found[family] = equal and len(feed.published) == KEEP + 1, gathered
+    return found
+
+
 def as_a_rank(task: str, folder: Path) -> None:
     torch.set_num_threads(1)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it as soon as one rank has failed
@@ -181,6 +210,7 @@ def as_a_rank(task: str, folder: Path) -> None:
                 torch.save(change.weights, folder / f"{name}.pt")
         torch.save({when: reductions(when, ranks) for when in ("step", "pass")}, folder / f"reductions-{ranks.rank}.pt")
         torch.save(measured_rates(ranks), folder / f"rates-{ranks.rank}.pt")
+        torch.save(published_in_place(ranks), folder / f"in-place-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
             if ranks.first:
@@ -202,6 +232,12 @@ def two_ranks(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert statuses == [1, -signal.SIGKILL]
     (folder / "said").write_text(said)
     return folder
+
+
+def test_two_ranks_write_the_bytes_of_safetensors_to_shared_memory_without_gathering(two_ranks: Path) -> None:
+    found = torch.load(two_ranks / "in-place-0.pt")
+    assert found["qwen2"] == (True, 0)
+    assert found["experts"][0]
 
 
 def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from concurrent.futures import Future
 from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from safetensors.torch import load_file
 from gvm_stream.config.file import parse_config
 from gvm_stream.learner import forward_backward, main, publisher, variance
 from gvm_stream.learner.checkpoint import complete_checkpoints
+from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.metrics import Metrics
 from gvm_stream.models import sharing, tree_attention
@@ -89,6 +92,25 @@ def test_a_killed_learner_that_is_short_of_main_memory_publishes_the_same_files(
     assert len(set(expected)) == 4
     saved = [load_file(next(tmp_path.glob(f"{name}/checkpoints/step-*3/*.safetensors"))) for name in ("whole", "run")]
     torch.testing.assert_close(*saved, rtol=0, atol=0)
+
+
+def test_the_backward_call_of_the_variance_measurement_recomputes_layers(qwen):
+    with emulated_cuda():
+        model = load_model(str(qwen), "float32", "cuda")
+        checkpoint_layers(model)
+        gradients = []
+        for backward in (torch.Tensor.backward, torch.autograd.backward):
+            logits = model(input_ids=torch.arange(8, device="cuda")[None], use_cache=False).logits
+            backward(logits, logits.detach().cos())
+            gradients.append([weight.grad.cpu() for weight in model.parameters()])
+            model.zero_grad()
+    torch.testing.assert_close(*gradients)
+
+
+def test_weights_go_from_the_device_to_shared_memory_with_the_same_bytes(qwen, tmp_path):
+    with emulated_cuda(), TemporaryDirectory(dir="/dev/shm") as memory:
+        Path(memory, "weights").mkdir()
+        assert live(qwen, Path(memory)) == live(qwen, tmp_path)
 
 
 def peak_bytes_of_main_memory(model, folder):

@@ -14,7 +14,9 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus import placement
 from gvm_stream.runner.setup import gpu_settings
+from gvm_stream.runner.setup.adapters import decide_updates
 from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.runner.setup.pace import decide_pace
 from gvm_stream.runner.setup.training import decide_training
 from gvm_stream.sizing.memory_needs import Shape
 from tests.support import ROOT
@@ -68,6 +70,8 @@ def drafted(gpus, engine, *given, prompts=8192):
     for key, value in (earlier | {"learner.gradient_checkpointing": True}).items():
         draft.decide(key, value, "")
     decide_training(draft, range(0, 2**32, 2**32 // prompts), tiny=False, gpu=True, cards=gpus)
+    decide_updates(draft, gpu_settings.shape_of(""), gpus)
+    decide_pace(draft, gpu_settings.shape_of(""), gpus, gpu_settings.total_memory(), prompts)
     return draft
 
 

@@ -138,11 +138,13 @@ class Calls(TorchFunctionMode):
             return answers[key] if key in answers else function(*args)
         if name in ("to", "cpu", "cuda", "type_as"):
             return self._moved(*args, **options, **({"device": name} if name in ("cpu", "cuda") else {}))
-        if function is Tensor.backward:
-            ones = torch.ones_like(args[0])
+        if function in (Tensor.backward, torch.autograd.backward):
+            outputs = tuple(tensors_in(args[0]))
+            given = tuple(tensors_in(options.get("gradient"), options.get("grad_tensors")))
+            gradients = given or tuple(map(torch.ones_like, outputs))
             with self:  # for recomputed layers, and for backward functions in Python
                 return torch.autograd.graph._engine_run_backward(
-                    args[:1], (ones,), False, False, (), allow_unreachable=True, accumulate_grad=True
+                    outputs, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True
                 )
         if there and name in ("numpy", "__array__"):
             raise TypeError("can't convert cuda:0 device type tensor to numpy")

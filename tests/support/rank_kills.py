@@ -22,7 +22,7 @@ from tests.support import stream_processes as processes
 
 def trials(way: str, kills: int, folder: Path, *, cold: bool = True) -> dict[str, Any]:
     """Unless they start `cold`, as for a user, the ranks are forks."""
-    settings = {"learner__checkpoint_every": "3"}
+    settings = {"learner__checkpoint_every": "3", "learner__weights_dir": "auto"}
     given = processes.steady(folder, run__steps="1000000", run__restarts=str(kills), learner__ranks="2", **settings)
     common, moments, came_back = [str(processes.CONFIG), *given], random.Random(0), 0
     with ExitStack() as stack:

@@ -20,6 +20,9 @@ def test_a_file_written_in_pieces_is_that_of_safetensors(family, tmp_path, monke
     tensor_file.TensorStream.of(model, model, torch.bfloat16).write(tmp_path / "file")
     expected = save(checkpoint_names(model, weights_of(model, "bfloat16")), {"format": "pt"})
     assert (tmp_path / "file").read_bytes() == expected
+    (tmp_path / "file").write_bytes(b"?" * len(expected))
+    tensor_file.TensorStream.of(model, model, torch.bfloat16).fill(tmp_path / "file", first=True)
+    assert (tmp_path / "file").read_bytes() == expected
 
 
 def test_an_adapter_merged_in_blocks_has_the_bits_of_pefts_product(tmp_path, monkeypatch):

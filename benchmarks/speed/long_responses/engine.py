@@ -29,6 +29,8 @@ class Hardware(msgspec.Struct, frozen=True):
     load_s: float
     prompt: int = 150
     """Tokens of a prompt."""
+    blocking_s: float = 0.0
+    """Time for which training stands still before `publish_s` begins."""
 
     def prefill_seconds(self, tokens: Any) -> Any:  # noqa: ANN401 (a number or an array)
         return tokens * (self.prefilled_token + tokens * self.attention)

@@ -15,11 +15,15 @@ from benchmarks.speed.long_responses.simulation import HELD_OUT, PROMPTS, Run
 from gvm_stream.config.resolve import with_options
 from gvm_stream.runner.gpus.rates import EngineRates, LearnerRates
 from gvm_stream.runner.gpus.timing import cache_tokens, shares_gpus
+from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
+from gvm_stream.runner.setup.evaluation import decide_evaluation
+from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import USABLE, Shape, learner_memory
-from tests.support.described_cards import drafted, machine
+from tests.support.described_cards import CARDS, drafted, machine
 
 QWEN3_8B = Shape(8_190_735_360, 36, 4096, 12_288, 2048, 151_936, False, 32, quantizable=6_945_767_424)
-PUBLISH_S, LOAD_S, EVALUATE_EVERY = 16.0, 5.0, 14
+PUBLISH_EVERY = "learner.publish_every"
+EVALUATION = "eval.every_steps", "eval.prompts", "eval.samples"
 BATCH, LAG, CARRY_OVER = "allocation.prompts_per_step", "allocation.max_lag", "allocation.carry_over"
 TARGET, SLOTS, KV_POLICY = "allocation.variance_target", "producer.slots", "producer.kv_policy"
 
@@ -27,15 +31,19 @@ TARGET, SLOTS, KV_POLICY = "allocation.variance_target", "producer.slots", "prod
 @cache
 def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
     with machine("80 GB", gpus, QWEN3_8B) as cards:
-        config = drafted(cards, "vllm", f"sampling.max_tokens={lengths.cap}", *given, prompts=PROMPTS).config()
+        draft = drafted(cards, "vllm", f"sampling.max_tokens={lengths.cap}", *given, prompts=PROMPTS)
+    work = estimate_workload(draft.config(), prompts=PROMPTS, prompt_tokens=150, size=QWEN3_8B.parameters, gpu=True)
+    decide_evaluation(draft, work, [HELD_OUT])
+    config = draft.config()
     on, shared = (config, QWEN3_8B, cards[0]), shares_gpus(config, gpus)
-    hardware = Hardware(
-        *EngineRates.of(*on), *LearnerRates.of(*on), cache_tokens(*on, shared=shared), PUBLISH_S, LOAD_S
-    )
-    names = "run.recipe", BATCH, LAG, CARRY_OVER, SLOTS, KV_POLICY, *(one.partition("=")[0] for one in given)
+    update = UpdateSeconds.of(*on, gpus * CARDS["80 GB"][1] << 30, shared=shared)
+    engine = [seconds * (1 + ADAPTER_SLOWDOWN * config.sends_adapters) for seconds in EngineRates.of(*on)]
+    times = {"publish_s": update.background, "load_s": update.engine, "blocking_s": update.learner}
+    hardware = Hardware(*engine, *LearnerRates.of(*on), cache_tokens(*on, shared=shared), **times)
+    names = "run.recipe", BATCH, LAG, CARRY_OVER, SLOTS, KV_POLICY, PUBLISH_EVERY, *EVALUATION
+    names += tuple(one.partition("=")[0] for one in given)
     keys = {name: attrgetter(name)(config) for name in names}
     keys |= with_options({"allocation.options": config.allocation.options})  # they depend on the real max_tokens
-    keys |= {"eval.every_steps": EVALUATE_EVERY, "eval.prompts": HELD_OUT, "eval.samples": 1}
     least = next(n for n in count(1) if learner_memory(config, QWEN3_8B, n).total <= USABLE * cards[0].memory)
     return Run(keys, hardware, lengths, config.learner.ranks or 1, config.run.producers, shared, least)
 
@@ -46,10 +54,10 @@ def with_keys(run: Run, keys: dict[str, object]) -> Run:
 
 def fast_updates(run: Run) -> Run:
     """Return the run with a kept cache, and with updates of a second, as from GPU to GPU without a file."""
-    hardware = msgspec.structs.replace(run.hardware, publish_s=0.1, load_s=1.0)
+    hardware = msgspec.structs.replace(run.hardware, publish_s=0.1, load_s=1.0, blocking_s=0.0)
     return replace(with_keys(run, {KV_POLICY: "keep"}), hardware=hardware)
 
 
 def like_prime_rl(run: Run) -> Run:
-    keys = {LAG: 8, CARRY_OVER: False, SLOTS: 128}
+    keys = {LAG: 8, CARRY_OVER: False, SLOTS: 128, PUBLISH_EVERY: 1}
     return replace(fast_updates(with_keys(run, keys)), ranks=3, engines=5, exact_evaluations=False)

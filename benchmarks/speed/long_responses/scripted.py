@@ -117,13 +117,19 @@ def _time_learner(script: Script) -> None:
         _note("batch", began, tokens=sum(lengths.values()), trained=sum(trained), rows=len(trained))
         return result
 
-    def write(call: Callable[[], None], *_: object) -> None:
+    def copy(call: Callable[[], None], *_: object) -> None:
+        time.sleep(script.hardware.blocking_s / script.speed if script.hardware else 0)
+        call()
+
+    def write(call: Callable[[], object], *_: object) -> object:
         began = time.monotonic()
         time.sleep(script.hardware.publish_s / script.speed if script.hardware else 0)
-        call()
+        info = call()
         _note("publish", began)
+        return info
 
     _wrap(Trainer, "train", train)
+    _wrap(Publisher, "_copy", copy)
     _wrap(Publisher, "_write", write)
 
 

@@ -26,7 +26,7 @@ from tests.support.simulation.producer import Producer, rollout_for
 from tests.support.simulation.scenario import Scenario
 from tests.support.simulation.world import World
 
-PROMPTS, HELD_OUT = 16_384, 256
+PROMPTS, HELD_OUT = 16_384, 1024
 TICKS = 64
 """Number of times that an engine takes orders and reports while it would generate the longest response alone."""
 
@@ -126,7 +126,10 @@ def replayed(learner: LearnerSection, groups: Sequence[m.TrainGroup], unit: int)
 
 
 class TimedLearner(Learner):
-    left_s = 0.0
+    left_s = waiting_share = 0.0
+
+    def copying(self) -> list[float]:
+        return [self.world.timed.hardware.blocking_s]
 
     def about(self, mean_s: float) -> float:
         return mean_s

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from pathlib import Path
 from typing import Literal
@@ -22,12 +21,15 @@ from gvm_stream.data.store import describe, describe_answered, describe_unused_i
 from gvm_stream.data.tasks import prepare_tasks
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import ConfigError, GvmStreamError, ModelError
+from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.images.store import ImageStore
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import base_of, split_revision, text_settings
+from gvm_stream.runner.forecast import Forecast
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.sizing.disk_needs import published_bytes, rollout_bytes
-from gvm_stream.sizing.memory_needs import shape_of, state_bytes, trained_parameters
+from gvm_stream.sizing.disk_needs import run_bytes
+from gvm_stream.sizing.memory_needs import shape_of
+from gvm_stream.weights.folder import weights_root
 
 OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""
@@ -168,10 +170,9 @@ def disk_needed(config: Config) -> float:
         shape = shape_of(config.model.source)
     except ModelError:
         return 0.0
-    learner, steps = config.learner, config.run.steps
-    checkpoints = min(learner.keep_checkpoints + 1, math.ceil(steps / learner.checkpoint_every))
-    published = published_bytes(config, shape.parameters, trained_parameters(config, shape), steps)
-    return checkpoints * state_bytes(config, shape) + published + rollout_bytes(config, steps)
+    steps = config.run.steps
+    seconds = Forecast.of(config, shape, visible_gpus() if config.learner.device != "cpu" else ()).seconds
+    return run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
 
 
 def data(config: Config) -> Finding:

@@ -1,6 +1,16 @@
 """All dashboards by name, and two of them: the overview, and the one that shows what allocation gains."""
 
-from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, number, quantiles, side_by_side
+from gvm_stream.metrics.dashboards.panels import (
+    Curve,
+    dashboard,
+    graph,
+    health,
+    histogram,
+    number,
+    quantiles,
+    recent,
+    side_by_side,
+)
 from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
 from gvm_stream.metrics.dashboards.shared import (
     DISK,
@@ -9,25 +19,23 @@ from gvm_stream.metrics.dashboards.shared import (
     LAG,
     LEARNER_WAIT,
     MISMATCH,
-    PER_S,
     PRODUCERS_WAIT,
     PROGRESS,
     SHARE,
     SPEED,
     TOKENS_BY_FATE,
-    TOKENS_PER_S,
     VERDICTS,
     ZERO_SIGNAL,
     mean,
-    rate,
-    rate_by,
+    per_batch,
+    shares_by,
     spent,
 )
 
 AGAINST_TARGET = graph(
     "Variance against target",
     "Sampling variance of the gradient; equal groups have 1. Only more prompts lower the variance between prompts. "
-    "Empty without allocation.variance_target.",
+    "Empty for a policy without a variance target.",
     "none",
     Curve("gvm_relative_variance", "{{of}}"),
 )
@@ -42,20 +50,26 @@ OVERVIEW = dashboard(
             AGAINST_TARGET,
             graph("Rollouts a prompt", "Of the groups that closed.", "none", Curve(mean("gvm_group_rollouts"), "mean")),
             graph(
-                "Reasons for stopping", "Groups a second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True
+                "Reasons for stopping",
+                "Shares of the groups.",
+                SHARE,
+                shares_by("reason", "gvm_exits_total"),
+                stacked=True,
             ),
         ),
         "Is it learning?": [
             number("Progress", "Training batches done.", SHARE, "gvm_batches_settled / gvm_batches_planned"),
             number("Held-out accuracy", "Of the last evaluation.", SHARE, "gvm_heldout_accuracy"),
             number("Policy version", "Newest one published.", "none", "gvm_policy_version"),
-            number("Producers", "Connected.", "none", "gvm_producers", bad_below=1),
-            number("Ledger", "1: every attempt is accounted for.", "none", "gvm_ledger_conserved", bad_below=1),
-            number(
+            health("Producers", "Connected.", "none", "gvm_producers", good_from=1),
+            health("Ledger", "1: every attempt is accounted for.", "none", "gvm_ledger_conserved", good_from=1),
+            health(
                 "Time since progress",
                 "Of the allocator.",
                 "s",
                 'time() - gvm_last_progress_timestamp_seconds{role="allocator"}',
+                good_from=-600,  # the clocks may differ
+                bad_from=600,
             ),
             graph(
                 "Reward",
@@ -152,8 +166,8 @@ ALLOCATION = dashboard(
             graph(
                 "Tokens not spent",
                 "What the skipped groups would have taken. Others took their place, so this is no saving.",
-                TOKENS_PER_S,
-                rate("gvm_tokens_skipped_total", "{{state}}"),
+                "suffix: tokens per batch",
+                per_batch("gvm_tokens_skipped_total", "{{state}}", "state"),
                 stacked=True,
             ),
             graph(
@@ -172,7 +186,9 @@ ALLOCATION = dashboard(
                 Curve(spent("gvm_group_tokens", "tokens"), "tokens"),
             ),
             histogram("Group size", "Rollouts of the groups that closed.", "none", "gvm_group_rollouts"),
-            graph("Why groups close", "A second.", "none", rate_by("reason", "gvm_exits_total"), stacked=True),
+            graph(
+                "Why groups close", "Shares of the groups.", SHARE, shares_by("reason", "gvm_exits_total"), stacked=True
+            ),
         ],
         "On whom": [
             graph(
@@ -206,8 +222,8 @@ ALLOCATION = dashboard(
                 "Difficulty is the mean acceptance rate of earlier groups.",
                 "none",
                 Curve(
-                    f"sum by (acceptance) (rate(gvm_visit_rollouts_total[{PER_S}]))"
-                    f" / sum by (acceptance) (rate(gvm_visits_total[{PER_S}]))",
+                    f"sum by (acceptance) {recent('gvm_visit_rollouts_total')}"
+                    f" / sum by (acceptance) {recent('gvm_visits_total')}",
                     "{{acceptance}}",
                 ),
             ),
@@ -215,11 +231,7 @@ ALLOCATION = dashboard(
                 "Share of rollouts, by difficulty",
                 "A share near 0 of prompts that there are many of: they are starved.",
                 SHARE,
-                Curve(
-                    f"sum by (acceptance) (rate(gvm_visit_rollouts_total[{PER_S}]))"
-                    f" / ignoring (acceptance) group_left () sum(rate(gvm_visit_rollouts_total[{PER_S}]))",
-                    "{{acceptance}}",
-                ),
+                shares_by("acceptance", "gvm_visit_rollouts_total"),
                 stacked=True,
             ),
             graph(

@@ -42,6 +42,8 @@ from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 _SELECTOR = re.compile(r"\b(gvm_[a-z_]+)(?:\{([^}]*)\})?")
+WINDOWS = (60, "1h"), (5, "10m"), (0, "1m")
+"""Seconds per batch above which `recent` takes each window."""
 SIZE = {"stat": 4, "graph": 8}
 """Width and height."""
 
@@ -67,6 +69,13 @@ def scoped(expr: str) -> str:
     return _SELECTOR.sub(with_run, expr)
 
 
+def recent(counter: str) -> str:
+    """Return the query for the rate of a counter that may move only once per batch, over a window that spans several.
+    It is too low while the run is younger than the window, so it serves for ratios and quantiles."""
+    slow = [f"rate({counter}[{window}]) and on (run) gvm_batch_seconds > {seconds}" for seconds, window in WINDOWS]
+    return f"({' or '.join(slow)} or rate({counter}[$__rate_interval]))"
+
+
 def graph(title: str, about: str, unit: str, *series: Curve, stacked: bool = False) -> Timeseries:
     panel: Timeseries = (
         _described(Timeseries(), title, about, "graph")
@@ -85,24 +94,31 @@ def graph(title: str, about: str, unit: str, *series: Curve, stacked: bool = Fal
     return panel
 
 
-def number(title: str, about: str, unit: str, expr: str, *, bad_below: float | None = None) -> Stat:
-    """Return a panel that shows the last value, in red if it is below `bad_below`."""
-    colors = [Threshold(color="green", value=None)]
-    if bad_below is not None:
-        colors = [Threshold(color="red", value=None), Threshold(color="green", value=bad_below)]
+def number(title: str, about: str, unit: str, expr: str) -> Stat:
+    """Return a tile that keeps its last value after the run. It has no colour, since it says nothing of health."""
+    return _tile(title, about, unit, [Threshold(color="text", value=None)]).with_target(_query(Curve(expr, "")))
+
+
+def health(title: str, about: str, unit: str, expr: str, *, good_from: float, bad_from: float | None = None) -> Stat:
+    """Return a tile with the present value. Without one, Grafana takes the first colour, so a dead process is red."""
+    colors = [Threshold(color="red", value=None), Threshold(color="green", value=good_from)]
+    colors += [Threshold(color="red", value=bad_from)] * (bad_from is not None)
+    return _tile(title, about, unit, colors).no_value("not running").with_target(_query(Curve(expr, "")).instant())
+
+
+def _tile(title: str, about: str, unit: str, colors: list[Threshold]) -> Stat:
     return (
         _described(Stat(), title, about, "stat")
         .unit(unit)
         .graph_mode(BigValueGraphMode.NONE)
         .reduce_options(ReduceDataOptions().calcs(["lastNotNull"]))
         .thresholds(ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps(colors))
-        .with_target(_query(Curve(expr, "")))
     )
 
 
 def histogram(title: str, about: str, unit: str, metric: str) -> Heatmap:
-    """Return a heat map of how the values of a histogram metric are distributed over time."""
-    expr = f"sum by (le) (increase({metric}_bucket[$__rate_interval]))"
+    """Return a heat map of the shares of the buckets of a histogram metric over time."""
+    expr = f"sum by (le) {recent(f'{metric}_bucket')} / scalar(sum{recent(f'{metric}_count')})"
     return (
         _described(Heatmap(), title, about, "graph")
         .calculate(False)
@@ -113,7 +129,7 @@ def histogram(title: str, about: str, unit: str, metric: str) -> Heatmap:
 
 def quantiles(title: str, about: str, unit: str, metric: str) -> Timeseries:
     """Return a graph of the median and the 90 % and 99 % quantiles of a histogram metric."""
-    rates = f"sum by (le) (rate({metric}_bucket[$__rate_interval]))"
+    rates = f"sum by (le) {recent(f'{metric}_bucket')}"
     series = [Curve(f"histogram_quantile({q}, {rates})", f"p{q * 100:g}") for q in (0.5, 0.9, 0.99)]
     return graph(title, about, unit, *series)
 

@@ -1,6 +1,6 @@
 """One dashboard for each part of a run, to find out why something goes wrong."""
 
-from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, quantiles
+from gvm_stream.metrics.dashboards.panels import Curve, dashboard, graph, histogram, quantiles, recent
 from gvm_stream.metrics.dashboards.shared import (
     CPU,
     DISK,
@@ -19,6 +19,7 @@ from gvm_stream.metrics.dashboards.shared import (
     TOKENS_PER_S,
     VARIANCE,
     VERDICTS,
+    per_batch,
     rate,
     rate_by,
     share,
@@ -65,9 +66,9 @@ ENGINES = dashboard(
             quantiles("Stall", "Generation stands still for an update.", "s", "gvm_weight_stall_seconds"),
             graph(
                 "Weights fetched",
-                "Bytes a second from the learner's weight server. Whole files are for hosts that join.",
-                "Bps",
-                Curve(f"sum by (form) (rate(gvm_weights_fetched_bytes_total[{PER_S}]))", "{{form}}"),
+                "Bytes per batch from the learner's weight server. Whole files are for hosts that join.",
+                "bytes",
+                per_batch("gvm_weights_fetched_bytes_total", "{{form}}", "form"),
             ),
             graph(
                 "Canary",
@@ -159,10 +160,10 @@ LEARNER = dashboard(
                 Curve("gvm_mean_response_tokens", "length"),
             ),
             graph(
-                "Clamped tokens a second",
+                "Clamped tokens per batch",
                 "Their log-ratio was out of bounds.",
                 "none",
-                rate("gvm_tokens_clamped_total", "clamped"),
+                per_batch("gvm_tokens_clamped_total", "clamped"),
             ),
         ],
         "Time": [
@@ -171,17 +172,19 @@ LEARNER = dashboard(
             LEARNER_WAIT,
             SPEED,
             graph(
-                "Shared tokens a second",
-                "Not computed again, because they are in a common prefix.",
+                "Tokens per batch",
+                "Shared tokens are not computed again, because they are in a common prefix.",
                 "none",
-                rate("gvm_learner_shared_tokens_total", "shared"),
+                per_batch("gvm_learner_tokens_total", "trained"),
+                per_batch("gvm_learner_shared_tokens_total", "shared"),
             ),
+            graph("Time per batch", "With all waits.", "s", Curve("gvm_batch_seconds", "batch")),
             graph(
-                "Batches a second",
-                "By what was done.",
+                "Batches",
+                "Since the process started, by what was done.",
                 "none",
-                rate_by("result", "gvm_learner_batches_total"),
-                rate("gvm_batches_repeated_total", "repeated"),
+                Curve("gvm_learner_batches_total", "{{result}}"),
+                Curve("gvm_batches_repeated_total", "repeated"),
             ),
             graph(
                 "Batches skipped",
@@ -196,11 +199,7 @@ LEARNER = dashboard(
                 "At the bound",
                 "Share of trained rollouts as old as allocation.max_lag admits.",
                 SHARE,
-                share(
-                    Curve(
-                        f"rate(gvm_rollouts_at_max_lag_total[{PER_S}]) / rate(gvm_lag_batches_count[{PER_S}])", "share"
-                    )
-                ),
+                share(Curve(f"{recent('gvm_rollouts_at_max_lag_total')} / {recent('gvm_lag_batches_count')}", "share")),
             ),
             histogram(
                 "Dropped for age, by acceptance",

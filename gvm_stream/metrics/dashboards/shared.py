@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gvm_stream.metrics.dashboards.panels import Curve, graph, histogram
+from gvm_stream.metrics.dashboards.panels import Curve, graph, histogram, recent
 
 PER_S = "$__rate_interval"
 TOKENS_PER_S = "suffix: tokens/s"
@@ -17,6 +17,18 @@ def rate_by(label: str, counter: str) -> Curve:
     return Curve(f"sum by ({label}) (rate({counter}[{PER_S}]))", "{{" + label + "}}")
 
 
+def per_batch(counter: str, legend: str, label: str = "") -> Curve:
+    """Return the mean increase of a counter in a batch, by its `label` if it has one."""
+    batches = f"sum by (run) {recent('gvm_learner_batches_total')}"
+    return Curve(
+        f"sum by (run{f', {label}' * bool(label)}) {recent(counter)} / on (run) group_left () {batches}", legend
+    )
+
+
+def shares_by(label: str, counter: str) -> Curve:
+    return Curve(f"sum by ({label}) {recent(counter)} / scalar(sum{recent(counter)})", "{{" + label + "}}")
+
+
 def share(curve: Curve) -> Curve:
     """Return a rate that is a share. Counters move once a heartbeat, and `rate` extrapolates, so it may overshoot 1."""
     return Curve(f"clamp_max({curve.expr}, 1)", curve.legend)
@@ -24,7 +36,7 @@ def share(curve: Curve) -> Curve:
 
 def mean(metric: str) -> str:
     """Return the query for the mean of a histogram metric."""
-    return f"sum by (run) (rate({metric}_sum[{PER_S}])) / sum by (run) (rate({metric}_count[{PER_S}]))"
+    return f"sum by (run) {recent(f'{metric}_sum')} / sum by (run) {recent(f'{metric}_count')}"
 
 
 def spent(metric: str, limit: str) -> str:
@@ -42,10 +54,10 @@ TOKENS_BY_FATE = graph(
 )
 SPEED = graph(
     "Tokens a second",
-    "Sampled by the engines, and trained on. The gap is what tokens by disposition explains.",
+    "Sampled by the engines now, and trained on in the last batches. The gap is what tokens by disposition explains.",
     TOKENS_PER_S,
     Curve(f"sum(rate(gvm_engine_tokens_total[{PER_S}]))", "sampled"),
-    Curve(f"sum(rate(gvm_learner_tokens_total[{PER_S}]))", "trained"),
+    Curve("sum(gvm_learner_tokens_per_second)", "trained"),
 )
 GAIN = graph(
     "Gain of the allocation",
@@ -83,6 +95,7 @@ DISK = graph(
     "Where each process writes its files.",
     "bytes",
     Curve("gvm_disk_free_bytes", "{{role}} {{instance}}"),
+    Curve("gvm_disk_needed_bytes", "still needed"),
 )
 MEMORY = graph(
     "Resident memory", "Of every process.", "bytes", Curve("gvm_process_resident_memory_bytes", "{{role}} {{instance}}")

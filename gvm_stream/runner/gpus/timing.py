@@ -1,4 +1,4 @@
-"""Seconds of a batch on GPUs, from `rates` and assumed lengths. Only ratios are used; none was measured."""
+"""Seconds of a batch on GPUs, from `rates` and assumed lengths. None was measured."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ def training_seconds(config: Config, shape: Shape, gpu: Gpu, ranks: int, *, resp
     passes = max(learner.mini_batches, tokens / learner.micro_batch_tokens)
     moved = passes * shape.parameters * ((2 + frozen) * DTYPE_BYTES[config.model.dtype] + 4 * (not learner.lora_rank))
     sending = moved * (1 - 1 / ranks) / Speeds.of(gpu).link + learner.offload_state * moved / ranks / PCIE
-    return passes * PASS_S + max(computing, sending)
+    # With one rank, FSDP does not fetch a layer while it computes the one before.
+    return passes * PASS_S + (max(computing, sending) if ranks > 1 else computing + sending)
 
 
 def sampling_seconds(
@@ -82,6 +83,11 @@ def running_rollouts(config: Config, shape: Shape, gpu: Gpu, *, shared: bool, re
         return config.producer.slots
     held = cache_tokens(config, shape, gpu, shared=shared) / _Lengths.of(config, response).context
     return min(config.producer.slots, max(1, held))
+
+
+def cached_by_running(config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> float:
+    """Return the number of tokens that the running rollouts of a full engine have in its cache."""
+    return running_rollouts(config, shape, gpu, shared=shared) * _Lengths.of(config).context
 
 
 def cache_tokens(config: Config, shape: Shape, gpu: Gpu, *, shared: bool) -> float:

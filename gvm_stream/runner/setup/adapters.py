@@ -11,11 +11,10 @@ from gvm_stream.models.quantization import trained_on
 from gvm_stream.runner.gpus.fitting import LORA_RANK, changed
 from gvm_stream.runner.gpus.placement import shortage
 from gvm_stream.runner.gpus.timing import RESPONSE_SHARE, sampling_seconds
+from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.sizing.memory_needs import Shape, weight_bytes
 
-SLOWDOWN = 0.2
-"""Assumed share by which an adapter slows down the generation on a GPU."""
 MERGING_SPEED = 1e9
 """Assumed bytes a second at which merged weights go from GPU to GPU through their file."""
 CPU_TOKENS = {"transformers": 4000, "vllm": 110}
@@ -37,6 +36,7 @@ def decide_quantized(draft: Draft) -> None:
 
 
 def decide_updates(draft: Draft, shape: Shape, gpus: Sequence[Gpu]) -> None:
+    draft.decide("learner.weights_dir", "auto", "published weights stay in shared memory if it has room")
     config = draft.config()
     if config.learner.lora_rank and "producer.weights" not in draft:
         draft.decide("producer.weights", *_updates(config, shape, gpus))
@@ -60,7 +60,7 @@ def _updates(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> tuple[str, st
 def _adapter_is_faster(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> bool:
     batches, producers = config.learner.publish_every, config.run.producers
     if gpus and config.producer.device != "cpu":
-        added = SLOWDOWN * batches * sampling_seconds(config, shape, gpus[0], producers)
+        added = ADAPTER_SLOWDOWN * batches * sampling_seconds(config, shape, gpus[0], producers)
         return added < weight_bytes(config, shape) / MERGING_SPEED
     tokens = step_budget(config.allocation) * RESPONSE_SHARE * config.sampling.max_tokens
     return batches * tokens / producers < CPU_TOKENS[config.producer.engine]

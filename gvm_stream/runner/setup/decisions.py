@@ -33,7 +33,8 @@ from gvm_stream.dependencies.installed import vllm_release
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
-from gvm_stream.processes.system import usable_cpus
+from gvm_stream.processes.system import total_memory, usable_cpus
+from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.setup.adapters import decide_quantized, decide_updates
 from gvm_stream.runner.setup.answers import (
@@ -51,6 +52,7 @@ from gvm_stream.runner.setup.dataset import decide_source
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.images import decide_by_keys, note_images
+from gvm_stream.runner.setup.pace import decide_pace
 from gvm_stream.runner.setup.split import decide_tasks
 from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
 from gvm_stream.runner.setup.training import decide_recipe, decide_training
@@ -58,7 +60,7 @@ from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.reward_function import function_forms
-from gvm_stream.wording import Wording
+from gvm_stream.wording import Detail, Wording
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -154,14 +156,16 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
     if size >= TINY:  # a tiny model is merged in no time
         decide_updates(draft, shape_of(source), cards)
+    batch_s = decide_pace(draft, shape_of(source), cards, total_memory(), survey.prompts) if cards else 0.0
     config = draft.config()
     train, heldout = survey.split_sizes(config.data.heldout_share)
     length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)
-    work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0)
+    work = estimate_workload(config, prompts=train, prompt_tokens=length, size=size, gpu=gpus > 0, batch_s=batch_s)
     decide_evaluation(draft, work, [] if config.environment.id else heldout)
     if (mebibytes := kept_message_mib(draft.config())) > config.stream.max_message_mib:
         draft.decide("stream.max_message_mib", mebibytes, "holds a group with the tokens that sampling has kept")
     preflight(draft.config())  # what was given has to go with the rest
+    draft.notes[:0] = map(Detail, forecast(draft.config(), cards, train))  # a run prints its own
     return draft
 
 
@@ -355,6 +359,7 @@ def _decide_lengths(
                 "response. A lower data.max_prompt_tokens leaves such rows out instead."
             )
     if thinks:
+        draft.decide("eval.greedy", False, "greedy decoding can make a thinking model repeat itself up to max_tokens")
         reason += "; the model begins with thinking"
         if "enable_thinking" in str(tokenizer.chat_template):
             reason += ", unless data.chat_template_kwargs.enable_thinking = false"

@@ -20,6 +20,10 @@ SAMPLES = EvalSection().samples
 """The only choice of `eval.samples` besides 1, since `--eval.temperature=0` is refused with any other."""
 MIN_INTERVAL = 5
 """Fewest batches between evaluations. However small one is, engines keep its weights until its longest response."""
+MIN_UPDATES = 3
+"""Fewest weight updates between evaluations."""
+MAX_DELAY_S = 120.0
+"""Longest time for which further samples of the first evaluation may delay training."""
 MAX_POINTS = 50
 """Number of evaluations that is enough for a curve."""
 
@@ -92,7 +96,8 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
     more = replace(plan, samples=SAMPLES)
     free = "eval.samples" not in draft and config.eval.temperature != 0
     no_more_prompts = "eval.prompts" in draft.fixed or plan.prompts >= max(plan.sets)
-    if free and no_more_prompts and more.total <= plan.budget / (1 if spaced else 2):
+    quick = (more.cost(SAMPLES) - more.cost(1)) / work.rollouts * work.batch_s <= MAX_DELAY_S
+    if free and quick and no_more_prompts and more.total <= plan.budget / (1 if spaced else 2):
         plan = more
         draft.decide("eval.samples", SAMPLES, "of each prompt before and after training, which also gives pass@k")
     else:
@@ -100,7 +105,8 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
 
     if not spaced:
         needed = bool(config.run.target_accuracy) or "eval.curve_samples" in draft
-        plan = replace(plan, every_steps=_interval(plan, needed=needed, target=bool(config.run.target_accuracy)))
+        interval = _interval(plan, config.learner.publish_every, needed=needed, target=bool(config.run.target_accuracy))
+        plan = replace(plan, every_steps=interval)
     reason = (
         "batches; evaluations get up to about a tenth of the run" if plan.points else "batches, if the run is extended"
     )
@@ -126,14 +132,15 @@ def _prompts(plan: EvaluationPlan, *, spaced: bool) -> int:
     return max((size for size in SIZES if size < 2 * max(plan.sets) and fits(size)), default=SIZES[0])
 
 
-def _interval(plan: EvaluationPlan, *, needed: bool, target: bool) -> int:
+def _interval(plan: EvaluationPlan, publish_every: int, *, needed: bool, target: bool) -> int:
     """Return the interval that spends what the first and the last evaluation leave. It is never 0, since a run keeps
     it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A `target`
     may be reached long before the end, so it is tested as often as the tenth allows."""
     steps, each = plan.work.steps, plan.cost(plan.curve_samples)
     points = min(round((plan.budget - 2 * plan.cost(plan.end_samples)) / each), steps if target else MAX_POINTS - 1)
     interval = steps / (points + 1) if points > 0 else steps * max(1, each / plan.budget)
-    interval = max(interval, MIN_INTERVAL)
+    # An evaluation between two updates would need one of its own.
+    interval = publish_every * max(MIN_UPDATES, math.ceil(max(interval, MIN_INTERVAL) / publish_every))
     return math.ceil(min(interval, steps / 2) if needed else interval)
 
 

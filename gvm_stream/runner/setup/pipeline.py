@@ -16,22 +16,23 @@ from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import rollouts_in_engines
 
-LONG_RESPONSES = 1000
-"""Least `sampling.max_tokens` for which the lag grows. It takes twice as many unless the batch may grow, too."""
+LONG_RESPONSES = 256
+"""Least `sampling.max_tokens` for which the lengths differ so much that the lag grows."""
 TAIL = 6
 """Length of the longest response over the mean, as in traces of Phi-4-reasoning (5.3) and Nemotron-Nano-9B (6.2)."""
 MARGIN = 4 / 3
 """Factor on those places for weight updates, and for evaluations, during which engines keep older weights."""
-USUAL_LAG, MAX_LAG = 4, 8
-"""The lag that the batch is sized for, and the largest one once it has `MAX_CLUSTER_ROLLOUTS`: prime-rl's default."""
+USUAL_LAG, SMALL_BATCH_LAG, MAX_LAG = 4, 6, 8
+"""The lag that the batch is sized for, the largest if it cannot grow, and the largest of all: prime-rl's default."""
 MAX_ROLLOUTS, MAX_CLUSTER_ROLLOUTS = 2048, 4096
 """Largest number of rollouts to which a batch grows with the engines, and for long responses on over eight GPUs."""
 MIN_EPOCH = 8
 """Number of batches that the training prompts must still fill when a batch grows."""
 MIN_BATCHES = 32
 """Number of batches for which a budget in epochs or tokens must still last when a batch grows for long responses."""
-MAX_STALE_STEPS = 16
-"""Greatest lag in optimiser steps, as many as DAPO makes on one batch (arXiv 2503.14476)."""
+MAX_STALE_STEPS, MAX_STALE_STEPS_OF_DEFAULT = 16, 32
+"""Greatest lag in optimiser steps: as many as DAPO makes on one batch (arXiv 2503.14476), and for the default recipe
+that of `benchmarks/quality/long_races/lag.py`."""
 LAG, PROMPTS = "allocation.max_lag", "allocation.prompts_per_step"
 
 
@@ -39,7 +40,7 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
     """Revise the batch size and the lag for so many training `prompts`, unless they were given."""
     config = draft.config()
     grows = len(gpus) > 2 and PROMPTS not in draft.fixed
-    long = config.sampling.max_tokens >= LONG_RESPONSES * (1 if grows else 2)
+    long = config.sampling.max_tokens >= LONG_RESPONSES
     if not (long or grows):
         return
     running = rollouts_in_engines(draft, gpus, config.sampling.max_tokens / TAIL, full=long)
@@ -56,13 +57,19 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
             )
     if long and LAG not in draft.fixed:
         batch = step_budget(draft.config().allocation)
-        lag = min(1 + math.ceil(places / batch), MAX_LAG if batch >= MAX_CLUSTER_ROLLOUTS else USUAL_LAG)
-        if config.run.recipe == CURRENT_FORM and lag * config.learner.mini_batches > MAX_STALE_STEPS:
-            draft.decide("learner.mini_batches", MAX_STALE_STEPS // lag, "bounds the lag in optimiser steps")
-        lag = max(1, min(lag, MAX_STALE_STEPS // draft.config().learner.mini_batches))
+        lag = min(
+            1 + math.ceil(places / batch),
+            MAX_LAG if batch >= MAX_CLUSTER_ROLLOUTS else USUAL_LAG if grows else SMALL_BATCH_LAG,
+        )
+        lag = min(lag, greatest_lag(config))
         draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; from a simulation")
     if long and draft.given(LAG) and not capabilities_of(config.allocation).two_stage:
         draft.decide("allocation.carry_over", True, "groups with long responses join a later batch")
+
+
+def greatest_lag(config: Config) -> int:
+    steps = MAX_STALE_STEPS_OF_DEFAULT if config.run.recipe == CURRENT_FORM else MAX_STALE_STEPS
+    return max(1, min(MAX_LAG, steps // config.learner.mini_batches))
 
 
 def _budget_in_groups(config: Config, prompts: int) -> float:

@@ -24,9 +24,13 @@ class Workload(NamedTuple):
     """Number of rollouts in a batch."""
     prompt_cost: float = 1.0
     """Cost of the first sample of a held-out prompt, in training rollouts: by tokens or by time, whichever is more."""
+    batch_s: float = 0.0
+    """Calculated time of a batch on GPUs; 0 if it is not known."""
 
 
-def estimate_workload(config: Config, *, prompts: int, prompt_tokens: float, size: float, gpu: bool) -> Workload:
+def estimate_workload(
+    config: Config, *, prompts: int, prompt_tokens: float, size: float, gpu: bool, batch_s: float = 0.0
+) -> Workload:
     """Return the workload for so many training `prompts` of a mean length, and a model of `size` parameters."""
     run, allocation = config.run, config.allocation
     response = max(1, config.sampling.max_tokens * RESPONSE_SHARE)
@@ -39,10 +43,10 @@ def estimate_workload(config: Config, *, prompts: int, prompt_tokens: float, siz
         run.steps if run.steps < UNLIMITED_STEPS else 0,
         run.epochs * prompts / allocation.prompts_per_step,
         run.max_generated_tokens / (rollouts * response),
-        run.max_seconds / max(seconds, MIN_BATCH_S),
+        run.max_seconds / max(batch_s or seconds, MIN_BATCH_S),
         run.max_judge_calls / (allocation.prompts_per_step if config.verifier.judge.mode == "rank" else rollouts),
         run.max_judge_tokens / (rollouts * (prompt_tokens + response)),
     )
     steps = min((end for end in ends if 0 < end < math.inf), default=RunSection().steps)
     trained = LEARNER_PASSES * (prompt_tokens / group + response)  # a group shares its prompt
-    return Workload(math.ceil(steps), rollouts, max(1, (prompt_tokens + response) / trained))
+    return Workload(math.ceil(steps), rollouts, max(1, (prompt_tokens + response) / trained), batch_s)

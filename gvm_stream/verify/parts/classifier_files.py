@@ -65,6 +65,7 @@ def load_classifier(path: str, dtype: torch.dtype | str = "auto", device: str = 
         model, found = AutoModelForSequenceClassification.from_pretrained(
             name,
             revision=revision,
+            use_kernels=False,
             config=config,
             dtype=dtype,
             device_map=device if quantised else None,

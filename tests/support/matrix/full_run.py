@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -66,6 +67,10 @@ def full_run(row: Row, folder: Path) -> None:
         assert not content["tokens"]["stale"]
         assert None not in content["heldout_greedy"] or content["config"]["eval"]["temperature"] != "auto"
         assert not ((row.reward == "outage" or row in EPISODES) and content["without_verdict"])
+        if row.extra == "pace":
+            (used,) = set(re.findall(r"weights are published in (/dev/shm\S+)", logs))
+            assert not Path(used).exists()
+            assert not (run / "weights").exists()
         if row.extra == "memory":
             assert (logs.count("the step was repeated"), logs.count("training waits while")) == (1, 2)
             assert content["history"]["steps"][-1]["stats"]["lowered_tokens"]
@@ -73,7 +78,7 @@ def full_run(row: Row, folder: Path) -> None:
             assert content["heldout_reward"][1] < 0 <= content["heldout_after"]
             assert all(batch["parts"].keys() == {"parity", "brevity"} for batch in content["history"]["steps"])
         # Without a lag, every batch shows whether the engine has computed what the learner computes.
-        if row.extra not in ("schedule", "carry_over"):  # these train other weights than those that sampled
+        if row.extra not in ("schedule", "carry_over", "pace"):  # these train other weights than those that sampled
             assert max(batch["stats"]["mismatch"] for batch in content["history"]["steps"]) < AGREEMENT[row.dtype]
         if row.extra == "prefix":  # prefix trees have no padding; for a few rollouts, rows may be cheaper
             trained = [batch["stats"] for batch in content["history"]["steps"] if batch["stats"]["grad_norm"]]
@@ -99,7 +104,8 @@ def assert_readable(row: Row, folder: Path, checkpoint: Path) -> None:
     """Plain transformers or peft finds in a checkpoint the model that was published last, which is a trained one."""
     tokens, start = canary_tokens(VOCABULARY), folder / "model"
     kind = getattr(transformers, (FAMILIES | VISION_FAMILIES)[row.family].architecture)
-    newest = max((folder / "run" / "weights").glob("v*.safetensors"))
+    published = "checkpoints/best/model" if row.extra == "pace" else "weights/v*"  # a copy from shared memory
+    newest = max((folder / "run").glob(f"{published}.safetensors"))
     assert transformers.AutoTokenizer.from_pretrained(checkpoint).chat_template
     if row.weights in ("adapter", "qlora"):
         assert_same_adapter(row, start, newest, checkpoint)

@@ -119,6 +119,8 @@ EXTRA = [
     Row("Gemma-3", "bfloat16", weights="lora", optimizer="muon", extra="auto_lr"),
     Row("gpt-oss", source="environment", optimizer="adamw_8bit", extra="auto_lr"),
     Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="adaptive", extra="auto_lr"),
+    Row("Qwen3", "bfloat16", "vllm", ranks=2, policy="adaptive", extra="pace"),
+    Row("Gemma-3", weights="lora", ranks=2, extra="pace"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -290,6 +292,10 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.extra == "carry_over":
         config["allocation"] |= {"carry_over": True, "max_lag": 3}
         config["eval"]["every_steps"] = 2
+    if row.extra == "pace":
+        config["allocation"] |= {"carry_over": True, "max_lag": 3}
+        config["learner"] |= {"weights_dir": "auto", "publish_every": 2, "checkpoint_s": 1e-3}
+        config["producer"]["kv_policy"] = "keep"
     if row.extra == "memory":
         config["run"]["methods"] = [f"{Path(__file__).with_name('short_memory.py')}:ShortMemory"]
     if row.extra == "remote":

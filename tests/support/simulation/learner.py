@@ -24,6 +24,9 @@ class Model(NamedTuple):
 class Learner(Peer):
     """`_life` yields seconds to work for, or a condition to wait for."""
 
+    waiting_share = 0.2
+    """Share of the updates that are written without a copy, so that `Published` comes before `StepDone`."""
+
     def __init__(self, world):
         super().__init__(world, "learner", "learner")
         self.methods = load_methods(self.config, "all")
@@ -61,6 +64,9 @@ class Learner(Peer):
 
     def training(self, batch, plan):
         yield self.about(self.scenario.train_s if plan.rows else 0.01)
+
+    def copying(self):
+        return ()
 
     def _repeat(self):
         self.heard_at = self.world.now
@@ -137,9 +143,10 @@ class Learner(Peer):
 
     def _publish(self, step=None):
         yield lambda: not self.writing
+        yield from self.copying()
         self.version, self.changed, self.writing = self.version + 1, False, True
         self.after(self.about(self.scenario.publish_s), self._written, self.version, step or self.step, self.model)
-        if self.rng.random() < 0.2:  # as without a copy of the weights, when `Published` comes before `StepDone`
+        if self.rng.random() < self.waiting_share:
             yield lambda: not self.writing
             yield self.about(0.2)
 

@@ -1,0 +1,52 @@
+"""Seconds of a weight update on GPUs, calculated from its bytes. None was measured on a GPU."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gvm_stream.config import Config
+from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.gpus.rates import EngineRates, Speeds
+from gvm_stream.runner.gpus.timing import PASS_S, cached_by_running
+from gvm_stream.sizing.disk_needs import published_bytes
+from gvm_stream.sizing.memory_needs import Shape, trained_parameters, weight_bytes
+from gvm_stream.weights.folder import MEMORY_SHARE, engines_reach_host
+
+COPY, MAPPED_COPY, WRITE = 3e9, 2e9, 1e9
+"""Bytes per second with which one core copies or hashes, fills a reused file in shared memory, and writes a new file.
+`benchmarks/speed/weight_updates.py` gives about these on a CPU."""
+ADAPTER_SLOWDOWN = 0.2
+"""Assumed share by which an adapter slows down the generation on a GPU."""
+
+
+class UpdateSeconds(NamedTuple):
+    learner: float
+    """Time for which training stands still."""
+    background: float
+    """Time from then until the announcement."""
+    engine: float
+    """Time for which each engine stands still."""
+    recompute: float
+    """Further time for which it does with `kv_policy = "recompute"`."""
+
+    @classmethod
+    def of(cls, config: Config, shape: Shape, gpu: Gpu, memory: int, *, shared: bool) -> UpdateSeconds:
+        """`memory` is the size of the main memory."""
+        learner, counts = config.learner, (shape.parameters, trained_parameters(config, shape))
+        size, ranks = published_bytes(config, *counts, 0), learner.ranks or 1
+        has_room = published_bytes(config, *counts, config.run.steps) <= MEMORY_SHARE * memory
+        if learner.weights_dir == "auto" and has_room and engines_reach_host(config) and not config.sends_adapters:
+            blocking, background = size / MAPPED_COPY / (1 if learner.lora_rank else ranks), size / COPY
+        else:
+            blocking, background = size / COPY, size / WRITE + size / COPY
+        if learner.lora_rank and learner.offload_state:  # it is merged on the CPU
+            blocking += size / WRITE
+        canary = PASS_S + (1 - 1 / ranks) * weight_bytes(config, shape) / Speeds.of(gpu).link
+        recompute = (
+            cached_by_running(config, shape, gpu, shared=shared) * EngineRates.of(config, shape, gpu).prefilled_token
+        )
+        return cls(blocking + canary, background, size / COPY + PASS_S, recompute)
+
+    def stall(self, config: Config) -> float:
+        """Return the time that an update adds to the side that it stops longer."""
+        return max(self.learner, self.engine + self.recompute * (config.producer.kv_policy == "recompute"))

@@ -1,0 +1,50 @@
+"""Decides from the calculated time of a batch on GPUs how often to publish and to save, and whether caches are kept."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
+from gvm_stream.runner.gpus.updates import UpdateSeconds
+from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.runner.setup.pipeline import LAG, greatest_lag
+from gvm_stream.runner.setup.workload import estimate_workload
+from gvm_stream.sizing.memory_needs import Shape
+
+UPDATE_SHARE = 0.05
+"""Share of the time that weight updates may take, and so may recomputing the caches."""
+SAMPLING_LAG = 2
+"""Batches of the lag that must be left for sampling with the last version before an update."""
+MIN_UPDATES = 12
+"""Fewest weight updates of a run that does not publish every batch."""
+
+
+def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], memory: int, prompts: int) -> float:
+    """Revise a run that has been fitted to `gpus` and `memory` bytes, and return its seconds per batch. `prompts` is
+    the number of training prompts."""
+    config = draft.config()
+    on, shared = (config, shape, gpus[0]), shares_gpus(config, len(gpus))
+    sides = training_seconds(*on, config.learner.ranks or 1), sampling_seconds(*on, config.run.producers, shared=shared)
+    batch_s, update = batch_seconds(config, *sides, shared=shared), UpdateSeconds.of(*on, memory, shared=shared)
+    if (batches := math.ceil(config.learner.checkpoint_s / batch_s)) > config.learner.checkpoint_every:
+        draft.decide("learner.checkpoint_every", batches, "about as often as learner.checkpoint_s")
+    if not (lag := config.allocation.max_lag):
+        return batch_s
+    own_engine = config.producer.engine in ("vllm", "transformers")  # a server must have been started for it
+    if own_engine and update.recompute > UPDATE_SHARE * batch_s:
+        reason = f"recomputing would take {update.recompute:.1f} s, and a batch takes {batch_s:.1f} s; calculated"
+        draft.decide("producer.kv_policy", "keep", reason)
+    most, stall = lag if LAG in draft.fixed else max(lag, greatest_lag(config)), update.stall(draft.config())
+    work = estimate_workload(config, prompts=prompts, prompt_tokens=0, size=shape.parameters, gpu=True, batch_s=batch_s)
+    wanted = round(max(stall / UPDATE_SHARE, update.background) / batch_s)
+    if (
+        every := min(wanted, most - SAMPLING_LAG, work.steps // MIN_UPDATES)
+    ) > 1 and "learner.publish_every" not in draft:
+        reason = f"an update stops the run for {stall:.1f} s, and a batch takes {batch_s:.1f} s; calculated"
+        draft.decide("learner.publish_every", every, reason)
+        if LAG not in draft.fixed:
+            longer = min(most, max(lag, 1 + SAMPLING_LAG) + every - 1)
+            draft.revise(LAG, longer, "batches between two updates, and while the longest response is generated")
+    return batch_s

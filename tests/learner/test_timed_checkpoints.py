@@ -1,0 +1,51 @@
+"""Checkpoints by time, with a clock that each batch advances."""
+
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+from gvm_stream.learner import checkpoint, main
+from tests.support.learner_deaths import batches, learner
+from tests.support.scripted_feed import ScriptedFeed
+
+__all__ = ["batches"]  # a fixture
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, unavailable or uninitialized")
+
+
+@pytest.fixture
+def run(tmp_path, batches, monkeypatch):
+    def at_pace(batch_s, full=False, **keys):
+        feed = ScriptedFeed(batches, final=False)
+        monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: batch_s * len(feed.done)))
+        with closing(learner(tmp_path, feed, **keys)) as one:
+            if full:
+                monkeypatch.setattr(checkpoint.shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+            one.run()
+        return feed
+
+    return at_pace
+
+
+@pytest.mark.parametrize(
+    ("batch_s", "keys", "saved"),
+    [
+        (1, {}, [3, 6, 7]),
+        (600, {}, [2, 3, 5, 6, 7]),
+        (1000, {}, [*range(1, 8)]),
+        (1000, {"checkpoint_s": 0}, [3, 6, 7]),
+    ],
+)
+def test_a_checkpoint_is_saved_before_25_minutes_have_passed(run, batch_s, keys, saved):
+    assert [steps[-1] for steps in run(batch_s, **keys).checkpointed] == saved
+
+
+def test_timed_checkpoints_give_way_to_those_that_the_user_keeps(run):
+    assert run(1000, keep_checkpoints=3).checkpointed[-1] == (3, 6, 7)
+
+
+def test_without_room_the_run_warns_and_continues(run):
+    feed = run(1000, full=True)
+    assert [steps[-1] for steps in feed.checkpointed] == [3, 6, 7]
+    assert "no room for a checkpoint every learner.checkpoint_s = 1500 s" in feed.done[-1].stats.warning

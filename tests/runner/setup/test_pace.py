@@ -1,0 +1,87 @@
+"""What `init` chooses by the time of a batch, and what a run says that it will take."""
+
+import shutil
+
+import pytest
+
+from gvm_stream.display import terminal
+from gvm_stream.runner import forecast
+from gvm_stream.runner.gpus.fitting import changed
+from gvm_stream.runner.gpus.timing import training_seconds
+from gvm_stream.runner.setup.decisions import decide
+from gvm_stream.runner.setup.evaluation import decide_evaluation
+from gvm_stream.runner.setup.workload import Workload
+from gvm_stream.sizing.memory_needs import shape_of
+from tests.support import ROOT
+from tests.support.described_cards import QWEN, drafted, machine
+from tests.support.status_samples import status
+
+EXAMPLE = ROOT / "examples" / "arithmetic"
+
+
+def on_eight(*given):
+    with machine("80 GB", 8, "7B") as gpus:
+        return drafted(gpus, "vllm", *given)
+
+
+@pytest.mark.parametrize(
+    ("given", "every", "lag", "cache"),
+    [
+        ("sampling.max_tokens=1024", 6, 8, "keep"),
+        ("sampling.max_tokens=32768", 1, 4, "recompute"),
+        ("allocation.max_lag=4", 2, 4, "keep"),
+        ("allocation.max_lag=0", 1, 0, "recompute"),
+        ("learner.publish_every=1", 1, 4, "keep"),
+        ("run.steps=12", 1, 4, "keep"),
+    ],
+)
+def test_short_batches_get_rarer_updates_within_the_given_keys(given, every, lag, cache):
+    config = on_eight(given).config()
+    assert (config.learner.publish_every, config.allocation.max_lag, config.producer.kv_policy) == (every, lag, cache)
+    assert config.learner.mini_batches == 4
+
+
+@pytest.mark.parametrize(("batch_s", "samples"), [(10, 4), (600, 1)])
+def test_evaluations_take_published_versions_and_do_not_delay_a_slow_run(batch_s, samples):
+    draft = on_eight()
+    decide_evaluation(draft, Workload(100, 2048, batch_s=batch_s), [475])
+    assert (draft.config().eval.every_steps, draft.config().eval.samples) == (18, samples)
+
+
+def test_one_rank_waits_for_its_offloaded_weights():
+    with machine("24 GB", 1, "3B") as gpus:
+        config = drafted(gpus, "vllm", "sampling.max_tokens=4608").config()
+    offloaded, resident = (
+        training_seconds(changed(config, {"learner.offload_state": on}), QWEN["3B"], gpus[0], 1) for on in (True, False)
+    )
+    assert offloaded > 1.05 * resident
+
+
+@pytest.mark.parametrize("thinks", [True, False])
+def test_a_thinking_model_is_told_how_to_be_faster_and_is_not_decoded_greedily(thinks, tmp_path, monkeypatch):
+    model = shutil.copytree(EXAMPLE / "model", tmp_path / "model")
+    with (model / "chat_template.jinja").open("a") as template:
+        template.write("{% if enable_thinking is false %}{% endif %}")
+    given = [] if thinks else [f"{forecast.NO_THINKING}=false"]
+    assert decide(str(model), str(EXAMPLE / "heldout.jsonl"), given).config().eval.greedy != thinks
+    monkeypatch.setattr(forecast, "shape_of", lambda _: QWEN["3B"])
+    with machine("24 GB", 1, "3B") as gpus:
+        config = drafted(gpus, "vllm", f"model.path={model}", "sampling.max_tokens=4608", *given).config()
+    first, second = forecast.forecast(config, gpus)
+    assert first.startswith("Calculated, not measured: about ")
+    assert "hours if responses average 1,152 tokens" in first
+    assert ("enable_thinking = false" if thinks else "sampling.max_tokens = 2304") in second
+
+
+def test_the_size_that_is_found_without_torch_is_that_of_the_model():
+    model = str(EXAMPLE / "model")
+    assert forecast._rough_shape(model).parameters == pytest.approx(shape_of(model).parameters, rel=0.01)
+
+
+def test_a_batch_of_ten_minutes_gets_a_measured_time_and_few_lines():
+    assert terminal.measured_pace(status(pace_s=0.0)) == ""
+    assert (
+        terminal.measured_pace(status(pace_s=600.0)) == "Measured: a batch takes 10 min 00 s; about 14 h 20 min left."
+    )
+    lines, rates = terminal.ProgressLines(), terminal.Rates()
+    assert sum(bool(lines.next(status(pace_s=600.0, seconds=s, rollouts=s), rates)) for s in range(0, 600, 5)) == 4
