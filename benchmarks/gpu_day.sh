@@ -139,5 +139,5 @@ if ((gpus > 1)); then
     step nccl "${nccl[@]}" "${gvm[@]}" run "$config" --run.dir="$folder/nccl" "${short[@]}" --producer.engine=vllm \
         --run.producers=$((gpus == 2 ? 1 : 2)) --producer.weights=nccl --stream.nccl_address="tcp://127.0.0.1:$(free_port)"
 fi
-"$python" -m benchmarks.gpu.summary "$folder" || failed=1
+"${nccl[@]}" "$python" -m benchmarks.gpu.summary "$folder" || failed=1
 exit "$failed"

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import untuned
+from benchmarks.quality.long_races import lag, untuned
 from benchmarks.quality.long_races.published import ARMS, EQUAL_TIME, equal_time_trials, trials
 from benchmarks.quality.long_races.results import ablations, differing_kinds, pooled_margin, published, saving
 from benchmarks.quality.long_races.table import headline, published_tables, ratio
@@ -57,6 +57,10 @@ def test_the_published_queue_is_that_of_the_recorded_runs():
     recorded = [runs for arms in races.values() for arm in arms.values() for runs in arm]
     recorded += (runs for arms in ablations(RESULTS).values() for runs in arms.values())
     assert {run["trial"] for runs in recorded for run in runs.values()} == set(map(str, trials() + equal_time_trials()))
+
+
+def test_the_manual_has_the_recorded_cost_of_lag():
+    assert lag.table(RESULTS.with_name("untuned.jsonl")) in (ROOT / "docs/results.md").read_text()
 
 
 def test_the_manual_has_the_recorded_runs_of_the_untuned_call():

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import math
+import os
+import shutil
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from gvm_stream.config import UNLIMITED_STEPS, Config, step_budget
@@ -27,6 +30,8 @@ THINKING_FACTOR = 8
 OPTIMIZER_TOKENS, DECODING_TOKENS, NEW_PROMPT_TOKENS = 200, 16, 24
 """On a CPU: the cost of an optimiser step and of a decoding step in forward tokens, and the assumed number of tokens
 that a prompt does not share with others."""
+OTHER_BYTES = 10 << 20
+"""Assumed size of the journal, the prompts and the logs."""
 WORTH_SAYING = 0.85
 """Share of the time below which a setting is named."""
 
@@ -60,7 +65,7 @@ def forecast(config: Config, gpus: Sequence[Gpu], prompts: int = 0) -> list[str]
     """Return the sentences with which a new run begins; none if the size of the model is not known."""
     try:
         return _sentences(config, gpus, prompts)
-    except GvmStreamError:  # the process that loads the model reports it
+    except (GvmStreamError, OSError):  # the process that needs the model or the folder reports it
         return []
 
 
@@ -68,16 +73,19 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
     if not (shape := shape_of(config.model.source) if gpus else _rough_shape(config.model.source)):
         return []
     steps, seconds, bounded = Forecast.of(config, shape, gpus, prompts)
-    disk = run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
+    disk = OTHER_BYTES + run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
     length = math.ceil(RESPONSE_SHARE * config.sampling.max_tokens)
     time = _rounded(seconds) + " per 100 batches" * (not bounded)
     first = f"Calculated, not measured: about {time} if responses average {length:,} tokens, and {size(disk)} of disk."
+    folder = Path(config.run.dir).absolute()
+    if disk > (free := shutil.disk_usage(next(filter(os.path.exists, (folder, *folder.parents)))).free):
+        first += f" Only {size(free)} are free for run.dir."
     others = [
         (Forecast.of(changed(config, keys), shape, gpus, prompts), text) for text, keys in _shortcuts(config, gpus)
     ]
     shortest, setting = min(((one.seconds, text) for one, text in others), default=(seconds, ""))
     if shortest < WORTH_SAYING * seconds and _rounded(shortest) != _rounded(seconds):
-        return [first, f"Apart from a smaller budget, {setting} would shorten it most, to {_rounded(shortest)}."]
+        return [first, f"Apart from fewer run.steps, {setting} would shorten it most, to {_rounded(shortest)}."]
     return [first]
 
 
@@ -110,7 +118,7 @@ def _shortcuts(config: Config, gpus: Sequence[Gpu]) -> Iterator[tuple[str, Keys]
         yield f"{NO_THINKING} = false", {"sampling.max_tokens": math.ceil(cap / THINKING_FACTOR)}
     changes: list[Keys] = [{"learner.kl_coefficient": 0}, {"allocation.max_lag": config.allocation.max_lag or 1}]
     if cap >= 256:
-        changes.append({"sampling.max_tokens": cap // 2})
+        yield f"halving the responses (sampling.max_tokens = {cap // 2})", {"sampling.max_tokens": cap // 2}
     if not learner.lora_rank:
         changes.append({"learner.lora_rank": LORA_RANK})
     if (

@@ -45,6 +45,9 @@ def preflight(config: Config, *, learner_only: bool = False) -> None:
     if config.learner.weights_dir not in ("", "auto"):
         from gvm_stream.weights.host_cache import check_root
 
+        if not config.learner.weights_dir.startswith(("/", "~/")):
+            given = f'learner.weights_dir = "{config.learner.weights_dir}"'
+            raise ConfigError(f'{given}: expected "auto", "" or a path that begins with / or ~/')
         check_root(config.learner.weights_dir, "learner.weights_dir")
     try:
         check_settings(config)

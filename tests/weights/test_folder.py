@@ -92,6 +92,8 @@ def test_runs_have_folders_of_their_own_and_leave_nothing(given, memory, tmp_pat
 def test_a_folder_that_cannot_be_made_is_refused_before_the_start(tmp_path):
     with pytest.raises(ConfigError, match=r"learner\.weights_dir = .*expected a folder that can be written"):
         preflight(config(tmp_path, f"learner.weights_dir={__file__}/weights"))
+    with pytest.raises(ConfigError, match='"Auto": expected "auto"'):
+        preflight(config(tmp_path, "learner.weights_dir=Auto"))
 
 
 def test_only_the_best_model_is_copied_to_the_run_directory(memory, tmp_path):

@@ -6,7 +6,6 @@ FOLDER has reasoners_lengths.jsonl.gz. Each run prints a line of JSON. The parts
 
   schedules   `init` against a schedule like prime-rl's, and with a variance target
   sizes       `init` on 1, 8 and 64 GPUs, with lengths from the traces
-  cluster     short responses on 64 GPUs, with faster updates or a lag that `init` would not choose
   processes   real processes with scripted engines
   vllm        real processes with vLLM on the CPU
 """
@@ -49,12 +48,6 @@ def sizes(folder: str) -> Runs:
             yield "init", whole_periods(chosen(folder, gpus, cap, source), 14 if gpus > 8 else 28)
 
 
-def cluster(folder: str) -> Runs:
-    run = chosen(folder, 64, 1024, "phi")
-    yield "fast updates", whole_periods(s.fast_updates(run), 14)
-    yield "lag 24", whole_periods(s.with_keys(run, {s.LAG: 24, s.PUBLISH_EVERY: 18, "eval.every_steps": 36}), 14)
-
-
 def whole_periods(run: Run, batches: int) -> Run:
     """Return the run with at least so many measured batches, which span whole intervals between evaluations."""
     return replace(run, batches=batches + -batches % int(run.keys["eval.every_steps"]))
@@ -70,7 +63,7 @@ def show(part: str, name: str, figures: dict[str, float], run: Run | None = None
 
 
 def main() -> None:
-    simulated = {part.__name__: part for part in (schedules, sizes, cluster)}
+    simulated = {part.__name__: part for part in (schedules, sizes)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("--parts", nargs="+", choices=(parts := [*simulated, "processes", "vllm"]), default=parts)

@@ -20,8 +20,8 @@ SAMPLES = EvalSection().samples
 """The only choice of `eval.samples` besides 1, since `--eval.temperature=0` is refused with any other."""
 MIN_INTERVAL = 5
 """Fewest batches between evaluations. However small one is, engines keep its weights until its longest response."""
-MIN_UPDATES = 3
-"""Fewest weight updates between evaluations."""
+MIN_LAGS = 2
+"""The same in multiples of the lag, if responses are so long that groups are carried over."""
 MAX_DELAY_S = 120.0
 """Longest time for which further samples of the first evaluation may delay training."""
 MAX_POINTS = 50
@@ -105,7 +105,7 @@ def decide_evaluation(draft: Draft, work: Workload, sets: Sequence[int]) -> None
 
     if not spaced:
         needed = bool(config.run.target_accuracy) or "eval.curve_samples" in draft
-        interval = _interval(plan, config.learner.publish_every, needed=needed, target=bool(config.run.target_accuracy))
+        interval = _interval(plan, config, needed=needed, target=bool(config.run.target_accuracy))
         plan = replace(plan, every_steps=interval)
     reason = (
         "batches; evaluations get up to about a tenth of the run" if plan.points else "batches, if the run is extended"
@@ -132,15 +132,16 @@ def _prompts(plan: EvaluationPlan, *, spaced: bool) -> int:
     return max((size for size in SIZES if size < 2 * max(plan.sets) and fits(size)), default=SIZES[0])
 
 
-def _interval(plan: EvaluationPlan, publish_every: int, *, needed: bool, target: bool) -> int:
+def _interval(plan: EvaluationPlan, config: Config, *, needed: bool, target: bool) -> int:
     """Return the interval that spends what the first and the last evaluation leave. It is never 0, since a run keeps
     it when it is extended. If one is `needed`, there is an evaluation during training whatever it costs. A `target`
     may be reached long before the end, so it is tested as often as the tenth allows."""
     steps, each = plan.work.steps, plan.cost(plan.curve_samples)
     points = min(round((plan.budget - 2 * plan.cost(plan.end_samples)) / each), steps if target else MAX_POINTS - 1)
     interval = steps / (points + 1) if points > 0 else steps * max(1, each / plan.budget)
-    # An evaluation between two updates would need one of its own.
-    interval = publish_every * max(MIN_UPDATES, math.ceil(max(interval, MIN_INTERVAL) / publish_every))
+    interval = max(interval, MIN_INTERVAL, MIN_LAGS * config.allocation.max_lag * config.allocation.carry_over)
+    every = config.learner.publish_every  # an evaluation between two updates would need one of its own
+    interval = every * math.ceil(interval / every)
     return math.ceil(min(interval, steps / 2) if needed else interval)
 
 

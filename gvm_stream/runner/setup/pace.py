@@ -29,7 +29,7 @@ def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], memory: int, pr
     sides = training_seconds(*on, config.learner.ranks or 1), sampling_seconds(*on, config.run.producers, shared=shared)
     batch_s, update = batch_seconds(config, *sides, shared=shared), UpdateSeconds.of(*on, memory, shared=shared)
     if (batches := math.ceil(config.learner.checkpoint_s / batch_s)) > config.learner.checkpoint_every:
-        draft.decide("learner.checkpoint_every", batches, "about as often as learner.checkpoint_s")
+        draft.decide("learner.checkpoint_every", batches, "so that learner.checkpoint_s sets the interval")
     if not (lag := config.allocation.max_lag):
         return batch_s
     own_engine = config.producer.engine in ("vllm", "transformers")  # a server must have been started for it
@@ -38,7 +38,7 @@ def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], memory: int, pr
         draft.decide("producer.kv_policy", "keep", reason)
     most, stall = lag if LAG in draft.fixed else max(lag, greatest_lag(config)), update.stall(draft.config())
     work = estimate_workload(config, prompts=prompts, prompt_tokens=0, size=shape.parameters, gpu=True, batch_s=batch_s)
-    wanted = round(max(stall / UPDATE_SHARE, update.background) / batch_s)
+    wanted = math.ceil(max(stall / UPDATE_SHARE, update.background) / batch_s)
     if (
         every := min(wanted, most - SAMPLING_LAG, work.steps // MIN_UPDATES)
     ) > 1 and "learner.publish_every" not in draft:

@@ -59,7 +59,7 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
         batch = step_budget(draft.config().allocation)
         lag = min(
             1 + math.ceil(places / batch),
-            MAX_LAG if batch >= MAX_CLUSTER_ROLLOUTS else USUAL_LAG if grows else SMALL_BATCH_LAG,
+            MAX_LAG if len(gpus) > 8 else USUAL_LAG if grows else SMALL_BATCH_LAG,
         )
         lag = min(lag, greatest_lag(config))
         draft.revise(LAG, lag, "batches that are trained on while the longest response is generated; from a simulation")
