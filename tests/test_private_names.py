@@ -16,7 +16,7 @@ PACKAGE = Path(gvm_stream.__path__[0])
 DOCUMENTED = {"_replace", "_asdict", "_exit"}
 """Of named tuples and `os`."""
 NO_NAMES = {"_pp", "_split", "_sets.", "_options", "_revision", "_sum", "_count", "_total", "_user_file_"}
-NO_NAMES |= {"_steps", "_strategy", "_with_warmup"}
+NO_NAMES |= {"_steps", "_strategy", "_with_warmup", "_bucket"}
 """Parts of keys and metrics."""
 LISTED = [(owner, name) for owners in IN_PLACE.values() for owner, names in owners.items() for name in names]
 

@@ -49,6 +49,8 @@ class PlainConsole(Console):
         """End as on Ctrl-C if nobody reads the output any more, so that a run ends in order."""
         with suppress(SystemExit):
             super().on_broken_pipe()
+        if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # in a background job, before the run handles signals
+            raise KeyboardInterrupt
         signal.raise_signal(signal.SIGINT)
 
 

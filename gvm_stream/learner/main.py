@@ -62,7 +62,7 @@ from gvm_stream.processes.logs import Throttle, set_version
 from gvm_stream.processes.system import available_memory, keep_freed_memory, return_freed_memory
 from gvm_stream.sizing.disk_needs import bytes_to_come, checkpoint_bytes, checkpoints_at_once
 from gvm_stream.sizing.memory_needs import copy_bytes
-from gvm_stream.weights.folder import WeightsFolder
+from gvm_stream.sizing.weights_folder import WeightsFolder
 from gvm_stream.weights.publish import delete_old_versions, delete_partial_files, published_versions
 from gvm_stream.weights.sidecar import sidecar
 from gvm_stream.wire.images import fetching_images, stop_fetching

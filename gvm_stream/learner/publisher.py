@@ -28,10 +28,10 @@ from gvm_stream.models.adapters import as_merged, iter_weights, whole
 from gvm_stream.models.loading import compute_device, skeleton
 from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.vision.hooks import layout_argument, vision_of
+from gvm_stream.sizing.weights_folder import file_system
 from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_tokens
 from gvm_stream.weights.causal_lm import checkpoint_names
 from gvm_stream.weights.files import stamp
-from gvm_stream.weights.folder import file_system
 from gvm_stream.weights.publish import publish, reserve
 from gvm_stream.weights.tensor_file import TensorStream
 from gvm_stream.wire.messages import Canary, Published, TrainGroup, WeightsInfo

@@ -22,7 +22,7 @@ from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
 from gvm_stream.runner.setup.workload import CPU_SPEED, LEARNER_PASSES, MIN_BATCH_S
 from gvm_stream.sizing.disk_needs import run_bytes
 from gvm_stream.sizing.memory_needs import Shape, shape_of, trained_parameters
-from gvm_stream.weights.folder import weights_root
+from gvm_stream.sizing.weights_folder import weights_root
 
 NO_THINKING = "data.chat_template_kwargs.enable_thinking"
 THINKING_FACTOR = 8
@@ -36,14 +36,14 @@ WORTH_SAYING = 0.85
 """Share of the time below which a setting is named."""
 
 
-class Forecast(NamedTuple):
+class RunLength(NamedTuple):
     steps: int
     seconds: float
     bounded: bool
     """False if the number of batches is not known, so that the figures are those of a hundred."""
 
     @classmethod
-    def of(cls, config: Config, shape: Shape, gpus: Sequence[Gpu], prompts: int = 0) -> Forecast:
+    def of(cls, config: Config, shape: Shape, gpus: Sequence[Gpu], prompts: int = 0) -> RunLength:
         """`prompts` is the number of training prompts, if it is known."""
         run, rollouts = config.run, step_budget(config.allocation)
         batch_s, sampling_s = _on_gpus(config, shape, gpus) if gpus else _on_cpu(config, shape)
@@ -72,7 +72,7 @@ def forecast(config: Config, gpus: Sequence[Gpu], prompts: int = 0) -> list[str]
 def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
     if not (shape := shape_of(config.model.source) if gpus else _rough_shape(config.model.source)):
         return []
-    steps, seconds, bounded = Forecast.of(config, shape, gpus, prompts)
+    steps, seconds, bounded = RunLength.of(config, shape, gpus, prompts)
     disk = OTHER_BYTES + run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
     length = math.ceil(RESPONSE_SHARE * config.sampling.max_tokens)
     time = _rounded(seconds) + " per 100 batches" * (not bounded)
@@ -81,7 +81,7 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
     if disk > (free := shutil.disk_usage(next(filter(os.path.exists, (folder, *folder.parents)))).free):
         first += f" Only {size(free)} are free for run.dir."
     others = [
-        (Forecast.of(changed(config, keys), shape, gpus, prompts), text) for text, keys in _shortcuts(config, gpus)
+        (RunLength.of(changed(config, keys), shape, gpus, prompts), text) for text, keys in _shortcuts(config, gpus)
     ]
     shortest, setting = min(((one.seconds, text) for one, text in others), default=(seconds, ""))
     if shortest < WORTH_SAYING * seconds and _rounded(shortest) != _rounded(seconds):

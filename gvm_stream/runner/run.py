@@ -49,8 +49,8 @@ from gvm_stream.runner.gpus.placement import (
 )
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.supervisor import Supervisor
+from gvm_stream.sizing.weights_folder import delete_published
 from gvm_stream.verify.code.protection import protection, require_sandbox
-from gvm_stream.weights.folder import delete_published
 from gvm_stream.wire.sockets import bind_router
 from gvm_stream.wording import COMMAND_LINE, Wording
 

@@ -30,9 +30,9 @@ def notices(capsys, folder, model, **arguments):
     return list(lines), (folder / "logs" / "train.log").read_text()
 
 
-def test_a_plain_call_prints_only_its_run_directory(tmp_path, capsys):
+def test_a_plain_call_prints_only_its_run_directory_and_what_it_will_take(tmp_path, capsys):
     lines, log = notices(capsys, tmp_path, EXAMPLE / "model", steps=2)
-    assert [line.split()[:2] for line in lines] == [["run", "directory"]]
+    assert [line.split()[:2] for line in lines] == [["run", "directory"], ["Calculated,", "not"]]
     assert "Evaluations take" in log
 
 
@@ -46,6 +46,7 @@ def test_a_script_for_an_older_trl_prints_what_affects_its_result_and_logs_all(t
         capsys, tmp_path, model, args=args, reward_funcs=lambda completions, **_: [len(one) for one in completions]
     )
     printed = "\n".join(lines)
+    assert lines.pop().startswith("Calculated")
     assert len(lines) <= 8, printed
     for words in ("Ignored: push_to_hub", "max_lag=0 is on-policy", "a share of the rows is held out"):
         assert (words in printed, words in log) == (True, True), words

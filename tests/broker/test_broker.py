@@ -286,7 +286,8 @@ def test_a_producer_that_does_not_say_goodbye_is_waited_for_only_so_long() -> No
 
 
 def test_a_stopped_run_waits_for_a_learner_that_works_on_a_long_batch_but_not_for_ever() -> None:
-    stage, _, _ = ready(config())
+    stage, learner, _ = ready(config())
+    learner.leave = lambda goodbye: None  # it is in the middle of its batch
     stage.deliver()
     stage.broker.stop("interrupted", stage.now)
     stage.wait(600)

@@ -15,7 +15,8 @@ from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError, WeightsError
 from gvm_stream.learner.best import BestModel
 from gvm_stream.runner.preflight import preflight
-from gvm_stream.weights import folder, source
+from gvm_stream.sizing import weights_folder as folder
+from gvm_stream.weights import source
 from gvm_stream.weights.publish import publish, reserve
 from gvm_stream.wire.messages import Evaluated
 from tests.support import ROOT

@@ -25,11 +25,11 @@ from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.images.store import ImageStore
 from gvm_stream.methods import load_methods
 from gvm_stream.models.files import base_of, split_revision, text_settings
-from gvm_stream.runner.forecast import Forecast
+from gvm_stream.runner.forecast import RunLength
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.sizing.disk_needs import run_bytes
 from gvm_stream.sizing.memory_needs import shape_of
-from gvm_stream.weights.folder import weights_root
+from gvm_stream.sizing.weights_folder import weights_root
 
 OVERLAPS = ("duplicate", "heldout_in_train")
 """Problems of rows that need no warning, because another row has their prompt."""
@@ -171,7 +171,7 @@ def disk_needed(config: Config) -> float:
     except ModelError:
         return 0.0
     steps = config.run.steps
-    seconds = Forecast.of(config, shape, visible_gpus() if config.learner.device != "cpu" else ()).seconds
+    seconds = RunLength.of(config, shape, visible_gpus() if config.learner.device != "cpu" else ()).seconds
     return run_bytes(config, shape, steps, seconds, elsewhere=bool(weights_root(config, shape)))
 
 

@@ -10,7 +10,7 @@ from gvm_stream.runner.gpus.rates import EngineRates, Speeds
 from gvm_stream.runner.gpus.timing import PASS_S, cached_by_running
 from gvm_stream.sizing.disk_needs import published_bytes
 from gvm_stream.sizing.memory_needs import Shape, trained_parameters, weight_bytes
-from gvm_stream.weights.folder import MEMORY_SHARE, engines_reach_host
+from gvm_stream.sizing.weights_folder import MEMORY_SHARE, engines_reach_host
 
 COPY, MAPPED_COPY, WRITE = 3e9, 2e9, 1e9
 """Bytes per second with which one core copies or hashes, fills a reused file in shared memory, and writes a new file.

@@ -60,7 +60,7 @@ from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.reward_function import function_forms
-from gvm_stream.wording import Detail, Wording
+from gvm_stream.wording import Wording
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -165,7 +165,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     if (mebibytes := kept_message_mib(draft.config())) > config.stream.max_message_mib:
         draft.decide("stream.max_message_mib", mebibytes, "holds a group with the tokens that sampling has kept")
     preflight(draft.config())  # what was given has to go with the rest
-    draft.notes[:0] = map(Detail, forecast(draft.config(), cards, train))  # a run prints its own
+    draft.forecast = forecast(draft.config(), cards, train)
     return draft
 
 

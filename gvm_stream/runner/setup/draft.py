@@ -27,6 +27,8 @@ class Draft:
         self._lines: dict[str, tuple[object, str]] = {}
         self.notes: list[str] = []
         """Notices for the user, such as the columns that are not used."""
+        self.forecast: list[str] = []
+        """Sentences on time and disk space for the file. A run prints its own."""
         for key, value in _leaves(self._overrides.apply({}), ""):
             self._lines[key] = (value, self.wording.given)
         self.fixed = frozenset(self._lines)
@@ -75,8 +77,8 @@ class Draft:
             f"# Written by `gvm-stream init`. `gvm-stream doctor {self._name}` checks it, and\n"
             f"# `gvm-stream run {self._name}` starts it; `gvm-stream config {self._name}` prints every key there is.\n"
         ]
-        if self.notes:
-            parts.append("".join(f"# {plain(note)}\n" for note in self.notes))
+        if notes := self.forecast + self.notes:
+            parts.append("".join(f"# {plain(note)}\n" for note in notes))
         for section in msgspec.structs.fields(Config):
             start = f"{section.name}."
             lines = [
