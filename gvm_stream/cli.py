@@ -11,8 +11,9 @@ import select
 import signal
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -23,6 +24,7 @@ from gvm_stream.commands.config import add_command as add_config_command
 from gvm_stream.commands.dashboards import add_command as add_dashboards_command
 from gvm_stream.commands.doctor.commands import add_command as add_doctor_command
 from gvm_stream.commands.export import add_command as add_export_command
+from gvm_stream.commands.help import describe
 from gvm_stream.commands.init import add_command as add_init_command
 from gvm_stream.commands.keys import add_commands as add_keys_commands
 from gvm_stream.commands.prompts import add_command as add_prompts_command
@@ -114,73 +116,68 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"%(prog)s {version('gvm-stream')}")
     verbs = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
-    add_init_command(
-        verbs.add_parser("init", help="write a configuration for your model and your data", epilog=OVERRIDES)
-    )
-    run = verbs.add_parser("run", help="run allocator, learner and producers on this machine", epilog=OVERRIDES)
-    run.add_argument("file", nargs="?", type=Path, help="configuration in TOML, or a run directory to continue")
-    run.add_argument("--example", metavar="NAME", help="run an example of this package, such as arithmetic")
-    run.add_argument("--resume", type=Path, metavar="DIR", help="continue the run in this directory")
-    run.add_argument("--plain", action="store_true", help="print plain lines instead of live progress")
-    run.add_argument("--show-prints", action="store_true", help="show what reward functions print")
-    run.add_argument("--show-completions", type=int, default=0, metavar="N", help="print N rollouts of recent batches")
-    run.set_defaults(command=_run)
-
-    for name, command, text in (
-        ("allocator", _allocator, "run the allocator of a run"),
-        ("learner", _learner, "run the learner of a run"),
-        ("producer", _producer, "run a producer; start as many as you like"),
+    for name, set_up, takes_keys, summary in (
+        ("init", add_init_command, True, "write a configuration for your model and your data"),
+        ("run", _add_run, True, "run allocator, learner and producers on this machine"),
+        ("allocator", partial(_add_resumable, _allocator), True, "decide what is sampled, and collect the batches"),
+        ("learner", partial(_add_resumable, _learner), True, "train on the batches, and publish new weights"),
+        ("producer", _add_producer, True, "generate and score rollouts; start as many as you like"),
+        ("eval", _add_eval, True, "measure the held-out accuracy of a checkpoint"),
+        ("verify", add_verify_commands, True, "check gold answers, explain a verdict, measure a verifier"),
+        ("keys", add_keys_commands, False, "manage the keys of processes that may join a run over a network"),
+        ("simulate", add_simulate_command, False, "compare allocation policies in a simulated world or on records"),
+        ("doctor", add_doctor_command, True, "check a machine before a run costs money"),
+        ("status", add_status_command, True, "print the current state of a run in progress"),
+        ("report", add_report_command, False, "write an HTML page about a run"),
+        ("compare", add_compare_command, False, "compare runs: accuracy over tokens and time, with intervals"),
+        ("export", add_export_command, True, "write the model of a run for serving"),
+        ("rollouts", add_rollouts_command, True, "show prompts of a run with their responses and verdicts"),
+        ("prompts", add_prompts_command, False, "list the prompts of a run: active, solved or hopeless"),
+        ("top", add_top_command, True, "watch a run in progress live"),
+        ("dashboards", add_dashboards_command, False, "write dashboards for Grafana and alerts for Prometheus"),
+        ("config", add_config_command, True, "print the resolved configuration and what it implies"),
     ):
-        verb = verbs.add_parser(name, help=text, epilog=OVERRIDES)
-        add_config_argument(verb)
-        if name == "producer":
-            verb.add_argument("--name", default="", help="name of this producer (default: host and process id)")
-            verb.add_argument("--restarts", type=int, default=0, metavar="N", help="start it again if it dies, N times")
-            verb.add_argument("--parent", type=int, help=argparse.SUPPRESS)
-        else:
-            verb.add_argument("--resume", action="store_true", help="continue from the newest checkpoint in run.dir")
-            verb.add_argument("--supervised", action="store_true", help=argparse.SUPPRESS)
-        verb.set_defaults(command=command)
+        set_up(verb := verbs.add_parser(name, help=summary, epilog=OVERRIDES if takes_keys else None))
+        describe(verb, summary)
+    return parser
 
-    evaluate = verbs.add_parser("eval", help="measure the held-out accuracy of a checkpoint", epilog=OVERRIDES)
-    add_config_argument(evaluate)
-    evaluate.add_argument(
+
+def _add_run(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("file", nargs="?", type=Path, help="configuration in TOML, or a run directory to continue")
+    add("--example", metavar="NAME", help="run an example of this package, such as arithmetic")
+    add("--resume", type=Path, metavar="DIR", help="continue the run in this directory")
+    add("--plain", action="store_true", help="print plain lines instead of live progress")
+    add("--show-prints", action="store_true", help="show what reward functions print")
+    add("--show-completions", type=int, default=0, metavar="N", help="print N rollouts of recent batches")
+    parser.set_defaults(command=_run)
+
+
+def _add_resumable(command: Callable[[argparse.Namespace, list[str]], int], parser: argparse.ArgumentParser) -> None:
+    add_config_argument(parser)
+    parser.add_argument("--resume", action="store_true", help="continue from the newest checkpoint in run.dir")
+    parser.add_argument("--supervised", action="store_true", help=argparse.SUPPRESS)
+    parser.set_defaults(command=command)
+
+
+def _add_producer(parser: argparse.ArgumentParser) -> None:
+    add_config_argument(parser)
+    parser.add_argument("--name", default="", help="name of this producer (default: host and process id)")
+    parser.add_argument("--restarts", type=int, default=0, metavar="N", help="start it again if it dies, N times")
+    parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)
+    parser.set_defaults(command=_producer)
+
+
+def _add_eval(parser: argparse.ArgumentParser) -> None:
+    add_config_argument(parser)
+    parser.add_argument(
         "--checkpoint",
         type=Path,
         metavar="DIR",
         help="model or adapter (default: the last of a run directory, or model.path)",
     )
-    evaluate.add_argument("--json", action="store_true", help="print one JSON object")
-    evaluate.set_defaults(command=_eval)
-
-    verify = verbs.add_parser(
-        "verify", help="check gold answers, explain a verdict, measure a verifier", epilog=OVERRIDES
-    )
-    add_verify_commands(verify)
-    add_keys_commands(verbs.add_parser("keys", help="manage the keys of processes that may join a run over a network"))
-    add_simulate_command(
-        verbs.add_parser("simulate", help="compare allocation policies in a simulated world or on records")
-    )
-    add_doctor_command(verbs.add_parser("doctor", help="check a machine before a run costs money", epilog=OVERRIDES))
-
-    add_status_command(
-        verbs.add_parser("status", help="print the current state of a run in progress", epilog=OVERRIDES)
-    )
-    add_report_command(verbs.add_parser("report", help="write an HTML page about a run"))
-    add_compare_command(verbs.add_parser("compare", help="compare runs: accuracy over tokens and time, with intervals"))
-    add_export_command(verbs.add_parser("export", help="write the model of a run for serving", epilog=OVERRIDES))
-    add_rollouts_command(
-        verbs.add_parser("rollouts", help="show prompts of a run with their responses and verdicts", epilog=OVERRIDES)
-    )
-    add_prompts_command(verbs.add_parser("prompts", help="list the prompts of a run: active, solved or hopeless"))
-    add_top_command(verbs.add_parser("top", help="watch a run in progress live", epilog=OVERRIDES))
-    add_dashboards_command(
-        verbs.add_parser("dashboards", help="write dashboards for Grafana and alerts for Prometheus")
-    )
-
-    config = verbs.add_parser("config", help="print the resolved configuration and what it implies", epilog=OVERRIDES)
-    add_config_command(config)
-    return parser
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.set_defaults(command=_eval)
 
 
 def split_overrides(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -254,7 +251,8 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
         else:
             from gvm_stream.display.allocator_log import AllocatorLog
 
-            run_allocator(config, resume=options.resume, supervised=False, origins=origins, display=AllocatorLog())
+            display = AllocatorLog(config.run.log_format)
+            run_allocator(config, resume=options.resume, supervised=False, origins=origins, display=display)
     return 0
 
 

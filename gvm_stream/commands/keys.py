@@ -9,6 +9,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from gvm_stream.commands.help import describe
+
 WHERE = (
     ("learner", "the learner's host"),
     ("producer", "every producer's host"),
@@ -21,7 +23,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
     verbs = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
     def add(name: str, command: Callable[[argparse.Namespace, list[str]], int], text: str) -> argparse.ArgumentParser:
-        verb = verbs.add_parser(name, help=text, description=text)
+        describe(verb := verbs.add_parser(name, help=text), text)
         verb.add_argument("folder", type=Path, metavar="DIR", help="folder with the keys")
         verb.set_defaults(command=command)
         return verb

@@ -37,7 +37,10 @@ LEGEND = (
 
 def add_command(parser: argparse.ArgumentParser) -> None:
     """Set up `parser` as the parser of `gvm-stream prompts`."""
-    parser.description = f"{ORDER} The next run can start from the output of --json, as data.estimates."
+    parser.description = (
+        f"List the training prompts of a run with their estimated pass rates. {ORDER} The next run can start from the "
+        "output of --json, as data.estimates."
+    )
     parser.add_argument("run", type=Path, metavar="RUN", help="directory of a run, which may still be running")
     parser.add_argument("--state", choices=STATES, help="only the prompts in this state")
     parser.add_argument("--number", type=int, metavar="N", help=f"how many (default: {SHOWN}; all with --json)")

@@ -22,22 +22,23 @@ MORE_PROMPTS = (
 
 def sizes(sampling: BatchSampling) -> str:
     if sampling.fewest == sampling.most:
-        return f"{sampling.most} rollout{'s' * (sampling.most != 1)} a prompt"
-    return f"{sampling.mean:.1f} rollouts a prompt ({sampling.fewest} to {sampling.most})"
+        return f"{sampling.most} rollout{'s' * (sampling.most != 1)} per prompt"
+    return f"{sampling.mean:.1f} rollouts per prompt ({sampling.fewest} to {sampling.most})"
 
 
 def stops(sampling: BatchSampling) -> str:
     return ", ".join(f"{n:,} {STOPS.get(stop, plain(stop))}" for stop, n in Counter(sampling.stops).most_common())
 
 
-def variances(variance: RelativeVariance) -> str:
+def variances(variance: RelativeVariance, *, between: bool = True) -> str:
     """Return the figures that are known. The measurement has its 95 % interval."""
     text = f"target {variance.target:g}"
     if variance.predicted is not None:
         text += f", predicted {variance.predicted:.2g}"
     if variance.measured is not None:
         margin = "(rough)" if variance.margin is None else f"± {variance.margin:.2g}"
-        text += f", measured {variance.measured:.2g} {margin}, between prompts {variance.between_prompts or 0:.2g}"
+        text += f", measured {variance.measured:.2g} {margin}"
+        text += f", between prompts {variance.between_prompts or 0:.2g}" * between
     return text
 
 
@@ -74,15 +75,15 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         most=max(one.most for one in batches),
         stops=sum((Counter(one.stops) for one in batches), Counter()),
     )
-    yield "allocation", f"{report['allocation']['policy']}: {sizes(whole)}"
-    yield "groups stopped", stops(whole)
+    yield "allocation", sizes(whole) + f"; groups: {stops(whole)}" * bool(whole.stops.keys() - {"all_ended", "control"})
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
-        states = ", ".join(f"{n:,} {state}" for state, n in census["prompts"].items())
-        yield "selection", f"prompts were drawn by their expected signal; at the end {states}"
+        counts = Counter(census["prompts"])
+        rare = f"{counts['solved']:,} solved and {counts['hopeless']:,} hopeless"
+        yield "selection", f"preferred prompts with mixed outcomes; at the end, {rare} of {counts.total():,}"
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
     if variance := overall_variance(report):
         uniform = max(report["config"]["allocation"]["rollouts_per_prompt"], 2)
-        yield "variance", f"{variances(variance)}; equal groups of {uniform:g} have 1"
+        yield "gradient variance", f"{variances(variance, between=False)}, relative to fixed groups of {uniform:g}"
         if text := advice(variance):
             yield "advice", text

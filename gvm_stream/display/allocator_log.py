@@ -1,4 +1,4 @@
-"""Progress and report of an allocator that is started on its own. In `gvm-stream run`, the supervisor shows them."""
+"""Progress, summary and report of an allocator that is started on its own."""
 
 from __future__ import annotations
 
@@ -7,17 +7,22 @@ from pathlib import Path
 
 from gvm_stream.display import allocation, terminal
 from gvm_stream.display.report.file import load_report
+from gvm_stream.display.summary import summary
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.files import write_atomically
 from gvm_stream.wire.messages import Status
 
 log = logging.getLogger(__name__)
 
+LOG_PREFIX = 28
+"""Number of columns that the time, the level and the process take in a line of the log."""
+
 
 class AllocatorLog:
-    def __init__(self) -> None:
+    def __init__(self, log_format: str = "human") -> None:
+        self._log_format = log_format
         self._rates = terminal.Rates()
-        self._lines = terminal.ProgressLines()
+        self._lines = terminal.ProgressLines(terminal.LINE_WIDTH - LOG_PREFIX)
         self._told, self._timed = {""}, False
 
     def show(self, status: Status) -> None:
@@ -34,12 +39,13 @@ class AllocatorLog:
     def ended(self, folder: Path) -> None:
         from gvm_stream.display.report.page import render  # imports jinja2, which is needed only here
 
-        page = folder / "report.html"
+        page, report = folder / "report.html", None
         try:
-            for label, text in allocation.summary_rows(report := load_report(folder)):
-                log.info("%s: %s", label, text)
-            write_atomically(page, render(report, folder.name, folder).encode())
+            write_atomically(page, render(report := load_report(folder), folder.name, folder).encode())
         except (OSError, GvmStreamError) as error:
             log.warning("%s cannot be written: %s", page, error)
-        else:
-            log.info("the report is in %s", page)
+        if report and self._log_format == "json":
+            log.info("%s", "\n".join(summary(report, folder)))
+        elif report:
+            console = terminal.PlainConsole(soft_wrap=True)
+            console.print("", *summary(report, folder, console.text_width), sep="\n")

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 import signal
+import textwrap
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -15,11 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from gvm_stream.config import UNLIMITED_STEPS
-from gvm_stream.display import allocation
 from gvm_stream.errors import plain
 from gvm_stream.wire.messages import PeerStatus, Status
 
 UNKNOWN = "-"
+LINE_WIDTH = 120
+"""Greatest number of columns of a progress line, and of the summary."""
+OFTEN_TRUNCATED = 0.1
+"""Share of truncated responses from which a progress line shows it."""
 RATE_WINDOW_S = 10.0
 TIMED_BATCHES = 3
 LINES_PER_BATCH, START_LINES = 4, 10
@@ -30,8 +34,7 @@ BLOCKS = "▁▂▃▄▅▆▇█"
 SHARES, UNBOUNDED = (0.0, 1.0), (-math.inf, math.inf)
 """Ranges of values, to which their intervals are cut."""
 SELECTED_REWARD = (
-    "The training reward can stay flat while the model improves, because prompt selection favours prompts with mixed "
-    "outcomes. Only held-out evaluations show the progress."
+    "The training reward can stay flat, since prompts with mixed outcomes are preferred. Judge by the held-out score."
 )
 
 
@@ -41,6 +44,11 @@ class PlainConsole(Console):
 
     def __init__(self, **options: Any) -> None:  # noqa: ANN401
         super().__init__(markup=False, emoji=False, highlight=False, **options)
+
+    @property
+    def text_width(self) -> int:
+        """Number of columns at which sentences are wrapped."""
+        return min(self.width, LINE_WIDTH) if self.is_terminal else LINE_WIDTH
 
     def render_str(self, text: str, **options: Any) -> Text:  # noqa: ANN401
         return super().render_str(plain(text), **options)
@@ -186,13 +194,22 @@ def of_steps(step: int, steps: int, between: str = " of ") -> str:
     return f"{step}" if steps == UNLIMITED_STEPS else f"{step}{between}{steps}"
 
 
-def left(status: Status) -> str:
-    """Return the estimated time until the end of the run at its recent pace, or an empty string if there is no
-    estimate."""
+def clock(seconds: float) -> str:
+    """Return a time as minutes:seconds, or as hours:minutes:seconds."""
+    minutes, s = divmod(round(seconds), 60)
+    hours, m = divmod(minutes, 60)
+    return f"{hours}:{m:02}:{s:02}" if hours else f"{m}:{s:02}"
+
+
+def seconds_left(status: Status) -> float:
+    """Return the time until the end of the run at its recent pace, or 0 if there is no estimate."""
     if not 0 < status.step < status.steps or status.steps == UNLIMITED_STEPS:
-        return ""
-    pace_s = status.seconds / status.step if status.pace_s is None else status.pace_s
-    return f"about {duration(pace_s * (status.steps - status.step))} left" if pace_s else ""
+        return 0.0
+    return (status.seconds / status.step if status.pace_s is None else status.pace_s) * (status.steps - status.step)
+
+
+def left(status: Status) -> str:
+    return f"about {duration(seconds)} left" if (seconds := seconds_left(status)) else ""
 
 
 def measured_pace(status: Status) -> str:
@@ -202,24 +219,23 @@ def measured_pace(status: Status) -> str:
     return f"Measured: {'; '.join(filter(None, [f'a batch takes {duration(status.pace_s)}', left(status)]))}."
 
 
-def line(status: Status, rates: Rates, width: float = math.inf) -> str:
-    """Return the state of the run in one line, for logs. What matters least is left out until it fits `width`."""
+def line(status: Status, rates: Rates, width: int = LINE_WIDTH) -> str:
+    """Return the state of the run in one line. The parts with the highest rank are left out until it fits `width`."""
     last, speed = status.last_step, rates.per_second
-    measured = last if last and last.response_tokens else None
-    batch = of_steps(status.step, status.steps, "/")
+    sampling = status.census.sampling if status.census else None
+    waiting = _waiting(status) if speed and not speed[0] else ""
+    routine = status.phase == "training" or (status.phase == "evaluating" and 0 < status.step < status.steps)
     ranked = [
-        (0, f"{duration(status.seconds):>11}  {plain(status.phase):>10}  batch {batch}"),
-        (2, left(status)),
-        (7, f"version {status.version}" if status.version >= 0 else ""),
-        (6, f"{status.rollouts:,} rollouts"),
-        (4, f"{speed[0]:,.0f} tokens/s" if speed and speed[0] else _waiting(status) if speed else ""),
-        (3, f"reward {share(last.reward_mean)}" if last else ""),
-        (5, f"lag {last.mean_lag:.2f}" if last else ""),
-        (8, responses(measured.response_tokens, measured.cut_share) if measured else ""),
-        (9, f"{measured.unsolved_groups} of {measured.groups} unsolved" if measured else ""),
-        (5, allocation.newest_batch(status)),
-        (3, f"variance {number(v.predicted)} (target {v.target:g})" if (v := status.variance) else ""),
-        (1, f"held-out {newest_heldout(status)}" if status.accuracy else ""),
+        (0, f"{clock(status.seconds):>5}  batch {of_steps(status.step, status.steps, '/')}"),
+        (3, "" if routine or waiting else plain(status.phase)),
+        (5, f"{clock(seconds)} left" if (seconds := seconds_left(status)) else ""),
+        (9, "" if last or not status.rollouts else f"{status.rollouts:,} rollouts"),
+        (8, f"{speed[0]:,.0f} tokens/s" if speed and speed[0] else ""),
+        (7, f"{sampling.mean:.1f} rollouts/prompt" if sampling else ""),
+        (6, f"{last.cut_share:.0%} truncated" if last and last.cut_share >= OFTEN_TRUNCATED else ""),
+        (4, f"reward {share(last.reward_mean)}" if last else ""),
+        (1, f"held-out {newest_heldout(status)} at batch {status.accuracy[-1][0]}" if status.accuracy else ""),
+        (2, textwrap.shorten(waiting, width // 2, placeholder=" ...")),
     ]
     while len(text := "  ".join(part for _, part in ranked if part)) > width and len(ranked) > 1:
         ranked.remove(max(ranked))
@@ -229,8 +245,8 @@ def line(status: Status, rates: Rates, width: float = math.inf) -> str:
 class ProgressLines:
     """Progress lines for a log, without those that repeat the previous one apart from the time."""
 
-    def __init__(self) -> None:
-        self._previous, self._stage, self._due_s = "", (-1, ""), 0.0
+    def __init__(self, width: int = LINE_WIDTH) -> None:
+        self._width, self._previous, self._stage, self._due_s = width, "", (-1, ""), 0.0
 
     def next(self, status: Status, rates: Rates) -> str:
         """Return the line, or an empty string for a repetition, or if it is too early in a long batch."""
@@ -238,8 +254,8 @@ class ProgressLines:
             return ""
         interval = status.pace_s / LINES_PER_BATCH if status.pace_s else min(60, status.seconds / START_LINES)
         self._stage, self._due_s = (status.step, status.phase), status.seconds + interval * (interval > RATE_WINDOW_S)
-        text = line(status, rates)
-        previous, self._previous = self._previous, text.lstrip().removeprefix(duration(status.seconds))
+        text = line(status, rates, self._width)
+        previous, self._previous = self._previous, text.lstrip().removeprefix(clock(status.seconds))
         return "" if previous == self._previous else text
 
 

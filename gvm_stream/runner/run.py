@@ -196,12 +196,7 @@ def supervise(
         write_atomically(folder / "report.html", render(report, folder.name).encode())
     except OSError as error:
         progress.note(f"{folder / 'report.html'} cannot be written: {error.strerror}")
-    progress.summary(report, folder)
-    if lost := report["faults"].get("lost_batches"):
-        progress.note(
-            f"the last {lost} batches before a restart were lost with a part of {folder / SPOOL}, and others were "
-            "sampled and trained on in their place"
-        )
+    progress.summary(report, folder, wording.resume(folder) if config.stream.spool else "")
     return 0 if report["outcome"] == "finished" else 130
 
 

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from gvm_stream.commands.doctor.finding import Finding
     from gvm_stream.config import Config
 
-DESCRIPTION = """Check this machine, and with --config what a run in it would need. Run it on every host: of an address
-that is another host's it is checked that it can be reached. The last check generates a few tokens, scores them and runs
-a backward pass. Exit status 1 if a check fails."""
+DESCRIPTION = """Check this machine, and with --config what a run would need. Run it on every host, because it also
+checks that the addresses of other hosts can be reached. The last check generates a few tokens, scores them and runs
+a backward pass."""
 
 BEFORE_TRIAL = ("gpus", "engine", "model", "combination")
 """Checks that must not have failed for the trial to run."""

@@ -17,6 +17,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from gvm_stream.commands.help import describe
 from gvm_stream.errors import ConfigError, ModelError, plain
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
     verbs = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
 
     def add(name: str, command: Callable[[argparse.Namespace, list[str]], int], text: str) -> argparse.ArgumentParser:
-        verb = verbs.add_parser(name, help=text, description=text, epilog=parser.epilog)
+        describe(verb := verbs.add_parser(name, help=text, epilog=parser.epilog), text)
         verb.add_argument("--config", type=Path, metavar="FILE", help="configuration of a run, TOML")
         verb.add_argument("--kind", help="verifier (default: that of the configuration, or math)")
         verb.set_defaults(command=command)

@@ -25,7 +25,7 @@ from rich.live import Live
 from gvm_stream.commands.watch.status import PATIENCE_S, ask, observer
 from gvm_stream.config import StreamSection
 from gvm_stream.display import terminal
-from gvm_stream.display.top_view import WIDE, TopView, picture
+from gvm_stream.display.top_view import TopView, picture
 from gvm_stream.errors import StreamError, WireError
 from gvm_stream.processes.event_loop import leaf_error, run_process, set_on_signal
 from gvm_stream.wire.link import open_link
@@ -74,7 +74,7 @@ async def _lines(stream: StreamSection, view: TopView, console: Console) -> None
         await trio.sleep(INTERVAL_S)
         while True:
             complaint = view.connection_error(time.time())
-            text = terminal.line(view.status, view.rates, WIDE) if view.status and not complaint else complaint
+            text = terminal.line(view.status, view.rates) if view.status and not complaint else complaint
             console.print(text, soft_wrap=True)
             await trio.sleep(LINE_INTERVAL_S)
 

@@ -19,6 +19,7 @@ from gvm_stream.config import UNLIMITED_STEPS, Config
 from gvm_stream.display.report import charts
 from gvm_stream.display.report.census import category_rows, census_charts
 from gvm_stream.display.report.charts import Chart, ChartBin, Series, floats
+from gvm_stream.display.report.details import detail_rows
 from gvm_stream.display.report.objective import POINTS, implied
 from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_charts, target_verdicts
 from gvm_stream.display.report.template import fill
@@ -77,6 +78,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             difficulty=_difficulty(report),
             objective=_objective(report, config),
             **_samples(run or Path(config.run.dir), config),
+            details=list(detail_rows(report)),
             faults=_faults(report),
             settings=_settings(report["config"]),
             environment=_flat(report["environment"]),

@@ -31,7 +31,7 @@ def sampling_charts(report: RunReport) -> list[Chart]:
     sizes = [Series(key, [getattr(row, key) for row in batches.values()]) for key in ("mean", "fewest", "most")]
     stops = [Series(words, [row.stops.get(stop, 0) for row in batches.values()]) for stop, words in STOPS.items()]
     return [
-        line_chart("Rollouts a prompt", "batches", [*batches], sizes, include=(0.0,)),
+        line_chart("Rollouts per prompt", "batches", [*batches], sizes, include=(0.0,)),
         line_chart("Reasons for stopping", "batches", [*batches], [one for one in stops if any(one.y)], include=(0.0,)),
     ]
 
@@ -46,12 +46,13 @@ def target_verdicts(report: RunReport) -> list[Conclusion]:
     if not (variance := allocation.overall_variance(report)):
         return []
     question, advice = "Was the variance target met?", allocation.advice(variance)
-    text = f"Relative to equal groups: {allocation.variances(variance)}."
+    text = f"Relative to equal groups: {allocation.variances(variance, between=False)}."
     more = "A longer run measures more, and so does learner.measure_every = 1."
     if variance.measured is None or variance.margin is None:
         return [Conclusion(question, "Too few measurements", "unclear", text, more)]
     limit = (1 + TOLERANCE) * variance.target
     text += f" A measured variance of up to {limit:.3g} counts as met."
+    text += f" The variance between prompts, {variance.between_prompts or 0:.2g}, is no part of the target."
     if variance.measured + variance.margin <= limit:
         return [Conclusion(question, "Yes", "good", text, advice)]
     if variance.measured - variance.margin <= limit:
