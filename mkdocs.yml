@@ -43,6 +43,8 @@ nav:
       - results.md
   - Reference:
       - configuration.md
+      - policies.md
+      - learner.md
       - api.md
       - metrics.md
       - report.md

@@ -79,8 +79,8 @@ class BatchAllocator:
 
     def __init__(self, settings: Settings, *, seed: int, costs: Costs | None = None) -> None:
         refuse_online_settings(settings)
-        does = settings.capabilities
-        if does.changes_plan or does.picks_prompts or does.sets_prompt_count:
+        capabilities = settings.capabilities
+        if capabilities.changes_plan or capabilities.picks_prompts or capabilities.sets_prompt_count:
             raise ValueError(f"{policy_in_words(settings)} decides more than the sizes of groups: use OnlineAllocator")
         if settings.retire_alpha:
             raise ValueError(f"retire_alpha = {settings.retire_alpha}: only OnlineAllocator can leave out prompts")
@@ -195,10 +195,10 @@ class BatchAllocator:
             rng = np.random.default_rng((self._seed, self._draws, 5))
             if count is None:
                 self._offered = (asked.tolist() + self._offered)[: max(RECENT, offered)]
-                drawn = selector.thin(self._planner.view(np.array(self._offered), self.version, rng), offered)
+                drawn = selector.thin(self._planner.prompt_stats(np.array(self._offered), self.version, rng), offered)
             else:
                 of = np.unique([""] * offered if strata is None else list(map(str, strata)), return_inverse=True)[1]
-                drawn = selector.select(self._planner.view(asked, self.version, rng), count, of)
+                drawn = selector.select(self._planner.prompt_stats(asked, self.version, rng), count, of)
             if selector.elimination.unbiased:
                 self._weights.update(zip(asked[drawn.indices].tolist(), drawn.weights.tolist(), strict=True))
             return drawn.indices
@@ -274,7 +274,9 @@ class BatchAllocator:
             of, mean = np.array(self._positions(prompts), np.int64), self.settings.budget.rollouts
             order = np.argsort(of, kind="stable")
             different, starts = np.unique(of[order], return_index=True)
-            factors = self._planner.view(different, sampled).weight * self._selection_weights(different.tolist())
+            factors = self._planner.prompt_stats(different, sampled).weight * self._selection_weights(
+                different.tolist()
+            )
             groups = np.split(order, starts)[1:]
             for position, weight, rows in zip(different.tolist(), factors.tolist(), groups, strict=True):
                 scored = rows[~np.isnan(reward[rows])]

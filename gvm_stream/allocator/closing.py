@@ -27,8 +27,8 @@ def close_group(
     `reason`, it has that of `stop_reason`."""
     counted = group.counted()
     scored = [outcome for _, _, outcome in counted]
-    rewards, won = _rewards(scored, planner), [outcome.accepted for outcome in scored]
-    successes = sum(won)
+    rewards, is_success = _rewards(scored, planner), [outcome.accepted for outcome in scored]
+    successes = sum(is_success)
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
     weights, variance_ratio = [0.0] * len(scored), None
@@ -36,11 +36,11 @@ def close_group(
         variance_ratio = progress.variance_ratio
         if rule.baseline:
             weights = progress.weights
-            coefficients = rule.baseline.coefficients(rewards, won, weights).tolist()
+            coefficients = rule.baseline.coefficients(rewards, is_success, weights).tolist()
         else:
             coefficients = weighted_rloo(np.array(rewards, float), np.array(progress.weights)).tolist()
     else:
-        coefficients = _coefficients(group, np.array(rewards, float), np.array(won), planner) if scored else []
+        coefficients = _coefficients(group, np.array(rewards, float), np.array(is_success), planner) if scored else []
     members = [
         structs.replace(
             _BLANK,
@@ -61,7 +61,7 @@ def close_group(
         group=group.number,
         prompt=prompt,
         step=group.step,
-        planned=group.target - group.missing,
+        planned=group.size - group.missing,
         weight=group.weight,
         prior=group.prior,
         members=tuple(members),
@@ -89,23 +89,27 @@ def _rewards(scored: list[Scored], planner: Planner) -> list[float]:
     return [floor.lowered(o.reward, real) if o.ranks_last(last) else o.reward for o in scored]
 
 
-def _coefficients(group: OpenGroup, rewards: Floats, won: Bools, planner: Planner) -> list[float]:
+def _coefficients(group: OpenGroup, rewards: Floats, is_success: Bools, planner: Planner) -> list[float]:
     chosen: Floats | None = None
     if planner.capabilities.design == "reference" and not group.shadow:
         chosen = planner.policy.coefficients(replace(group.outcomes(group.pilot), rewards=rewards))
     if chosen is None:
-        chosen = _of_design(rewards, won, group.rule, planner)
+        chosen = _of_design(rewards, is_success, group.rule, planner)
     if planner.settings.keep is not None:
-        chosen = down_sample(chosen, rewards, planner.settings.keep, won)
+        chosen = down_sample(chosen, rewards, planner.settings.keep, is_success)
     coefficients: list[float] = chosen.tolist()
     return coefficients
 
 
-def _of_design(rewards: Floats, won: Bools, rule: StoppingRule | None, planner: Planner) -> Floats:
+def _of_design(rewards: Floats, is_success: Bools, rule: StoppingRule | None, planner: Planner) -> Floats:
     coefficient = planner.settings.coefficient
     if rule is None or coefficient == "raft":
-        return FIXED[coefficient](rewards, won)
-    return accepted(rewards, rule, won) if coefficient == "reinforce" else class_conditional(rewards, rule, won)
+        return FIXED[coefficient](rewards, is_success)
+    return (
+        accepted(rewards, rule, is_success)
+        if coefficient == "reinforce"
+        else class_conditional(rewards, rule, is_success)
+    )
 
 
 def learn(group: OpenGroup, planner: Planner, prompts: Prompts, version: int) -> None:

@@ -24,35 +24,36 @@ MAX_CHANGE = 4.0
 UNIT_RATE = 0.1
 
 
-class TargetShares(msgspec.Struct):
+class RuleFeedback(msgspec.Struct):
     model: VarianceModel = msgspec.field(default_factory=VarianceModel)
     correction: float = 0.0
-    """Logarithm of the variance over its forecast. It makes up for control groups, and for errors of the model."""
+    """Log ratio of the variance to its forecast. It compensates for control groups, and for errors of the model."""
     groups: int = 0
     variance_unit: float = 0.0
-    """Usual variance of a uniform group."""
+    """Running mean of the gradient variance of a group of a fixed size."""
     norm_unit: float = 0.0
-    """Usual squared gradient norm."""
+    """Running mean of the squared gradient norm."""
     overrun: float = 1.0
-    """Usual number of rollouts over that which was planned before the first."""
+    """Running mean of a group's final size divided by its size as planned before the first rollout."""
     prompts: int = 0
     """Number of prompts that the newest batch asked for."""
     miss_unit: float = 0.0
-    """Usual variance of a batch of equal groups, in which a pooled miss is counted."""
+    """Running mean of a batch's variance with fixed groups. It is the unit of a pooled deviation from the target."""
 
     def observe(
         self, target: float, groups: Sequence[tuple[GroupVariance, TargetProgress | None]], *, pooled: bool = False
     ) -> None:
-        """Learn from the groups of a batch. Control groups have no progress. A `pooled` miss is a difference of sums
-        and no ratio, because with a prior baseline a batch can have variance where equal groups have none."""
-        if ruled := [progress.weights for _, progress in groups if progress]:
-            planned = sum(1 / weights[0] for weights in ruled)
-            self.overrun, _ = _follow(self.overrun, sum(map(len, ruled)) / planned)
+        """Learn from the groups of a batch. Control groups have no progress. With `pooled`, the deviation from the
+        target is a difference instead of a ratio: with a prior baseline, a batch can have variance where fixed groups
+        have none."""
+        if rule_weights := [progress.weights for _, progress in groups if progress]:
+            planned = sum(1 / weights[0] for weights in rule_weights)
+            self.overrun, _ = _running_mean(self.overrun, sum(map(len, rule_weights)) / planned)
         if not 0 < (uniform := sum(sum(group.uniform) for group, _ in groups)) < math.inf:
             return
         count = len(groups)
-        self.norm_unit, _ = _follow(self.norm_unit, sum(group.norm for group, _ in groups) / count)
-        self.variance_unit, weight = _follow(self.variance_unit, uniform / count)
+        self.norm_unit, _ = _running_mean(self.norm_unit, sum(group.norm for group, _ in groups) / count)
+        self.variance_unit, weight = _running_mean(self.variance_unit, uniform / count)
         actual = sum(group.variance for group, _ in groups)
         if pooled:
             size = (abs(actual) / target + uniform) / 2
@@ -71,17 +72,17 @@ class TargetShares(msgspec.Struct):
             inputs, exposures, variances = map(np.array, zip(*rows, strict=True))
             self.model.observe(inputs, exposures, variances, count)
 
-    def evidence(self, view: PromptStats, estimates: Estimates) -> list[PromptEvidence]:
-        rollouts, norms, total = estimates.totals(view.prompts)
+    def evidence(self, stats: PromptStats, estimates: Estimates) -> list[PromptEvidence]:
+        rollouts, norms, total = estimates.totals(stats.prompts)
         norm = (PRIOR_NORMS + (total / self.norm_unit if self.norm_unit else norms)) / (PRIOR_NORMS + norms)
         # Until lengths are known, `cost` is a guess, and all prompts would seem to differ from it in the same way.
         rollouts = rollouts + (PRIOR_ROLLOUTS if estimates.knows_costs else math.inf)
-        columns = *view.posterior.matched(), view.cost, rollouts, norm, PRIOR_NORMS + norms, *(view.grades or (1, 0))
+        columns = *stats.posterior.matched(), stats.cost, rollouts, norm, PRIOR_NORMS + norms, *(stats.grades or (1, 0))
         table = np.column_stack(np.broadcast_arrays(*columns, self.norm_unit, estimates.rewards.unit))
         return [PromptEvidence(*row) for row in table.tolist()]
 
 
-def _follow(usual: float, value: float) -> tuple[float, float]:
+def _running_mean(usual: float, value: float) -> tuple[float, float]:
     """Return a running mean after `value`, and the value relative to the mean before, both with a bounded change."""
     relative = min(max(value / usual, 1 / MAX_CHANGE), MAX_CHANGE) if usual else 1.0
     return (usual or value) * (1 + UNIT_RATE * (relative - 1)), relative

@@ -229,16 +229,16 @@ class FixedGroups:
 
 
 def _check_policy(settings: Settings) -> None:
-    does, policy = settings.capabilities, policy_in_words(settings)
-    if does.design != "planned" or does.refills or does.max_draws > 1:
+    capabilities, policy = settings.capabilities, policy_in_words(settings)
+    if capabilities.design != "planned" or capabilities.refills or capabilities.max_draws > 1:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")
-    if does.sets_prompt_count:
+    if capabilities.sets_prompt_count:
         warnings.warn(
             f"{policy} decides how many prompts share a step, which has no effect with fixed groups: every step has "
             f"prompts_per_step = {settings.prompts_per_step} prompts",
             stacklevel=3,
         )
-    if does.two_stage:
+    if capabilities.two_stage:
         warnings.warn(f"{policy} has a second stage, which fixed groups never sample", stacklevel=3)
     warn_without_outcomes(settings, stacklevel=4)
 

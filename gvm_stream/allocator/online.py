@@ -292,8 +292,8 @@ class OnlineAllocator:
                 # The rollouts of a prompt are issued together, so that samplers can share the work on the prompt.
                 prompt = self.prompts.ids[group.prompt]
                 kind = "shadow-uniform" if group.shadow else self.settings.policy
-                indices = range(len(group.rollout_ids), min(len(group.rollout_ids) + slots - len(items), group.target))
-                reasons = _reasons(kind, group.target)
+                indices = range(len(group.rollout_ids), min(len(group.rollout_ids) + slots - len(items), group.size))
+                reasons = _reasons(kind, group.size)
                 issued = self.ledger.issue_all(group.number, prompt, indices, group.step, min_version, reasons)
                 group.launch(*[item.rollout_id for item in issued])
                 items += issued
@@ -316,7 +316,7 @@ class OnlineAllocator:
                 items.append(self.ledger.reissue(heappop(self._retry)[-1]))
             return items
         group = self._scheduler.groups[item.group]
-        return self.ask(group.target - len(group.rollout_ids), item.min_version)
+        return self.ask(group.size - len(group.rollout_ids), item.min_version)
 
     def can_issue(self, version: int) -> bool:
         """Return whether it is worth calling `ask`.
@@ -614,7 +614,8 @@ class OnlineAllocator:
 
     @property
     def variance_target(self) -> float | None:
-        """Planned value of `variance`; None unless there is a target, or the policy draws its prompts."""
+        """Planned value of `variance`, in the unit of the squared norms; None unless there is a target, or the policy
+        draws its prompts. `Settings.variance_target` is a ratio instead: compare that with `relative_variance`."""
         return self.monitor.variance_target
 
     @property

@@ -47,11 +47,14 @@ class GroupState(Enum):
 
 
 OVER = (GroupState.COMPLETE, GroupState.CANCELLED, GroupState.COMMITTED)
-_SAVED = (
-    *("assisted", "chance", "failed", "failures", "first", "left", "missing", "number", "pilot", "prior", "prompt"),
-    *("read", "rounds", "shadow", "spread", "step", "stragglers", "successes", "target", "tokens", "tried", "weight"),
-)
-"""Attributes of a group that are saved as they are. Their names are keys of the stored format."""
+_SAVED = {
+    name: name
+    for name in (
+        *("assisted", "failed", "failures", "first", "missing", "number", "pilot", "prior", "prompt", "read", "rounds"),
+        *("shadow", "step", "stragglers", "successes", "tokens", "tried", "weight"),
+    )
+} | {"size": "target", "unfinished": "left", "sampling_prob": "chance", "between_prompt_variance": "spread"}
+"""Attributes of a group that are saved as they are, each with its key in the stored format."""
 
 
 class OpenGroup:
@@ -78,11 +81,12 @@ class OpenGroup:
         """Oldest policy version that may sample it, if its deadline asks for a newer one than its batch."""
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
         self.rule = cast("AnyRule | None", plan.rule)
-        self.spread, self.chance, self.target_rule = plan.spread, plan.chance, plan.target_rule
-        self.target = self.first
+        self.between_prompt_variance, self.sampling_prob = plan.between_prompt_variance, plan.sampling_prob
+        self.target_rule = plan.target_rule
+        self.size = self.first
         """Number of rollouts to launch, as far as it is decided."""
-        self.left = self.target
-        """Number of rollouts in `target` that have not ended."""
+        self.unfinished = self.size
+        """Number of rollouts in `size` that have not ended."""
         self.rollout_ids: list[int] = []
         """Rollout ids of the launched rollouts, in launch order."""
         self.entries: list[Entry] = []
@@ -111,7 +115,7 @@ class OpenGroup:
     def plan(self) -> PlannedGroup:
         """Return the plan that the group began with."""
         required = self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule
-        return PlannedGroup(*required, self.spread, self.chance, self.target_rule)
+        return PlannedGroup(*required, self.between_prompt_variance, self.sampling_prob, self.target_rule)
 
     def progress(self) -> TargetProgress | None:
         """Return how far the group has come towards its share of the variance target, if it has one."""
@@ -132,11 +136,11 @@ class OpenGroup:
     def record(self, index: int, outcome: Scored | None) -> None:
         """Record the end of rollout `index`; `outcome` is None if there is no verdict."""
         self.entries[index] = MISSING if outcome is None else outcome
-        self.left, self._progress = self.left - 1, None
+        self.unfinished, self._progress = self.unfinished - 1, None
 
     def extend(self, rollouts: int) -> None:
-        self.target += rollouts
-        self.left += rollouts
+        self.size += rollouts
+        self.unfinished += rollouts
 
     def read_on(self) -> bool:
         """Read the outcomes that have become readable. Return True if the rule ends the group."""
@@ -160,11 +164,11 @@ class OpenGroup:
                     return True
         return False
 
-    def wanted(self, rounds_ahead: int) -> int:
+    def rollouts_to_add(self, rounds_ahead: int) -> int:
         """Return how many rollouts to add so that the current round, and `rounds_ahead` more, can be completed."""
         assert self.rule is not None
         rounds = min(self.rule.max_rounds, self.rounds + 1 + rounds_ahead)
-        return self.rule.round_size * rounds + self.missing - self.target
+        return self.rule.round_size * rounds + self.missing - self.size
 
     def begin_second_stage(self, rollouts: int) -> None:
         self.pilot = len(self.entries)
@@ -198,11 +202,11 @@ class OpenGroup:
         )
 
     def tokens_of(self, rollout_ids: tuple[int, ...]) -> int:
-        wanted = set(rollout_ids)
+        ids = set(rollout_ids)
         return sum(
             entry.tokens
             for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True)
-            if rollout_id in wanted and isinstance(entry, Scored)
+            if rollout_id in ids and isinstance(entry, Scored)
         )
 
     def known(self, *, drained: bool) -> list[Scored]:
@@ -210,7 +214,7 @@ class OpenGroup:
         ended and, with a rule, only those that were read unless the group was `drained`. Which of the others have ended
         depends on their length, so they would bias the estimates."""
         entries = self.entries if drained or self.rule is None else self.entries[: self.read]
-        end = entries.index(None) if self.left and None in entries else len(entries)
+        end = entries.index(None) if self.unfinished and None in entries else len(entries)
         return [entry for entry in entries[:end] if isinstance(entry, Scored)]
 
     def outcomes(self, first: int = 0) -> Outcomes:
@@ -229,12 +233,12 @@ class OpenGroup:
 
     def running(self) -> list[int]:
         """Return the ids of the rollouts that have been launched and have not ended."""
-        if not self.left:
+        if not self.unfinished:
             return []
         return [rollout_id for rollout_id, entry in zip(self.rollout_ids, self.entries, strict=True) if entry is None]
 
     def state_dict(self) -> dict[str, Any]:
-        state = {name: getattr(self, name) for name in _SAVED}
+        state = {key: getattr(self, name) for name, key in _SAVED.items()}
         state |= {"closed": self.over, "dropped": self.state is GroupState.CANCELLED}
         state["settled"] = self.state is GroupState.COMMITTED
         state["rule"] = msgspec.to_builtins(self.rule)
@@ -254,8 +258,8 @@ class OpenGroup:
             group.state = GroupState.COMMITTED
         else:
             group.state = GroupState.CANCELLED if state["dropped"] else GroupState.COMPLETE
-        for name in _SAVED:
-            setattr(group, name, state[name])
+        for name, key in _SAVED.items():
+            setattr(group, name, state[key])
         group.rollout_ids, group.prior = list(state["works"]), tuple(state["prior"])
         group.batch, group.deadline, group.min_version = state.get("carry_over", (group.step, group.step, 0))
         group.rule = msgspec.convert(state["rule"], AnyRule | None)

@@ -1,4 +1,14 @@
-"""The plan of a batch (prompts, group sizes, weights and stopping rules), from the estimates of its prompts."""
+"""The plan of a batch (prompts, group sizes, weights and stopping rules), from the estimates of its prompts.
+
+Under the default policy, whose formulas are in `rule.py`, a batch is planned in four steps:
+
+1. Take the next prompts of the epoch as candidates, and estimate the gradient variance V and the cost c of each.
+2. Choose the scale, and with it the rollouts n = scale * sqrt(V / c) of each candidate and the number of prompts.
+3. Draw the prompts in proportion to curriculum weight * min(n, 1). Importance weights undo the second factor.
+4. Give each prompt a `TargetRule`, which stops its sampling. A few get control groups of a fixed size instead.
+
+Other policies have a `PromptSelector` choose the prompts, and then plan the group sizes themselves.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +28,8 @@ from gvm_stream.allocator.costs import Costs, TimeModel, is_amount
 from gvm_stream.allocator.estimates.features import Encoded
 from gvm_stream.allocator.estimates.population import HeldOutOutcomes
 from gvm_stream.allocator.estimates.table import Estimates
-from gvm_stream.allocator.estimates.variance import predicted_variance
-from gvm_stream.allocator.feedback import TargetShares
+from gvm_stream.allocator.estimates.variance import PromptEvidence, predicted_variance
+from gvm_stream.allocator.feedback import RuleFeedback
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
@@ -42,7 +52,7 @@ PRICE_RATE = 0.3
 """Sequential design: after each step the price is multiplied by exp(PRICE_RATE (spent / budget - 1))."""
 PRICE_FACTOR_RANGE = (1e-3, 1e3)
 MAX_EXPECTED = 64
-"""Number of rollouts that an evaluation counts for at most, since its prompts are not those of training."""
+"""Greatest weight of an evaluation in the prior, in rollouts. Held-out prompts may differ from training prompts."""
 MIN_REWARD_VARIANCE = 0.01
 """Mean of p (1 - p) below which a given target refers to a pool with this mean. Equal groups have next to no variance
 on solved prompts, and half of that is not worth twice the rollouts."""
@@ -57,10 +67,10 @@ class PlannedGroup(NamedTuple):
     prior: tuple[float, float]
     shadow: bool
     rule: StoppingRule | None
-    spread: float = 0.0
+    between_prompt_variance: float = 0.0
     """The prompt's contribution to the variance between prompts, from `Policy.between_prompts`."""
-    chance: float = 1.0
-    """Sampling probability of the prompt relative to a uniform draw, from `Selection.chances`."""
+    sampling_prob: float = 1.0
+    """Sampling probability of the prompt relative to a uniform draw, from `Selection.sampling_probs`."""
     target_rule: TargetRule | None = None
 
 
@@ -75,11 +85,11 @@ class Planner:
         self.policy: Policy = policy or settings.make_policy()
         self.capabilities = settings.capabilities_of(policy) if policy else settings.capabilities
         self.selector = self._make_selector()
-        self.variance_target: float | None = None
+        self.planned_variance: float | None = None
         """Planned variance of the mean gradient of the newest step, with a budget `Variance` or selected prompts."""
         self.relative_target = settings.relative_target if settings.coefficient == "rloo" else None
         """Target of the newest batch, in the unit of `Settings.variance_target`."""
-        self.shares = TargetShares()
+        self.feedback = RuleFeedback()
         self.steps = settings.steps
         """Number of batches of the run, for `PromptStats.steps`. A caller that ends the run earlier sets it."""
         self.price = math.nan
@@ -149,11 +159,11 @@ class Planner:
         """Select the prompts of a batch and return their groups; none if no prompt can be sampled. `busy` tells whether
         a prompt has an open group, and `exclude` has the prompts of the batch's earlier draws."""
 
-        def stats(positions: Ints, stream: int) -> PromptStats:
-            return self.view(positions, version, self._rng(step, stream, len(exclude)), step)
+        def stats_of(positions: Ints, stream: int) -> PromptStats:
+            return self.prompt_stats(positions, version, self._rng(step, stream, len(exclude)), step)
 
-        count, budget = self.settings.prompts_per_step, self._known(self.settings.budget)
-        request = SelectionRequest(prompts, count, budget, version, busy, stats, self.shadow_share, exclude)
+        count, budget = self.settings.prompts_per_step, self._usable_budget(self.settings.budget)
+        request = SelectionRequest(prompts, count, budget, version, busy, stats_of, self.shadow_share, exclude)
         if isinstance(self.policy, Adaptive):
             return self._plan_by_rule(self.policy, request)
         chosen = self.selector.choose(request)
@@ -161,59 +171,67 @@ class Planner:
             return []
         return self.plan(chosen.positions, step, version, chosen.budget, chosen.selection, len(exclude))
 
+    def candidates(self, stats: PromptStats, evidence: Sequence[PromptEvidence], strata: Ints) -> Candidates:
+        """Return the estimates of these prompts that the policy `adaptive` needs."""
+        rewards, slopes = self.recent_rewards.scale(()), self.feedback.model.slopes
+        pass_or_fail = rewards.binary and rewards.gap > 0  # otherwise a baseline needs a second rollout
+        fewest = min(max(stats.min_rollouts, 1 if pass_or_fail and not self._whole_groups else 2), stats.max_rollouts)
+        return Candidates(
+            variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
+            cost=stats.cost,
+            prompt_cost=stats.group_cost,
+            prior_strength=np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
+            norm_ratio=norm_ratios(stats) if pass_or_fail else np.ones(len(evidence)),
+            curriculum=cast("Adaptive", self.policy).curriculum_weights(stats, strata),
+            min_rollouts=fewest,
+            max_rollouts=stats.max_rollouts,
+        )
+
     def _plan_by_rule(self, policy: Adaptive, request: SelectionRequest) -> list[PlannedGroup]:
         """Return the groups of `adaptive` (`rule.py`): take candidates, set the scale, and draw."""
-        draw, slopes = cast("WeightedDraw", self.selector), self.shares.model.slopes
-        if not len(positions := np.array(request.next(draw.candidates_for(self.shares.prompts or request.size)), int)):
+        draw, slopes = cast("WeightedDraw", self.selector), self.feedback.model.slopes
+        positions = np.array(request.next(draw.candidates_for(self.feedback.prompts or request.size)), int)
+        if not len(positions):
             return []
-        view, (strata, shares) = request.stats(positions, SELECTION_STREAM), request.prompts.strata.of(positions)
-        evidence, rewards = self.shares.evidence(view, self.estimates), self.recent_rewards.scale(())
-        pass_or_fail = rewards.binary and rewards.gap > 0  # otherwise a baseline needs a second rollout
-        fewest = min(max(view.min_rollouts, 1 if pass_or_fail and not self._whole_groups else 2), view.max_rollouts)
-        candidates = Candidates(
-            view.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
-            view.cost,
-            view.group_cost,
-            np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
-            norm_ratios(view) if pass_or_fail else np.ones(len(positions)),
-            policy.curriculum_weights(view, strata),
-            fewest,
-            view.max_rollouts,
-        )
-        scale, count = self._scale_and_count(candidates.forecast(), view)
-        kept = candidates.kept(scale)
-        share = self.shadow_share * (view.max_rollouts > 1)
-        drawn = draw.select(view, count, strata, shares, share, candidates.curriculum * kept)
-        rounds, spread = self.capabilities.design == "sequential", policy.between_prompts(view)
+        stats, (strata, shares) = request.stats(positions, SELECTION_STREAM), request.prompts.strata.of(positions)
+        evidence, rewards = self.feedback.evidence(stats, self.estimates), self.recent_rewards.scale(())
+        candidates = self.candidates(stats, evidence, strata)
+        scale, count = self._scale_and_count(candidates.forecast(), stats)
+        keep_probs = candidates.keep_probs(scale)
+        control_share = self.shadow_share * (stats.max_rollouts > 1)
+        drawn = draw.select(stats, count, strata, shares, control_share, candidates.curriculum * keep_probs)
+        rounds, between_prompts = self.capabilities.design == "sequential", policy.between_prompts(stats)
         groups, ratios = [], candidates.norm_ratio.tolist()
-        for place, (i, chance) in enumerate(zip(drawn.indices.tolist(), drawn.chances.tolist(), strict=True)):
-            known, weight, offset = evidence[i], float(view.weight[i]), -view.rng.random()
-            importance = 1.0 if place < drawn.shadows else float(candidates.curriculum[i]) / chance
-            control = place < drawn.shadows or view.rng.random() < share * self.capabilities.curriculum
+        bounds = candidates.min_rollouts, candidates.max_rollouts
+        for place, i in enumerate(drawn.indices.tolist()):
+            sampling_prob = float(drawn.sampling_probs[place])
+            known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
+            importance = 1.0 if place < drawn.shadows else float(candidates.curriculum[i]) / sampling_prob
+            control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
             rule, rollouts = None, math.ceil(max(self.control_rollouts, 2) + offset)
             if not control:
-                own_scale = scale * weight / float(kept[i])
+                own_scale = scale * weight / float(keep_probs[i])
                 prior = PriorBaseline(known.a, known.b, self.recent_rewards.failure, rewards.gap, ratios[i])
-                rule = TargetRule(known, slopes, own_scale, fewest, view.max_rollouts, rounds, offset, prior)
-                rollouts = rule.read(()).wanted
+                rule = TargetRule(known, slopes, own_scale, *bounds, rounds, offset, prior)
+                rollouts = rule.read(()).round_end
             required = int(positions[i]), rollouts, weight * importance, (known.a, known.b), bool(control), None
-            groups.append(PlannedGroup(*required, importance**2 * float(spread[i]), chance, rule))
+            groups.append(PlannedGroup(*required, importance**2 * float(between_prompts[i]), sampling_prob, rule))
         return groups
 
-    def _scale_and_count(self, forecast: Forecast, view: PromptStats) -> tuple[float, int]:
+    def _scale_and_count(self, forecast: Forecast, stats: PromptStats) -> tuple[float, int]:
         """Return the scale of the rule and the number of prompts in the batch, and set `relative_target`."""
-        settings, shares = self.settings, self.shares
-        count, correction = settings.prompts_per_step, math.exp(shares.correction)
+        settings, feedback = self.settings, self.feedback
+        count, correction = settings.prompts_per_step, math.exp(feedback.correction)
         unit = 1 / (settings.reference_rollouts - 1)
         if target := settings.variance_target:
-            self.relative_target = target * max(1.0, MIN_REWARD_VARIANCE / float(view.reward_variance().mean()))
+            self.relative_target = target * max(1.0, MIN_REWARD_VARIANCE / float(stats.reward_variance().mean()))
             return forecast.scale_for_variance(self.relative_target * unit / correction), count
-        planned = count * settings.budget.rollouts / shares.overrun
+        planned = count * settings.budget.rollouts / feedback.overrun
         if self.capabilities.sets_prompt_count:
             scale = forecast.best_scale()
-            count = shares.prompts = max(1, round(planned / forecast.at(scale)[0]))
-            if count > len(view.prompts):  # there are no further prompts to spend a saving on
-                scale = forecast.scale_for_size(planned / len(view.prompts))
+            count = feedback.prompts = max(1, round(planned / forecast.at(scale)[0]))
+            if count > len(stats.prompts):  # there are no further prompts to spend a saving on
+                scale = forecast.scale_for_size(planned / len(stats.prompts))
         else:
             scale = forecast.scale_for_size(planned / count)
         self.relative_target = correction * forecast.at(scale)[1] / unit
@@ -231,7 +249,7 @@ class Planner:
         """Return the groups of the prompts of a step, in the same order. `budget`, if it is given, replaces that of the
         settings for each prompt. `selection` says how the prompts were drawn, after `earlier` others of the step."""
         rng = self._rng(step, 0, earlier)
-        view = self.view(np.array(prompts), version, rng, step)
+        stats = self.prompt_stats(np.array(prompts), version, rng, step)
         mean = max(self.control_rollouts, 2 if self.capabilities.curriculum else 1)
         share = self.shadow_share
         if budget is not None:  # keeps their share of all rollouts if the other groups have fewer
@@ -239,23 +257,25 @@ class Planner:
         if self.capabilities.curriculum:
             share /= 1 - share  # of those that were not drawn uniformly
         shadow = rng.random(len(prompts)) < share
-        chances = np.ones(len(prompts))
+        sampling_probs = np.ones(len(prompts))
         if selection is not None:
-            view, chances = replace(view, weight=view.weight * selection.weights), selection.chances
+            stats, sampling_probs = replace(stats, weight=stats.weight * selection.weights), selection.sampling_probs
             shadow = (np.arange(len(prompts)) < selection.shadows) | (shadow & self.capabilities.curriculum)
         rollouts = (math.floor(mean) + (rng.random(len(prompts)) < mean % 1)).astype(np.int64)
         rules: list[StoppingRule | None] = [None] * len(prompts)
-        rest, targets = np.flatnonzero(~shadow), list[TargetRule | None]([None] * len(prompts))
+        rest, target_rules = np.flatnonzero(~shadow), list[TargetRule | None]([None] * len(prompts))
         if len(rest) and self.settings.variance_target:
             rounds = self.capabilities.design == "sequential"
-            shares = leave_one_out_rules(self.shares, view.take(rest), self.estimates, self.settings, rounds=rounds)
-            for i, target in zip(rest.tolist(), shares, strict=True):
-                targets[i], rollouts[i] = target, target.read(()).wanted
+            own_rules = leave_one_out_rules(
+                self.feedback, stats.take(rest), self.estimates, self.settings, rounds=rounds
+            )
+            for i, own_rule in zip(rest.tolist(), own_rules, strict=True):
+                target_rules[i], rollouts[i] = own_rule, own_rule.read(()).round_end
         elif len(rest):
             if isinstance(budget, Rollouts):  # the rollouts of shadow-uniform groups are part of the total
-                left = (budget.rollouts * len(prompts) - int(rollouts[shadow].sum())) / len(rest)
-                budget = Rollouts(rollouts=min(max(left, view.min_rollouts), view.max_rollouts))
-            plan = self._apply(view.take(rest), self._known(budget or self.settings.budget))
+                per_prompt = (budget.rollouts * len(prompts) - int(rollouts[shadow].sum())) / len(rest)
+                budget = Rollouts(rollouts=min(max(per_prompt, stats.min_rollouts), stats.max_rollouts))
+            plan = self._apply(stats.take(rest), self._usable_budget(budget or self.settings.budget))
             if plan.rollouts.min() < 0:
                 raise ValueError(f"policy {self.settings.policy!r} plans {plan.rollouts.min()} rollouts for a prompt")
             rollouts[rest] = plan.rollouts
@@ -265,20 +285,23 @@ class Planner:
                     rules[i] = rule
         plans_variance = not self.settings.variance_target and (selection is not None or self.settings.relative_target)
         if plans_variance and self.estimates.knows_costs:  # before, the unit of the squared norms is not known
-            self.variance_target = self._target(view, rollouts)
-        columns = (rollouts.tolist(), view.weight.tolist(), _priors(view), shadow.tolist(), rules)
-        spread = self.policy.between_prompts(view).tolist()
-        return [PlannedGroup(*row) for row in zip(prompts, *columns, spread, chances.tolist(), targets, strict=True)]
+            self.planned_variance = self._variance_of_plan(stats, rollouts)
+        columns = (rollouts.tolist(), stats.weight.tolist(), _priors(stats), shadow.tolist(), rules)
+        between_prompts = self.policy.between_prompts(stats).tolist()
+        return [
+            PlannedGroup(*row)
+            for row in zip(prompts, *columns, between_prompts, sampling_probs.tolist(), target_rules, strict=True)
+        ]
 
-    def stand_in(self, prompt: int, rollouts: int, version: int) -> PlannedGroup:
+    def replacement_group(self, prompt: int, rollouts: int, version: int) -> PlannedGroup:
         """Return the plan of a replacement group, for a prompt that takes the place of one that was filtered out."""
-        view = self.view(np.array([prompt]), version)
-        return PlannedGroup(prompt, rollouts, float(view.weight[0]), _priors(view)[0], shadow=False, rule=None)
+        stats = self.prompt_stats(np.array([prompt]), version)
+        return PlannedGroup(prompt, rollouts, float(stats.weight[0]), _priors(stats)[0], shadow=False, rule=None)
 
     def second_stage(self, prompts: list[int], pilot: tuple[Outcomes, ...], step: int, version: int) -> list[int]:
         """Return the numbers of further rollouts once the pilot of the whole step has ended."""
-        view = self.view(np.array(prompts), version, self._rng(step, 2), step)
-        rollouts = self.policy.second_stage(view, pilot, self.settings.budget)
+        stats = self.prompt_stats(np.array(prompts), version, self._rng(step, 2), step)
+        rollouts = self.policy.second_stage(stats, pilot, self.settings.budget)
         assert rollouts is not None, "two_stage says that the policy has one"
         return [int(n) for n in rollouts]
 
@@ -299,7 +322,9 @@ class Planner:
         factor = self.price_factor * math.exp(PRICE_RATE * max(-1.0, min(ratio - 1, 2.0)))
         self.price_factor = max(low, min(factor, high))
 
-    def view(self, prompts: Ints, version: int, rng: np.random.Generator | None = None, step: int = 0) -> PromptStats:
+    def prompt_stats(
+        self, prompts: Ints, version: int, rng: np.random.Generator | None = None, step: int = 0
+    ) -> PromptStats:
         s, e = self.settings, self.estimates
         posterior = e.posterior(prompts, version)
         cost = e.costs(prompts)
@@ -336,40 +361,40 @@ class Planner:
         return self.estimates.rewards.grades(prompts) if self.settings.coefficient == "rloo" else None
 
     def _make_selector(self) -> PromptSelector:
-        does = self.capabilities
-        if not does.draws_prompts:
-            return PolicyPick(self.policy) if does.picks_prompts else PromptSelector(self.policy)
-        if does.picks_prompts:
+        capabilities = self.capabilities
+        if not capabilities.draws_prompts:
+            return PolicyPick(self.policy) if capabilities.picks_prompts else PromptSelector(self.policy)
+        if capabilities.picks_prompts:
             warnings.warn(f"policy {self.settings.policy!r} draws its prompts: `select` has no effect", stacklevel=4)
         return WeightedDraw(self.policy, self.settings.budget.rollouts)
 
-    def _target(self, view: PromptStats, rollouts: Ints) -> float:
+    def _variance_of_plan(self, stats: PromptStats, rollouts: Ints) -> float:
         """Return the variance target: that of the budget, or else the expected variance of the plan."""
-        budget, variance = self._known(self.settings.budget), view.variance() / len(rollouts) ** 2
+        budget, variance = self._usable_budget(self.settings.budget), stats.variance() / len(rollouts) ** 2
         if isinstance(budget, Variance):
-            return budget.relative * float(variance.sum()) / (budget.rollouts - view.offset)
+            return budget.relative * float(variance.sum()) / (budget.rollouts - stats.offset)
         if self.capabilities.design != "planned":
-            rollouts = self._apply(view, budget, planned=True).rollouts
-        return float((variance / (rollouts - view.offset)).sum())
+            rollouts = self._apply(stats, budget, planned=True).rollouts
+        return float((variance / (rollouts - stats.offset)).sum())
 
-    def _known(self, budget: AnyBudget) -> AnyBudget:
+    def _usable_budget(self, budget: AnyBudget) -> AnyBudget:
         """Return `budget`, or a budget in rollouts if it needs token costs and no response length is known yet."""
         if isinstance(budget, Tokens | Price) and not self.estimates.knows_costs:
             return Rollouts(rollouts=budget.rollouts)
         return budget
 
-    def _apply(self, view: PromptStats, budget: AnyBudget, *, planned: bool = False) -> Plan:
+    def _apply(self, stats: PromptStats, budget: AnyBudget, *, planned: bool = False) -> Plan:
         plan = self.policy.plan if planned or self.capabilities.design == "planned" else self.policy.plan_rounds
         if isinstance(budget, Tokens):
             # Responses may grow until the least rollouts cost more than the budget, which is then raised to that cost.
             # The factor allows for rounding.
-            floor = view.min_rollouts * float(view.cost.mean()) * (1 + SLACK)
+            floor = stats.min_rollouts * float(stats.cost.mean()) * (1 + SLACK)
             budget = Tokens(rollouts=budget.rollouts, tokens=max(budget.tokens, floor))
-        return plan(view, budget)
+        return plan(stats, budget)
 
     def _size_candidates(self, prompts: Ints) -> None:
         if self.capabilities.draws_prompts:
-            self.selector.expect(self.view(self._rng(0, 6).permutation(prompts)[:1024], 0))
+            self.selector.expect(self.prompt_stats(self._rng(0, 6).permutation(prompts)[:1024], 0))
 
     def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
         key = self._seed, step, purpose
@@ -379,17 +404,17 @@ class Planner:
         selector = self.selector.state_dict()
         state = {"price": self.price, "price_factor": self.price_factor, "costs": msgspec.to_builtins(self.costs)}
         if self.settings.variance_target or self.capabilities.meets_target:
-            state["shares"] = msgspec.to_builtins(self.shares)
+            state["shares"] = msgspec.to_builtins(self.feedback)
         return state | ({"selector": selector} if selector else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.price, self.price_factor = state["price"], state["price_factor"]
         self.costs = msgspec.convert(state.get("costs"), Costs | None) or self.costs
-        self.shares = msgspec.convert(state.get("shares", {}), TargetShares)
+        self.feedback = msgspec.convert(state.get("shares", {}), RuleFeedback)
         if "selector" in state:
             self.selector.load_state_dict(state["selector"])
 
 
-def _priors(view: PromptStats) -> list[tuple[float, float]]:
-    a, b = view.posterior.matched()
+def _priors(stats: PromptStats) -> list[tuple[float, float]]:
+    a, b = stats.posterior.matched()
     return list(zip(a.tolist(), b.tolist(), strict=True))

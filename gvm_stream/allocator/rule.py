@@ -36,7 +36,7 @@ from gvm_stream.allocator.types import Scored
 from gvm_stream.reward_signal import SAME_REWARD
 
 BETWEEN_PROMPTS = 0.4
-"""Variance between the gradients of prompts, over that of one rollout. Norms alone cannot tell it, so it is assumed."""
+"""Ratio of the gradient variance between prompts to V. It is an assumption, since norms alone do not determine it."""
 MAX_RATIO = 4.0
 """Greatest factor by which the curriculum weights a prompt more or less than the average one."""
 MAX_WEIGHT = 10.0
@@ -46,7 +46,7 @@ MIN_PRIOR_SHARE = 0.15
 gradient, and the learner skips it."""
 SCALES, FLAT = 64, 1.02
 """Number of scales that are tried. Of those within this factor of the best one, that with the most prompts is taken."""
-MIN_TYPICAL = 1.5
+MIN_MEDIAN_SIZE = 1.5
 """Least n of the median prompt at the default scale. With single rollouts alone, nothing would tell how much prompts
 differ, which the prior and the baseline rest on."""
 FIRST_ROUND, GROWTH, SMALL_GROUP = 1 / 3, 2, 4
@@ -85,34 +85,34 @@ class Adaptive(Policy, frozen=True, kw_only=True):
             learned_estimates=True,
         )
 
-    def curriculum_weights(self, view: PromptStats, strata: Ints) -> Floats:
-        """Return u [B], whose mean is 1 in each stratum."""
+    def curriculum_weights(self, stats: PromptStats, strata: Ints) -> Floats:
+        """Return the curriculum weights u [B], whose mean is 1 in each stratum."""
 
         def relative(values: Floats) -> Floats:
             return np.asarray(values * np.bincount(strata)[strata] / np.bincount(strata, values)[strata])
 
-        signal = view.reward_variance() / np.log1p(view.cost + view.group_cost / 2)
+        signal = stats.reward_variance() / np.log1p(stats.cost + stats.group_cost / 2)
         return relative(relative(signal**self.curriculum).clip(1 / MAX_RATIO, MAX_RATIO))
 
-    def between_prompts(self, view: PromptStats) -> Floats:
-        return BETWEEN_PROMPTS * view.variance()
+    def between_prompts(self, stats: PromptStats) -> Floats:
+        return BETWEEN_PROMPTS * stats.variance()
 
 
 class Forecast(NamedTuple):
     """The expected batch at each of K rising scales. Arrays are [K]."""
 
     scales: Floats
-    typical: Floats
-    """n of the median prompt."""
+    median_size: Floats
+    """Number of rollouts n that the median prompt needs."""
     size: Floats
     """Mean number of rollouts in a group."""
     variance: Floats
-    """Sampling variance, over that of one rollout of each prompt with a perfect baseline."""
+    """Sampling variance, relative to one rollout per prompt with a perfect baseline."""
     inefficiency: Floats
-    """Variance, with that between prompts, times tokens."""
+    """(Sampling variance + variance between prompts) * tokens. The default scale minimises it."""
 
     def best_scale(self) -> float:
-        inefficiency = np.where(self.typical >= MIN_TYPICAL, self.inefficiency, np.inf)
+        inefficiency = np.where(self.median_size >= MIN_MEDIAN_SIZE, self.inefficiency, np.inf)
         return float(self.scales[np.argmax(inefficiency <= FLAT * inefficiency.min())])
 
     def scale_for_size(self, size: float) -> float:
@@ -134,9 +134,9 @@ class Candidates(NamedTuple):
     prompt_cost: Floats
     """Cost of a group before its first rollout, in generated tokens."""
     prior_strength: Floats
-    """a + b, as far as the baseline uses the prior."""
+    """Weight a + b of the prior in the baseline, in rollouts; 0 if the baseline has no prior."""
     norm_ratio: Floats
-    """k, as far as the baseline uses it."""
+    """Factor k on the baseline, from `norm_ratios`; 1 for graded rewards."""
     curriculum: Floats
     min_rollouts: int
     max_rollouts: int
@@ -144,33 +144,33 @@ class Candidates(NamedTuple):
     def needed(self, scale: Floats | float) -> Floats:
         return np.asarray(scale * np.sqrt(self.variance / self.cost))
 
-    def kept(self, scale: Floats | float) -> Floats:
+    def keep_probs(self, scale: Floats | float) -> Floats:
         """Return the probability with which a prompt is not skipped."""
         return (self.needed(scale) / self.min_rollouts).clip(1 / MAX_WEIGHT, 1)
 
     def forecast(self) -> Forecast:
-        typical = np.geomspace(0.25, 2 * self.max_rollouts, SCALES)
-        scales = typical[:, None] / np.median(self.needed(1.0))
-        kept, size = self.kept(scales), self.needed(scales).clip(self.min_rollouts, self.max_rollouts)
+        median_size = np.geomspace(0.25, 2 * self.max_rollouts, SCALES)
+        scales = median_size[:, None] / np.median(self.needed(1.0))
+        keep_probs, size = self.keep_probs(scales), self.needed(scales).clip(self.min_rollouts, self.max_rollouts)
         whole, rest = np.floor(size), size % 1  # sizes are rounded at random
         noise = (1 - rest) * self._group_variance(whole) + rest * self._group_variance(whole + 1)
-        drawn, weighted = self.curriculum * kept, self.curriculum * self.variance / kept
+        drawn, weighted = self.curriculum * keep_probs, self.curriculum * self.variance / keep_probs
         sampling, between = (weighted * noise).sum(1), BETWEEN_PROMPTS * weighted.sum(1)
         tokens = (drawn * (self.prompt_cost + size * self.cost)).sum(1)
         mean_size = (drawn * size).sum(1) / drawn.sum(1)
-        return Forecast(scales[:, 0], typical, mean_size, sampling / weighted.sum(1), (sampling + between) * tokens)
+        return Forecast(scales[:, 0], median_size, mean_size, sampling / weighted.sum(1), (sampling + between) * tokens)
 
     def _group_variance(self, n: Floats) -> Floats:
         """Return the variance of n rollouts over V: 1 / n, and more by the error of the baseline."""
         return (1 + self.norm_ratio**2 / (self.prior_strength + n - 1)) / n
 
 
-def norm_ratios(view: PromptStats) -> Floats:
+def norm_ratios(stats: PromptStats) -> Floats:
     """Return k [B]: the squared gradient norm of a success over that of a failure, and 1 if it is not clearly lower.
 
     The baseline with the least variance is the mean reward weighted by squared norms. A wrong answer is often an
     unlikely one, with a large gradient, so that baseline is below the pass rate."""
-    ratios = view.grad_sq_norm_success / view.grad_sq_norm_failure
+    ratios = stats.grad_sq_norm_success / stats.grad_sq_norm_failure
     return np.where(ratios < 1 - MIN_PRIOR_SHARE, ratios, 1.0)
 
 
@@ -182,12 +182,12 @@ class PriorBaseline(msgspec.Struct, frozen=True):
     failure: float
     """Reward of a failure."""
     gap: float
-    """Reward of a success over a failure. What it does not explain has the mean of the others as its baseline."""
+    """Reward of a success minus that of a failure. The rest of a graded reward has the leave-one-out baseline."""
     norm_ratio: float = 1.0
     """Factor k on the estimated pass rate, from `norm_ratios`."""
 
     def coefficients(self, rewards: Sequence[float], successes: Sequence[bool], weights: Sequence[float]) -> Floats:
-        """Return w (r - baseline) [n] of a complete group, in launch order."""
+        """Return the weighted advantages w (r - baseline) [n] of a complete group, in launch order."""
         least = MIN_PRIOR_SHARE * (self.a + self.b + 1 / weights[0] - 1)  # no outcome has entered the first weight
         k = self.norm_ratio
         a, b = self.a * (k * self.a >= least), self.b * (self.b >= least or k < 1)
@@ -204,7 +204,7 @@ class PriorBaseline(msgspec.Struct, frozen=True):
 
 
 class TargetProgress(NamedTuple):
-    wanted: int
+    round_end: int
     """Number of scored rollouts at the end of the current round. The group is complete if it has so many."""
     weights: list[float]
     predictors: list[tuple[float, ...]]

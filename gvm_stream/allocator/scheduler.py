@@ -87,7 +87,7 @@ class GroupScheduler:
 
     def open_batch(self, number: int, min_version: int, planned: Iterable[PlannedGroup]) -> None:
         batch = self.batches[number] = OpenBatch(number=number, min_version=min_version)
-        batch.variance_target = self._planner.variance_target
+        batch.variance_target = self._planner.planned_variance
         batch.relative_target = self._planner.relative_target
         self._open_all(batch, planned)
 
@@ -129,7 +129,7 @@ class GroupScheduler:
         self._pending[item.rollout_id] = (group.number, None)
         self._prompts.readmission.streak.clear()
         group.record(item.index, outcome)
-        return True, () if group.left and group.rule is None else self._advance(group)
+        return True, () if group.unfinished and group.rule is None else self._advance(group)
 
     def attempt_failed(self, item: WorkItem, outcome: Outcome) -> None:
         """Record the end of an attempt that will be followed by another one."""
@@ -152,7 +152,7 @@ class GroupScheduler:
         if not self.is_open(number):
             raise KeyError(f"group {number} is not open")
         group = self.groups[number]
-        piloting = self._is_pilot(group) and group.left > 0
+        piloting = self._is_pilot(group) and group.unfinished > 0
         closed: tuple[ClosedGroup, ...] = self._close(group, "dropped", reason, dropped=True)
         return closed + self._pilot_ended(group) if piloting else closed
 
@@ -237,7 +237,7 @@ class GroupScheduler:
 
     def _wants_launch(self, number: int) -> bool:
         """Return whether the group is open and has rollouts to issue."""
-        return self.is_open(number) and len(self.groups[number].rollout_ids) < self.groups[number].target
+        return self.is_open(number) and len(self.groups[number].rollout_ids) < self.groups[number].size
 
     def _open_all(self, batch: OpenBatch, planned: Iterable[PlannedGroup]) -> None:
         for plan in planned:
@@ -247,7 +247,7 @@ class GroupScheduler:
     def _open(self, batch: OpenBatch, plan: PlannedGroup, tried: int = 0) -> OpenGroup:
         group = OpenGroup(self._next_group, batch.number, plan, tried)
         if group.rule is not None:
-            group.extend(group.wanted(self._settings.rounds_ahead))
+            group.extend(group.rollouts_to_add(self._settings.rounds_ahead))
         self._next_group += 1
         self.groups[group.number] = group
         self._busy[group.prompt] += 1
@@ -261,7 +261,7 @@ class GroupScheduler:
         """Ask for more rollouts, end the group, or wait, depending on the outcomes. Return the groups closed."""
         if group.rule is not None:
             return self._advance_by_rule(group)
-        if group.left:
+        if group.unfinished:
             return ()
         if group.target_rule and (progress := group.progress()):
             return self._advance_to_target(group, progress, rounds=group.target_rule.rounds)
@@ -276,7 +276,7 @@ class GroupScheduler:
             return self._close(group, "rule")
         if group.missing > self._settings.max_rollouts:
             return self._close(group, "missing_verdicts", dropped=True)
-        more = group.wanted(self._settings.rounds_ahead)
+        more = group.rollouts_to_add(self._settings.rounds_ahead)
         if more > 0:
             group.extend(more)
             heappush(self._launch, (group.batch, group.number))
@@ -287,12 +287,12 @@ class GroupScheduler:
     ) -> tuple[ClosedGroup, ...]:
         """Launch the next round, or end the group. Rollouts without a verdict are replaced, unless nearly all are."""
         scored = len(progress.weights)
-        if not (more := progress.wanted - scored):
+        if not (more := progress.round_end - scored):
             return self._close(group, "variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
         if not rounds:
             return self._close(group, "all_ended")
-        missing = group.target - scored
-        if group.failed == group.target or missing >= MAX_MISSING * (scored + 2):
+        missing = group.size - scored
+        if group.failed == group.size or missing >= MAX_MISSING * (scored + 2):
             return self._close(group, "missing_verdicts")
         group.missing = missing
         group.extend(more)
@@ -332,9 +332,9 @@ class GroupScheduler:
         if not prompts:
             return False
         position = batch.groups.index(group.number)
-        stand_in = self._planner.stand_in(prompts[0], group.first, self.version)
+        plan = self._planner.replacement_group(prompts[0], group.first, self.version)
         # The measured gain counts the tokens of the replaced group as a cost of the new one.
-        self._open(batch, stand_in, group.tried + 1).tokens = group.tokens
+        self._open(batch, plan, group.tried + 1).tokens = group.tokens
         batch.groups[position] = batch.groups.pop()
         return True
 
@@ -425,7 +425,7 @@ class GroupScheduler:
         self._busy[group.prompt] -= 1
 
     def _measure(self, batch: OpenBatch) -> None:
-        """Give a batch to the monitor, and adjust price and shares to what its groups took and gave."""
+        """Give a batch to the monitor, and its tokens and variances to the price and the rule's feedback."""
         groups = [self.groups[number] for number in batch.groups]
         complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
         variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
@@ -433,7 +433,7 @@ class GroupScheduler:
         target = batch.relative_target
         if target and (self._capabilities.meets_target or target == self._settings.variance_target):
             observed = [(one, self.groups[number].progress()) for number, one in variances.items()]
-            self._planner.shares.observe(target, observed, pooled=self._capabilities.meets_target)
+            self._planner.feedback.observe(target, observed, pooled=self._capabilities.meets_target)
         if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
             self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))
 

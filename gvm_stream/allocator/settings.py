@@ -220,8 +220,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def relative_target(self) -> float | None:
         """The variance to reach, relative to equal groups: `variance_target`, or that of the budget `Variance`."""
-        does = self.capabilities
-        if isinstance(self.budget, Variance) and not (does.counts_rollouts or does.sets_prompt_count):
+        capabilities = self.capabilities
+        if isinstance(self.budget, Variance) and not (capabilities.counts_rollouts or capabilities.sets_prompt_count):
             return self.budget.relative
         return self.variance_target
 
@@ -318,9 +318,18 @@ def policy_in_words(settings: Settings) -> str:
 
 def has_one_round(settings: Settings) -> bool:
     """Return whether the first round of the sequential design takes the whole budget of a group."""
-    does, budget, size = settings.capabilities, settings.budget, getattr(settings.make_policy(), "round_size", 0)
-    own = does.own_rounds or does.sets_prompt_count or does.meets_target or settings.variance_target
-    by_budget = does.design == "sequential" and not own
+    capabilities, budget, size = (
+        settings.capabilities,
+        settings.budget,
+        getattr(settings.make_policy(), "round_size", 0),
+    )
+    own = (
+        capabilities.own_rounds
+        or capabilities.sets_prompt_count
+        or capabilities.meets_target
+        or settings.variance_target
+    )
+    by_budget = capabilities.design == "sequential" and not own
     return by_budget and settings.coefficient == "rloo" and isinstance(budget, Rollouts) and size >= budget.rollouts
 
 

@@ -21,7 +21,7 @@ STOPS: dict[str, str] = {
 
 
 def stop_reason(group: OpenGroup, exit: Exit, variance_ratio: float | None) -> str:
-    rollouts = group.read if group.rule else group.target - group.left
+    rollouts = group.read if group.rule else group.size - group.unfinished
     return f"stopped after {rollouts} rollout{'s' * (rollouts != 1)}: {_cause(group, exit, variance_ratio)}"
 
 

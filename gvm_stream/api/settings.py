@@ -23,7 +23,7 @@ from gvm_stream.config.dotted_keys import defaults, dotted, implied_keys, nested
 from gvm_stream.config.file import load_config, parse_config, resolve_config, written
 from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
-from gvm_stream.config.resolve import follow, stored_form, with_options
+from gvm_stream.config.resolve import merge_stored, stored_form, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
 from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
@@ -107,7 +107,7 @@ def _keeping_method(
     except GvmStreamError:  # the changes are needed to continue at all
         return config
     given = {key: after[key] for key in _method(dotted(nested(keys)))}
-    method = follow(old, before, after, given) | given
+    method = merge_stored(old, before, after, given) | given
     values = {key: value for key, value in values.items() if key not in after} | method
     return parse_config(nested(values), "the keys of the run and the call", with_recipe=False)
 

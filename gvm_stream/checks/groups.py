@@ -24,10 +24,10 @@ def group_problem(config: Config, parts: Sequence[str]) -> str:
     """Return a sentence if these parts of the reward cannot get whole groups, or else an empty string."""
     if not parts:
         return ""
-    allocation, does = config.allocation, capabilities_of(config.allocation)
-    size = "rollouts_per_prompt" if does.is_control or does.meets_target else "min_rollouts"
+    allocation, capabilities = config.allocation, capabilities_of(config.allocation)
+    size = "rollouts_per_prompt" if capabilities.is_control or capabilities.meets_target else "min_rollouts"
     gives_way = allocation.has_target and allocation.design == "auto"  # it then takes one round
-    if (does.design == "sequential" and not gives_way) or does.own_rounds or does.two_stage:
+    if (capabilities.design == "sequential" and not gives_way) or capabilities.own_rounds or capabilities.two_stage:
         key = "design" if allocation.design == "sequential" else "policy"
         cause = f'allocation.{key} = "{getattr(allocation, key)}" samples in rounds'
     elif getattr(allocation, size) < MIN_GROUP:

@@ -108,30 +108,34 @@ def _verifier(config: Config) -> Iterator[Row]:
 
 def _allocation(config: Config) -> Iterator[Row]:
     a = config.allocation
-    does = Capabilities() if ":" in a.policy else capabilities_of(a)  # a user's class is not imported here
+    capabilities = Capabilities() if ":" in a.policy else capabilities_of(a)  # a user's class is not imported here
     budgets = {"tokens": "tokens_per_prompt", "variance": "relative_variance", "price": "price"}
     amounts = " ".join(f"allocation.{key}" for key in budgets.values())
-    yield f"allocation.budget {amounts}", does.counts_rollouts, "with {allocation.policy}, which counts rollouts"
+    yield (
+        f"allocation.budget {amounts}",
+        capabilities.counts_rollouts,
+        "with {allocation.policy}, which counts rollouts",
+    )
     for budget, key in budgets.items():
         yield f"allocation.{key}", a.budget != budget, f'with {{allocation.budget}}; it is for "{budget}"'
     yield "allocation.objective_power", a.objective != "power", 'with {allocation.objective}; it is for "power"'
     retirement = "allocation.dead_below allocation.solved_above allocation.readmit_versions"
     yield retirement, not a.retire_alpha, "with {allocation.retire_alpha}, which retires no prompt"
     yield "allocation.keep", a.keep >= a.max_rollouts, "with {allocation.max_rollouts}, as no group is larger"
-    yield "allocation.shadow_uniform", does.is_control, "with {allocation.policy}, as all groups have one size"
-    own_rounds = does.own_rounds and not a.shadow_uniform
+    yield "allocation.shadow_uniform", capabilities.is_control, "with {allocation.policy}, as all groups have one size"
+    own_rounds = capabilities.own_rounds and not a.shadow_uniform
     yield "allocation.rollouts_per_prompt", own_rounds, "with {allocation.policy}, whose rounds allocation.options set"
     if ":" not in a.policy:
-        yield "allocation.cost", not does.uses_costs, 'with {allocation.policy}; it is for "elimination"'
+        yield "allocation.cost", not capabilities.uses_costs, 'with {allocation.policy}; it is for "elimination"'
         yield (
             "allocation.prompt_token_cost",
-            not (does.sets_prompt_count or does.meets_target or a.cost == "seconds"),
+            not (capabilities.sets_prompt_count or capabilities.meets_target or a.cost == "seconds"),
             'with {allocation.policy}; it is for "adaptive" and "cochran"',
         )
         one_round = has_one_round(allocator_settings(a, max_tokens=None, steps=config.run.steps))
         lower = "with {allocation.rollouts_per_prompt}, which one round takes; lower allocation.options.round_size"
         yield "allocation.design", one_round, lower
-        has_rounds = does.design == "sequential" or does.own_rounds
+        has_rounds = capabilities.design == "sequential" or capabilities.own_rounds
         yield "allocation.rounds_ahead", not has_rounds, "with {allocation.policy} in a design without rounds"
 
 

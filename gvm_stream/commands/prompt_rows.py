@@ -11,8 +11,9 @@ from gvm_stream.allocator.monitoring.census import states_of
 from gvm_stream.allocator.published.elimination import STATES
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.resuming import SPOOL, read_config
+from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.sqlite_spool import read_copy
-from gvm_stream.data.store import load_prompt_set
+from gvm_stream.data.store import PromptSet, load_prompt_set
 from gvm_stream.errors import DataError
 
 
@@ -40,9 +41,9 @@ class PromptRow(msgspec.Struct, frozen=True, kw_only=True):
     """Why its newest group has stopped."""
 
 
-def read_prompt_rows(run: Path) -> list[PromptRow]:
-    """Return a row for each training prompt of a run, which may still be running. Raise DataError if the directory has
-    no state of a run, and StreamError if that is damaged."""
+def read_state(run: Path) -> tuple[RunState, PromptSet]:
+    """Return the allocator's state and the prompts of a run, which may still be running. Raise DataError if the
+    directory has no state of a run, and StreamError if that is damaged."""
     config = read_config(run / "config.json")
     if config is None:
         raise DataError(f"{run} is not the directory of a run: it has no config.json that can be read")
@@ -51,9 +52,15 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
     prompts, saved = load_prompt_set(run / "prompts.msgpack"), read_copy(run / SPOOL)
     state = initial_state(config, prompts)
     recover(state, saved.snapshot, saved.journal)
+    return state, prompts
+
+
+def read_prompt_rows(run: Path) -> list[PromptRow]:
+    """Return a row for each training prompt of a run. Raise the errors of `read_state`."""
+    state, prompts = read_state(run)
     allocator, positions, version = state.allocator, np.arange(len(prompts.train)), max(state.newest_version, 0)
-    view, states = allocator.planner.view(positions, version), states_of(allocator.planner, positions, version)
-    a, b = view.posterior.matched()
+    stats, states = allocator.planner.prompt_stats(positions, version), states_of(allocator.planner, positions, version)
+    a, b = stats.posterior.matched()
     rows, reasons = [], state.stops.reasons()
     for i, prompt in enumerate(prompts.train):
         successes, failures = allocator.evidence(prompt.id)
@@ -64,11 +71,11 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
                 state="quarantined" if i in allocator.prompts.quarantined else STATES[states[i]],
                 pass_rate=round(float(a[i] / (a[i] + b[i])), 4),
                 strength=round(float(a[i] + b[i]), 2),
-                visits=int(view.groups[i]),
+                visits=int(stats.groups[i]),
                 successes=successes,
                 failures=failures,
-                tokens=round(float(view.cost[i]), 1),
-                energy=float(f"{view.grad_sq_norm_success[i]:.4g}"),
+                tokens=round(float(stats.cost[i]), 1),
+                energy=float(f"{stats.grad_sq_norm_success[i]:.4g}"),
                 rejected_answer=rejected,
                 rejected_count=count,
                 answer=prompt.answer,

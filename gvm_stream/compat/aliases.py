@@ -187,12 +187,23 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "allocator.open_group": {
         "OpenBatch.visits": "groups",
+        "OpenGroup.target": "size",
+        "OpenGroup.left": "unfinished",
         "Visit": "OpenGroup",
         "Step": "OpenBatch",
         "State": "GroupState",
     },
     "allocator.outcome_check": {"energy_problem": "grad_sq_norm_problem"},
-    "allocator.planner": {"PlannedVisit": "PlannedGroup"},
+    "allocator.planner": {
+        "PlannedVisit": "PlannedGroup",
+        "PlannedGroup.chance": "sampling_prob",
+        "PlannedGroup.spread": "between_prompt_variance",
+        "Planner.view": "prompt_stats",
+        "Planner.stand_in": "replacement_group",
+        "Planner.shares": "feedback",
+        "Planner.variance_target": "planned_variance",
+    },
+    "allocator.feedback": {"TargetShares": "RuleFeedback"},
     "allocator.policies": {"View": "PromptStats"},
     "allocator.policies.base": {
         "PromptStats.energy_success": "grad_sq_norm_success",
@@ -204,7 +215,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "PromptStats.__init__": "__init__",
         "View": "PromptStats",
     },
-    "allocator.selection.base": {"plan_step": "compat.removed.plan_step"},
+    "allocator.selection.base": {"plan_step": "compat.removed.plan_step", "Selection.chances": "sampling_probs"},
     "allocator.selection.draw": {"Selector": "WeightedDraw"},
     "allocator.selection.prompt_sampler": {"Turns": "WeightedPromptSampler"},
     "allocator.prompts": {"Roster": "Prompts"},
@@ -338,6 +349,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "commands.watch.status": _folder(
         "", "display.status_view", "show_status picture spool not_spent calibration against_target"
     ),
+    "config.resolve": {"follow": "merge_stored"},
     "config.data": {"visit_frequencies": "data.mixing.visit_frequencies"},
     "broker.run_state": {"recover": "broker.recovery.recover"},
     "broker.dispatcher": {"initial_state": "broker.recovery.initial_state"},

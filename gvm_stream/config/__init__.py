@@ -180,10 +180,10 @@ def derived(config: Config) -> Derived:
     allocation = config.allocation
     from gvm_stream.config.allocator_settings import capabilities_of
 
-    budget, does = step_budget(allocation), capabilities_of(allocation)
-    exact = allocation.budget == "rollouts" and does.design == "planned" and not allocation.has_target
+    budget, capabilities = step_budget(allocation), capabilities_of(allocation)
+    exact = allocation.budget == "rollouts" and capabilities.design == "planned" and not allocation.has_target
     max_per_step = budget if exact else allocation.prompts_per_step * allocation.max_rollouts
-    in_flight = (allocation.max_lag + 1) * does.max_draws * max_per_step
+    in_flight = (allocation.max_lag + 1) * capabilities.max_draws * max_per_step
     slots = config.run.producers * config.producer.slots
     return Derived(budget, in_flight, allocation.max_lag, slots, min(slots, in_flight))
 

@@ -15,7 +15,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
             description="Policy that decides how many rollouts each prompt gets: adaptive, elimination, uniform, "
             "neyman, "
             "cochran, gvm, raft_risk, rollout_gdro, prompt_gdro, knapsack, dapo, vade, cures, mmr1, vi_curl, "
-            "gvm_two_stage, reinforce_ada_pos, reinforce_ada_balance, reinforce_ada_est (docs/allocation.md), "
+            "gvm_two_stage, reinforce_ada_pos, reinforce_ada_balance, reinforce_ada_est (docs/policies.md), "
             "or a class of your own as module:Class."
         ),
     ] = "neyman"
@@ -95,7 +95,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         Literal["tokens", "seconds"],
         Meta(
             description="What `elimination` saves: generated `tokens`, or `seconds` as the run measures them, with "
-            "prompts, verdicts and training (docs/allocation.md)."
+            "prompts, verdicts and training (docs/policies.md)."
         ),
     ] = "tokens"
     prompt_token_cost: Annotated[

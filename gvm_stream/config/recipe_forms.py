@@ -69,7 +69,7 @@ RECOMMENDED_FORMS: dict[str, tuple[str, dict[str, Any]]] = {
 }
 """The description and the keys of each."""
 
-SHORT_RESPONSES, MILD_COST_POWER = 128, 0.2
+MILD_COST_ABOVE_TOKENS, MILD_COST_POWER = 128, 0.2
 """The `sampling.max_tokens` above which the fourth form prefers short responses only mildly, so that a task with
 tenfold responses keeps half of its share."""
 LARGER_GROUP = 4
@@ -119,7 +119,7 @@ def fitted(name: str, keys: dict[str, Any], given: Mapping[str, Any]) -> dict[st
         return keys | _fitting_rule(given)
     if name == PLANNED_FORM:
         length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
-        if isinstance(length, int) and length > SHORT_RESPONSES and not own.get("unbiased"):
+        if isinstance(length, int) and length > MILD_COST_ABOVE_TOKENS and not own.get("unbiased"):
             keys = keys | {OPTIONS: keys[OPTIONS] | {"cost_power": MILD_COST_POWER}}
         keys = keys | _fitting_learner(keys, given)
         return keys | _fitting_groups(keys, given)

@@ -42,7 +42,7 @@ RECIPES = {
     "recommended": Recipe(*RECOMMENDED_FORMS[CURRENT_FORM]),
     **{name: Recipe(*form) for name, form in RECOMMENDED_FORMS.items()},
     "single": Recipe(
-        "one rollout a prompt, few for solved and hopeless prompts, and many small steps on the accepted ones",
+        "one rollout per prompt, few for solved and hopeless prompts, and many small steps on the accepted ones",
         {
             "allocation.policy": "elimination",
             **_ONE_ROLLOUT,
@@ -124,7 +124,7 @@ RECIPES = {
         },
     ),
     "distill": Recipe(
-        "on-policy distillation (arXiv 2603.25562) from learner.teacher, with one rollout a prompt",
+        "on-policy distillation (arXiv 2603.25562) from learner.teacher, with one rollout per prompt",
         {"allocation.policy": "uniform", **_ONE_ROLLOUT, "learner.loss": "distill_top_k", **_SMALL_STEPS},
     ),
 }

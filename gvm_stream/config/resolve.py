@@ -90,17 +90,18 @@ def resume(stored: Keys, recorded: Origins, overrides: Overrides) -> tuple[dict[
     if given.get(RECIPE) == "recommended" and str(stored.get(RECIPE)).startswith("recommended"):
         given, raw = given | {RECIPE: stored[RECIPE]}, merged(raw, nested({RECIPE: stored[RECIPE]}))
     form = stored_form(stored, recorded)
-    values = follow(stored, _implied(last, form) | last, _implied(given, form) | given, given)
+    values = merge_stored(stored, _implied(last, form) | last, _implied(given, form) | given, given)
     kept = {key: origins[key] for key, value in stored.items() if values.get(key) == value and key not in typed}
     left_open = {key: value for key, value in values.items() if key not in given}
     return merged(nested(left_open), raw), origins_of(given, KeyOrigin.OVERRIDE, form) | kept
 
 
-def follow(stored: Keys, before: Keys, after: Keys, given: Collection[str] = ()) -> Keys:
-    """Return the `stored` keys with the changes between two decisions of this release: the one for what the run was
-    given `before`, and the one for what it is given now. Differences between `stored` and `before` are those between
-    releases, and stay. So a run gains no option that its recipe did not have, and keeps those in `BY_LENGTH` unless
-    they are `given`."""
+def merge_stored(stored: Keys, before: Keys, after: Keys, given: Collection[str] = ()) -> Keys:
+    """Return a three-way merge: the `stored` keys, with the changes from `before` to `after` applied.
+
+    `before` and `after` are what this release derives from the run's old and new input. Where `stored` differs from
+    `before`, an earlier release chose otherwise, and its choice stays. So a run gains no option that its recipe did not
+    have, and keeps the options in `BY_LENGTH` unless they are `given`."""
     changed = {key for key in before | after if before.get(key) != after.get(key)}
     newer = {key for key in before.keys() - stored.keys() if _table(key) in OPTIONS}
     steady = {key for key in BY_LENGTH if key not in given and _keeps(key, before, after)}

@@ -165,7 +165,7 @@ _TOOLS = "write the rollout as an agent, which gets a client for the model (docs
 UNSUPPORTED: Mapping[str, tuple[tuple[object, ...], str]] = {
     "repetition_penalty": ((1,), _PLAIN),
     "vllm_structured_outputs_regex": ((), _PLAIN),
-    "num_iterations": ((1,), "a rollout is trained on once; steps_per_generation gives several steps a batch"),
+    "num_iterations": ((1,), "a rollout is trained on once; steps_per_generation gives several steps per batch"),
     "multi_objective_aggregation": (("sum_then_normalize",), "rewards are summed before they are normalised"),
     "sync_ref_model": ((False,), "the reference of the KL penalty stays the first model"),
     "top_entropy_quantile": ((1,), "the loss has all tokens, unless a loss of your own masks some (docs/extending.md)"),

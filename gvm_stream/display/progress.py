@@ -137,7 +137,8 @@ class Progress:
             self._checkable.set()
         notes = [*status.left_out, *[terminal.SELECTED_REWARD] * bool(status.selects_prompts and status.last_step)]
         notes += filter(None, [status.superseded, plain(status.last_step.warning) if status.last_step else ""])
-        notes += filter(None, [status.reward_note, allocation.advice(status.variance), status.harm])
+        notes += filter(None, [status.reward_note, allocation.advice(status.variance)])
+        notes += [status.harm] * bool(status.harm and status.step < status.steps)  # the summary opens with it
         notes += [f"warning: {status.lr_warning}"] * bool(status.lr_warning)
         if status.last_step and (tokens := status.last_step.lowered_tokens):
             notes.append(f"the learner has run out of memory, and continues with passes of at most {tokens} tokens")

@@ -225,8 +225,14 @@ def line(status: Status, rates: Rates, width: int = LINE_WIDTH) -> str:
     sampling = status.census.sampling if status.census else None
     waiting = _waiting(status) if speed and not speed[0] else ""
     routine = status.phase == "training" or (status.phase == "evaluating" and 0 < status.step < status.steps)
+    start = f"{clock(status.seconds):>5}  batch {of_steps(status.step, status.steps, '/')}"
+    heldout = (
+        f"held-out {newest_heldout(status)} at batch {(status.reward or status.accuracy)[-1][0]}"
+        if status.accuracy
+        else ""
+    )
     ranked = [
-        (0, f"{clock(status.seconds):>5}  batch {of_steps(status.step, status.steps, '/')}"),
+        (0, start),
         (3, "" if routine or waiting else plain(status.phase)),
         (5, f"{clock(seconds)} left" if (seconds := seconds_left(status)) else ""),
         (9, "" if last or not status.rollouts else f"{status.rollouts:,} rollouts"),
@@ -234,8 +240,8 @@ def line(status: Status, rates: Rates, width: int = LINE_WIDTH) -> str:
         (7, f"{sampling.mean:.1f} rollouts/prompt" if sampling else ""),
         (6, f"{last.cut_share:.0%} truncated" if last and last.cut_share >= OFTEN_TRUNCATED else ""),
         (4, f"reward {share(last.reward_mean)}" if last else ""),
-        (1, f"held-out {newest_heldout(status)} at batch {status.accuracy[-1][0]}" if status.accuracy else ""),
-        (2, textwrap.shorten(waiting, width // 2, placeholder=" ...")),
+        (1, heldout),
+        (2, textwrap.shorten(waiting, max(20, width - len(start + heldout) - 4), placeholder=" ...")),
     ]
     while len(text := "  ".join(part for _, part in ranked if part)) > width and len(ranked) > 1:
         ranked.remove(max(ranked))

@@ -52,7 +52,9 @@ def measure_variance(
     seed: int,
     proceed: Callable[[], None],
 ) -> MeasuredVariance | None:
-    """Return None if no group has a gradient. `backward` adds a response's grad log pi to the gradient of `model`,
+    """Return the measured gradient variances of a batch, or None if no group has a gradient.
+
+    `backward` adds a response's grad log pi to the gradient of `model`,
     which is empty before and afterwards. `proceed` is that of `Ranks`."""
     sketch, gradients, totals, passes, count = GradientSketch(model.parameters(), seed), [], np.zeros(2), 0, 0
     for group in random.Random(seed).sample(groups, len(groups)):

@@ -269,7 +269,7 @@ class AllocationReport(TypedDict):
     policy: str
     """`allocation.policy`."""
     design: str
-    """The [design](allocation.md#designs) in use."""
+    """The [design](policies.md#designs) in use."""
     gain_over_uniform: GainReport
     """Gain per token. It is not the speed of learning."""
     time_gain_over_uniform: NotRequired[GainReport]
@@ -301,7 +301,7 @@ class AllocationReport(TypedDict):
 
 
 class CostsReport(TypedDict):
-    """Recent [costs](allocation.md#measured-costs), in seconds of one engine, one verifier worker or the learner."""
+    """Recent [costs](policies.md#measured-costs), in seconds of one engine, one verifier worker or the learner."""
 
     prompt_token: float
     """Prefill of a token that is not cached."""

@@ -19,7 +19,7 @@ from gvm_stream.allocator.objectives import Objective
 from gvm_stream.allocator.policies import POLICIES
 from tests.support import ROOT
 
-DOCS = (ROOT / "docs" / "allocation.md").read_text()
+DOCS = (ROOT / "docs" / "policies.md").read_text()
 EXTENDING = (ROOT / "docs" / "extending.md").read_text()
 
 
@@ -101,7 +101,7 @@ def test_the_python_of_the_documentation_runs(capsys: pytest.CaptureFixture[str]
 
 
 def test_the_documentation_lists_every_policy_with_its_designs() -> None:
-    table = DOCS.partition("## Policies")[2].partition("\n## ")[0]
+    table = DOCS.partition("## List of policies")[2].partition("\n## ")[0]
     rows = {name: row for row in table.splitlines() if (name := row.partition("| `")[2].partition("`")[0]) in POLICIES}
     assert rows.keys() == POLICIES.keys()
     for name, policy in POLICIES.items():

@@ -16,7 +16,7 @@ def test_a_group_is_charged_for_the_rollouts_that_are_trained_on(coefficient, tr
     costs = Costs(generated_token=1, trained_token=3, trained_failures=trained_failures)
     allocator = OnlineAllocator(Settings(policy="elimination", coefficient=coefficient), seed=0, costs=costs)
     allocator.add(["hard", "even", "easy"])
-    view, p = allocator.planner.view(np.arange(3), 0), np.array([0.05, 0.5, 0.9])
+    view, p = allocator.planner.prompt_stats(np.arange(3), 0), np.array([0.05, 0.5, 0.9])
     view = replace(view, posterior=view.posterior.exactly(p), cost=np.full(3, 100.0), prompt_tokens=np.full(3, 30.0))
     expected = np.full(3, 100.0 * size)
     for successes in map(sum, product((0, 1), repeat=size)):

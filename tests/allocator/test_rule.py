@@ -21,7 +21,7 @@ def bandit(seed, rewards):
 
 def ends(rule, outcomes, path=()):
     progress = rule.read([outcomes[k] for k in path])
-    if progress.wanted == len(path):
+    if progress.round_end == len(path):
         yield list(path), progress
     else:
         for k in range(3):

@@ -96,7 +96,7 @@ def test_the_allocator_learns_the_entropy_of_a_prompt_from_the_log_probs_of_its_
     payload = pack(np.zeros(5, "<i4").tobytes(), with_tool.tobytes(), spans, truncated=False)
     for order in d.training(peer):
         assert d.tell(peer, msgspec.structs.replace(rollout_of(order, tokens=2), payload=payload)) == []
-    visited = d.state.allocator.planner.view(np.arange(len(d.state.allocator.prompts.ids)), 0)
+    visited = d.state.allocator.planner.prompt_stats(np.arange(len(d.state.allocator.prompts.ids)), 0)
     known = visited.entropy[visited.visits > 0]
     assert known == pytest.approx([1.5 * np.log(2)] * 2, abs=1e-6)
     assert np.isnan(visited.entropy[visited.visits == 0]).all()

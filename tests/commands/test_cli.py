@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -15,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from gvm_stream.cli import _parser
+from gvm_stream.commands.help import ROLES, STATUSES
 from tests.support import ROOT, forks
 from tests.support.command_line import PATIENCE_S, error_of, gvm
 from tests.support.doubles import mounted
@@ -104,6 +107,20 @@ def test_help_of_every_verb_says_how_keys_are_overridden(verb: str) -> None:
     done = gvm(verb, "--help")
     assert done.returncode == 0
     assert "--section.key=value" in done.stdout
+
+
+def test_help_of_every_command_has_its_role_and_exit_statuses() -> None:
+    def commands(parser):
+        for action in parser._subparsers._group_actions if parser._subparsers else ():
+            for command in action.choices.values():
+                yield command
+                yield from commands(command)
+
+    texts = {command.prog.partition(" ")[2]: command.format_help() for command in commands(_parser())}
+    assert {*ROLES, *STATUSES, "keys create"} <= texts.keys()
+    for text in texts.values():
+        assert re.fullmatch(r"[A-Z].{20,}\.", text.split("\n\n")[1], re.DOTALL)
+        assert re.findall(r"^  (\d+) ", text.partition("exit status:")[2], re.MULTILINE) == ["0", "1", "2", "130"]
 
 
 @pytest.mark.parametrize("arguments", [(), ("frobnicate",), ("eval",), ("producer", "--config")])

@@ -85,14 +85,14 @@ def test_page_and_summary_have_the_reward_and_the_calls_of_a_judge(calls, tmp_pa
     assert content["heldout_reward_standard_error"] == [0.5, 0.5]
     Progress(CONFIG, tmp_path, plain=True).summary(content, tmp_path)
     summary, page = " ".join(capsys.readouterr().out.split()), render(content, "a")
-    assert "held-out reward -9.000 before, -3.000 after" in summary
+    assert "held-out reward -9.000 before, -3.000 at batch 30" in summary
     assert "Held-out reward by tokens" in page
     assert "-3 ± 0.98" in page
     assert ("judge 1,234 calls, 12,340 tokens" in summary) == ("judge calls" in page) == bool(calls)
 
 
 def test_the_status_has_the_reward_during_and_after_a_run(tmp_path):
-    assert terminal.line(status(reward=((0, -9.0),)), terminal.Rates()).endswith("held-out reward -9.000")
+    assert terminal.line(status(reward=((0, -9.0),)), terminal.Rates()).endswith("held-out reward -9.000 at batch 0")
     assert result_of(stored(tmp_path / "a", history())).reward == [(0, -9), (15, -6), (30, -3)]
 
 

@@ -101,10 +101,10 @@ def test_long_names_are_cut_and_large_numbers_are_not(size: tuple[int, int]) -> 
 
 def test_a_line_leaves_out_what_matters_least_until_it_fits() -> None:
     view = view_of(large_run(0), large_run(1))
-    assert "1009 of 1024 unsolved" in terminal.line(large_run(1), view.rates)
-    short = terminal.line(large_run(1), view.rates, 120)
+    assert "tokens/s" in terminal.line(large_run(1), view.rates, 200)
+    short = terminal.line(large_run(1), view.rates)
     assert len(short) <= 120
-    assert short.endswith("batch 12345/100000  about 73 d 23 h left  1,234,567 tokens/s  reward 0.412  held-out 0.595")
+    assert re.search(r"batch 12345/100000  [\d:]+ left  12% truncated  reward 0.412  held-out 0.595 at batch", short)
 
 
 def test_numbers_just_below_a_unit_have_no_exponent() -> None:
@@ -321,7 +321,7 @@ async def test_it_outlives_the_allocator_finds_the_next_one_and_needs_no_colour(
         assert not COLOUR.search(screen.output)
 
 
-LINE = re.compile(r"^ +4 min 12 s +training  batch 3\d/120  about .* left .* held-out 0\.465\n", re.M)
+LINE = re.compile(r"^ 4:12  batch 3\d/120  [\d:]+ left .* held-out 0\.465 at batch 30", re.M)
 
 
 async def test_without_a_terminal_it_writes_lines() -> None:

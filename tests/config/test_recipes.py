@@ -223,7 +223,7 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
 
 
 def test_every_recipe_is_documented() -> None:
-    page = "".join((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("training.md", "allocation.md"))
+    page = "".join((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("training.md", "policies.md"))
     assert [name for name in RECIPES if f"| `{name}` |" not in page] == []
 
 

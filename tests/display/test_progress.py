@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from gvm_stream.display import terminal
 from gvm_stream.display.allocator_log import AllocatorLog
 from gvm_stream.display.progress import MAX_ROWS, Progress, picture
 from gvm_stream.display.top_view import TopView
+from gvm_stream.processes.logs import ProcessLog
 from gvm_stream.wire.messages import Wait
 from tests.support.report_samples import CONFIG, TOKENS, report, step_row
 from tests.support.status_samples import STATS, new_run, peer, status
@@ -35,8 +37,8 @@ def test_plain_progress_is_a_line_now_and_then(capsys: pytest.CaptureFixture[str
             progress.show(status(seconds=seconds))
         progress.note("producer-0 ended")
     first, line, note = capsys.readouterr().out.splitlines()
-    assert first.startswith("run directory runs/a  policy neyman")
-    assert line.split("  ")[-5:] == ["version 34", "8,704 rollouts", "reward 0.412", "lag 0.83", "held-out 0.465"]
+    assert first.startswith("run directory runs/a  allocation neyman")
+    assert line == " 4:10  batch 34/120  10:32 left  reward 0.412  held-out 0.465 at batch 30"
     assert note == "producer-0 ended"
 
 
@@ -53,18 +55,20 @@ def test_a_repeated_waiting_line_is_printed_once(capsys, caplog, monkeypatch) ->
 MEASURED = msgspec.structs.replace(STATS, response_tokens=61.2, cut_share=0.125, unsolved_groups=9)
 
 
-def test_lengths_are_in_the_line_and_a_likely_fault_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_frequent_truncation_is_in_the_line_and_a_likely_fault_is_reported_once(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with plain() as progress:
         for seconds in (250, 251):
             progress.show(status(seconds=seconds, last_step=MEASURED, diagnosis="all is cut off"))
     _, fault, line = capsys.readouterr().out.splitlines()
     assert fault == "likely wrong: all is cut off"
-    assert line.split("  ")[-3:] == ["61 tokens, 12% truncated", "9 of 32 unsolved", "held-out 0.465"]
+    assert line.split("  ")[-3:] == ["12% truncated", "reward 0.412", "held-out 0.465 at batch 30"]
 
 
 def test_a_run_in_which_nothing_has_happened_has_a_line(capsys: pytest.CaptureFixture[str]) -> None:
     plain().show(new_run())
-    assert "waiting for the learner  batch 0/120  0 rollouts\n" in capsys.readouterr().out
+    assert "batch 0/120  waiting for the learner\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -82,24 +86,56 @@ def test_the_live_view_fits_a_small_terminal(sample: Any) -> None:
     assert f"batch {sample.step} of 120" in lines[1]
 
 
-def test_the_summary_says_what_came_of_it_and_where_it_is(capsys: pytest.CaptureFixture[str]) -> None:
-    plain().summary(report(), Path("runs/a"))
+def test_run_and_the_separate_allocator_end_with_the_same_short_summary(capsys, caplog, tmp_path) -> None:
+    folder = tmp_path / ("a long name " * 12).strip()
+    (folder / "checkpoints/step-000030").mkdir(parents=True)
+    (folder / "report.json").write_bytes(msgspec.json.encode(report()))
+    plain().summary(report(), folder)
     text = capsys.readouterr().out
-    for words in (
-        "0.333 before, 0.453 after", "30 batches, 30 policy updates", "246,000 generated: trained 80,000",
-        "held-out pass@4    0.533 before, 0.653 after", "0.4 nats per token at first, 0.4 at last",
-        "3 min 40 s, 1,118 tokens/s", "mean 0.83, most 1 batches", "runs/a/report.html",
-    ):  # fmt: skip
-        assert words in text
+    text = text[text.index("\n\n") + 1 :]
+    *lines, model, page = text.strip().splitlines()
+    assert lines[0].startswith("The model improved")
+    assert len(lines) <= 8
+    assert max(map(len, lines)) <= 120
+    assert "held-out pass@4    0.533 before, 0.653 after" in lines
+    assert model.split(maxsplit=1) == ["model", f"{folder}/checkpoints/step-000030"]
+    assert page.split(maxsplit=1) == ["report", f"{folder}/report.html"]
+    AllocatorLog().ended(folder)
+    assert capsys.readouterr().out == text
+    assert "0.83 batches on average, and at most 1" in (folder / "report.html").read_text()
+    caplog.set_level("INFO")
+    AllocatorLog("json").ended(folder)
+    assert (capsys.readouterr().out, caplog.messages) == ("", [text.strip()])
 
 
-def test_the_summary_has_lengths_and_what_is_likely_wrong(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_interrupted_run_names_the_batch_of_its_score_and_how_to_continue(capsys) -> None:
+    plain().summary(report() | {"outcome": "interrupted", "reason": "SIGINT", "steps": 37}, Path("a"), "--resume a")
+    text = " ".join(capsys.readouterr().out.split())
+    assert "0.333 before, 0.453 at batch 30" in text
+    assert "interrupted SIGINT" in text
+    assert text.endswith("continue with --resume a")
+
+
+@pytest.mark.parametrize("what", ["weights", "a very long cause " * 20])
+def test_a_line_of_the_allocator_fits_120_columns_with_its_prefix(what, capsys, monkeypatch, caplog) -> None:
+    caplog.set_level("INFO")
+    handler, display = ProcessLog("allocator", "allocator", "human"), AllocatorLog()
+    handler.version = 12345
+    monkeypatch.setattr(logging.getLogger(AllocatorLog.__module__), "handlers", [handler])
+    for step in (12345, 12346):
+        waits = (Wait(who="run", what=what, seconds=1),)
+        display.show(status(step=step, steps=10**5, seconds=99.0 * step, last_step=MEASURED, waits=waits))
+    lines = capsys.readouterr().err.splitlines()
+    assert [len(line) <= 120 and "held-out 0.465 at batch 30" in line for line in lines] == [True, True]
+    assert "waits for" in lines[-1]
+
+
+def test_the_summary_has_what_is_likely_wrong(capsys: pytest.CaptureFixture[str]) -> None:
     steps = [step_row(step, response_tokens=40.0 + step, cut_share=0.95, unsolved_groups=3) for step in range(5)]
     record = Record(steps=steps)
     record.diagnose(80)
     plain().summary(report(record), Path("runs/a"))
     text = " ".join(capsys.readouterr().out.split())
-    assert "40 tokens, 95% truncated at first; 44 tokens, 95% truncated at last" in text
     assert "raise sampling.max_tokens = 80" in text
 
 
@@ -107,16 +143,15 @@ def test_the_summary_of_a_run_that_trained_nothing_is_whole(capsys: pytest.Captu
     tokens = {**dict.fromkeys(TOKENS, 0), "generated": 0}
     plain().summary(report(Record(), tokens=tokens, rollouts={}, seconds=0.0), Path("runs/a"))
     text = capsys.readouterr().out
-    assert "not measured before, not measured after" in text
-    assert "nothing trained" in text
-    assert "entropy            not measured" in text
+    assert "Whether the model improved is not known." in text
+    assert "0 batches and 0 generated tokens" in text
 
 
 def test_a_folder_and_a_note_are_shown_as_they_are_written(capsys: pytest.CaptureFixture[str]) -> None:
     progress = Progress(CONFIG, Path("runs/[red]\n"), plain=True)
     progress.note("\x1b[2J[b]a[/b]")
     first, second = capsys.readouterr().out.splitlines()
-    assert first.startswith(r"run directory runs/[red]\n  policy")
+    assert first.startswith(r"run directory runs/[red]\n  allocation")
     assert second == r"\u001b[2J[b]a[/b]"
 
 

@@ -67,6 +67,16 @@ def test_every_reader_gives_both_accuracies_and_says_if_only_the_sampled_one_ros
     intervals = ["{low:+.3f} to {high:+.3f}".format_map(change) for change in result.changes.values()]
     Progress(peers.config(), tmp_path, plain=True).summary(report, tmp_path)
     summary = capsys.readouterr().out
+    assert (
+        summary.partition("\n\n")[2].partition(":")[0]
+        == {
+            "Yes": "The model improved",
+            "Cannot be told": "The model did not measurably improve",
+            "It got worse": "The model got worse",
+            "Only when sampled": "The model improved only when sampled",
+            "Only when greedy": "The model improved only with greedy decoding",
+        }[answer]
+    )
     assert main(["compare", str(tmp_path)]) == 0
     for text in (summary, capsys.readouterr().out, " ".join(learned(report))):
         assert all(part in " ".join(text.split()) for part in (*intervals, *(f"{one:.3f}" for one in figures)))

@@ -61,7 +61,7 @@ def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_
     (run / "allocator" / "spool.sqlite").unlink()
     said = gvm("run", "--resume", str(run), "--run.steps=4", status=1)
     command = shlex.split(said.partition(" with: gvm-stream ")[2])
-    assert gvm(*command, "--plain").count("held-out accuracy") == 1
+    assert gvm(*command, "--plain").count("\nheld-out accuracy  ") == 1
     after = json.loads((tmp_path / "run-2" / "report.json").read_text())
     assert (after["outcome"], after["steps"]) == ("finished", 1)
     assert after["config"]["model"]["path"] == str(run / "checkpoints" / "step-000003")

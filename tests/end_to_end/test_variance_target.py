@@ -36,7 +36,7 @@ def test_one_keyword_sets_the_target_and_every_reader_says_why_prompts_stopped(t
     )
     assert result.report["allocation"]["variance"]["predicted"] == pytest.approx(0.5, rel=0.4)
     summary = " ".join(capsys.readouterr().out.split())
-    assert re.search(r"rollouts a prompt .* \d+ variance target met.* target 0.5, predicted .*, measured", summary)
+    assert re.search(r"rollouts per prompt .* \d+ variance target met.* target 0.5, predicted .*, measured", summary)
     page = (result.run_dir / "report.html").read_text()
     for text in (REASON, "Variance and its target", "between prompts", "Reasons for stopping", "variance target met"):
         assert re.search(text, page)
@@ -56,11 +56,12 @@ def test_progress_status_and_top_say_what_the_allocator_did(keys):
     stage.play()
     status, console, view = stage.broker.status(stage.now), Console(width=80), top_view.TopView("-")
     view.saw(status, 0)
-    for screen in (terminal.line(status, view.rates), status_view.picture(status), top_view.picture(view, 0, 80, 24)):
+    assert "rollouts/prompt" in terminal.line(status, view.rates)
+    for screen in (status_view.picture(status), top_view.picture(view, 0, 80, 24)):
         with console.capture() as shown:
             console.print(screen)
         text = " ".join(shown.get().split())
-        assert "rollouts a prompt" in text
+        assert "rollouts per prompt" in text
         assert ("target 0.5" in text) == bool(keys)
     stage.broker.tick(stage.now)
     assert (stage.metrics.registry.get_sample_value("gvm_relative_variance", {"of": "target"}) == 0.5) == bool(keys)

@@ -5,21 +5,18 @@ from __future__ import annotations
 import json
 import math
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.quality.long_races.published import ABLATED, ARMS, Arm, ablation
 from benchmarks.quality.long_races.trial import Trial
-from gvm_stream.commands.compare.intervals import mean_interval, t_quantile
+from gvm_stream.commands.compare.intervals import mean_interval
 
 Runs = dict[int, dict[str, Any]]
 """The results of an arm at one budget, by seed."""
-Published = dict[str, dict[str, list[Runs]]]
-"""By task and name of the arm, the runs at each of its budgets."""
 GRID = 1000
 
 
@@ -30,36 +27,6 @@ def read(results: Path) -> dict[tuple[str, str, int, str], Runs]:
         trial = Trial.parse(run["trial"])
         arms[trial.task, trial.split, trial.tokens, trial.arm][trial.seed] = run
     return dict(sorted(arms.items()))
-
-
-def published(results: Path, races: dict[str, dict[str, Arm]] = ARMS) -> Published:
-    """Arms and budgets without a run are left out."""
-    found, tasks = read(results), Published()
-    for task, arms in races.items():
-        for name, arm in arms.items():
-            if runs := [one for tokens in arm.budgets if (one := found.get((task, "proof", tokens, arm.keys)))]:
-                tasks.setdefault(task, {})[name] = runs
-    return tasks
-
-
-def ablations(results: Path) -> dict[str, dict[str, Runs]]:
-    """Return the runs by task and change, with those of the whole recipe under "". Changes without one are left out."""
-    found = read(results)
-    return {
-        task: {
-            name: runs
-            for name, change in {"": (), **changes}.items()
-            if (runs := found.get((task, "tuning", *ablation(task, *change))))
-        }
-        for task, changes in ABLATED.items()
-    }
-
-
-def pooled_margin(arms: Collection[Runs]) -> float | None:
-    """Return the half-width of the interval for the difference of two arms, from the variance within all of them."""
-    freedom = sum(len(runs) - 1 for runs in arms)
-    squares = sum((run["greedy"] - mean(runs, "greedy")) ** 2 for runs in arms for run in runs.values())
-    return t_quantile(freedom) * math.sqrt(2 * squares / freedom / min(map(len, arms))) if freedom else None
 
 
 def mean(runs: Runs, key: str) -> float:
@@ -73,13 +40,6 @@ def interval(values: Sequence[float], sign: str = "") -> str:
 
 def lead(arm: Runs, baseline: Runs) -> str:
     return interval([arm[seed]["greedy"] - baseline[seed]["greedy"] for seed in arm.keys() & baseline.keys()], "+")
-
-
-def differing_kinds(arm: Runs, baseline: Runs) -> dict[str, float]:
-    """Return the lead in each category whose interval excludes 0."""
-    pairs = [(arm[seed]["kinds"], baseline[seed]["kinds"]) for seed in arm.keys() & baseline.keys()]
-    leads = {kind: mean_interval([own[kind] - other[kind] for own, other in pairs]) for kind in pairs[0][0]}
-    return {kind: one["mean"] for kind, one in leads.items() if pairs[1:] and abs(one["mean"]) > one["half_width"]}
 
 
 class Saving(NamedTuple):

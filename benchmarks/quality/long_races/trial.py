@@ -35,7 +35,7 @@ class Trial(NamedTuple):
     arm: str
     """A recipe, `oracle`, `trl`, `start`, `supervised` or `train`, followed by KEY=JSON for each key that differs from
     it. `train` is the untuned call, with none of the keys that the other arms have in common. `recommended` is
-    `recommended-4`, for which the keys of the races were tuned."""
+    `recommended-4`."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:

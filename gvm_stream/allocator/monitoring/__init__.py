@@ -1,1 +1,1 @@
-"""Measurements of the allocation, for status and reports. Nothing here changes a plan."""
+"""Measurements of the allocation, for status and reports. The variances of groups also go to `feedback.py`."""

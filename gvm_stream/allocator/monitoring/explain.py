@@ -86,7 +86,7 @@ def explain(
 ) -> Explanation:
     """Return the `Explanation` of a prompt. Raise KeyError for an unknown prompt."""
     position = prompts.position[prompt]
-    view = planner.view(np.array([position]), version)
+    view = planner.prompt_stats(np.array([position]), version)
     own = [group for group in groups if group.prompt == position and group.state is not GroupState.COMMITTED]
     if read := [o.accepted for group in own if group.target_rule and not group.over for o in group.known(drained=True)]:
         a, b = view.posterior.matched()
@@ -109,7 +109,7 @@ def explain(
         status=status,
         open_visits=tuple(
             GroupProgress(
-                step=group.batch, rollouts=group.target, ended=group.ended, shadow=group.shadow, closed=group.over
+                step=group.batch, rollouts=group.size, ended=group.ended, shadow=group.shadow, closed=group.over
             )
             for group in own
         ),

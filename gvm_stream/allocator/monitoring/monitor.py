@@ -59,12 +59,14 @@ class Monitor:
             if target and norms:
                 variances[group.number] = _variances(group, closed, norms, planner.settings.reference_rollouts)
             variance += error
-            drawn.append((closed, group.chance, 0.0))
-            self.gain_meter.observe(group.shadow, error + group.spread, group.tokens + self._group_cost(group))
+            drawn.append((closed, group.sampling_prob, 0.0))
+            self.gain_meter.observe(
+                group.shadow, error + group.between_prompt_variance, group.tokens + self._group_cost(group)
+            )
             if time:
                 whole, per_rollout = self._seconds(time, group, closed)
-                self._timed[0].observe(group.shadow, error + group.spread, whole)
-                timed.append((closed, group.chance, per_rollout))
+                self._timed[0].observe(group.shadow, error + group.between_prompt_variance, whole)
+                timed.append((closed, group.sampling_prob, per_rollout))
             self.by_acceptance.observe(closed, group.tokens)
             if not group.assisted:
                 self.calibration.observe(closed, group.first)

@@ -2,13 +2,13 @@
 
 The signal of a prompt is p(1-p) or, for an estimator that uses graded rewards, their variance. A group of a fixed size
 of at least 2 estimates it without bias, and without the allocator's own estimates. Let x be that estimate, t the cost
-of a rollout, and q the chance that the policy gave the prompt, relative to a uniform draw. Of the groups that are used,
+of a rollout, and q the prompt's sampling probability, relative to a uniform draw. Of the groups that are used,
 the share u was drawn uniformly and the others by q, so each has the weight w = 1 / (u + (1 - u) q) (the balance
 heuristic of Veach and Guibas, SIGGRAPH 1995):
 
     gain = (sum w q x / sum w q t) / (sum w x / sum w t)
 
-It is exactly 1 if all chances are equal. The interval is that of the delta method on log gain.
+It is exactly 1 if all q are equal. The interval is that of the delta method on log gain.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ class SignalMeter(msgspec.Struct):
     sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 4)
     products: list[float] = msgspec.field(default_factory=lambda: [0.0] * 16)
 
-    def observe(self, group: ClosedGroup, chance: float, *, graded: bool = False) -> None:
+    def observe(self, group: ClosedGroup, sampling_prob: float, *, graded: bool = False) -> None:
         """Add a group, of a run in which only control groups can be used. Half of them are drawn uniformly."""
-        self.observe_batch([(group, chance, 0.0)], graded=graded)
+        self.observe_batch([(group, sampling_prob, 0.0)], graded=graded)
 
     def observe_batch(
         self, groups: Iterable[tuple[ClosedGroup, float, float]], *, graded: bool, uniform: float = 0
     ) -> None:
-        """Add groups, each with its chance and the cost of a rollout (0: its tokens). Given `uniform`, the share of all
+        """Add groups, each with its q and the cost of a rollout (0: its tokens). Given `uniform`, the share of all
         groups that were drawn uniformly, every group is used."""
         rows = []
-        for group, chance, cost in groups:
+        for group, sampling_prob, cost in groups:
             n = len(group.members)
             self.others += not group.shadow
             if n > 1 and (group.shadow or uniform):
@@ -51,7 +51,7 @@ class SignalMeter(msgspec.Struct):
                     x = max(sum([reward * reward for reward in rewards]) - sum(rewards) ** 2 / n, 0) / (n - 1)
                 self.shadows += group.shadow
                 self.mixed += x > 0
-                rows.append((chance, x, cost or sum([member.tokens for member in group.members]) / n))
+                rows.append((sampling_prob, x, cost or sum([member.tokens for member in group.members]) / n))
         if rows:
             q, x, t = np.array(rows).T
             terms = np.array([q * x, q * t, x, t]) / (uniform + (1 - uniform) * q if uniform else 1 + q)

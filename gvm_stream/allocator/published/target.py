@@ -9,18 +9,18 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.estimates.variance import predicted_variance
-from gvm_stream.allocator.feedback import TargetShares
+from gvm_stream.allocator.feedback import RuleFeedback
 from gvm_stream.allocator.policies import PromptStats
 from gvm_stream.allocator.rule import TargetRule
 from gvm_stream.allocator.settings import Settings
 
 
 def leave_one_out_rules(
-    shares: TargetShares, view: PromptStats, estimates: Estimates, settings: Settings, *, rounds: bool
+    feedback: RuleFeedback, view: PromptStats, estimates: Estimates, settings: Settings, *, rounds: bool
 ) -> list[TargetRule]:
-    evidence, slopes = shares.evidence(view, estimates), shares.model.slopes
+    evidence, slopes = feedback.evidence(view, estimates), feedback.model.slopes
     variance = view.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence])
-    scale = math.exp(shares.correction) * _scale(variance, np.array([one.cost for one in evidence]), settings)
+    scale = math.exp(feedback.correction) * _scale(variance, np.array([one.cost for one in evidence]), settings)
     return [
         TargetRule(one, slopes, scale * weight, view.min_rollouts, view.max_rollouts, rounds)
         for one, weight in zip(evidence, view.weight.tolist(), strict=True)

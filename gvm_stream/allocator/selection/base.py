@@ -44,10 +44,10 @@ class Selection(NamedTuple):
     """The selected candidates. Arrays are [B]."""
 
     indices: Ints
-    chances: Floats
+    sampling_probs: Floats
     """Inclusion probability, divided by that of a uniform draw from the same stratum."""
     weights: Floats
-    """Importance weights: 1 / `chances` with `unbiased`, otherwise 1."""
+    """Importance weights: 1 / `sampling_probs` with `unbiased`, otherwise 1."""
     shadows: int
     """Number of leading entries that were drawn uniformly, as control groups. Their importance weight is 1."""
 
@@ -78,11 +78,11 @@ class PromptSelector:
             return self._take(request, request.size)
         if not len(sample := request.prompts.coming(SAMPLE)):
             return self._take(request, request.size)._replace(budget=request.budget)
-        view = request.stats(sample, COUNT_STREAM)
-        count, budget = self._policy.prompts_of_step(view, request.budget, request.size)
+        stats = request.stats(sample, COUNT_STREAM)
+        count, budget = self._policy.prompts_of_step(stats, request.budget, request.size)
         chosen = self._take(request, count)
         if 0 < len(chosen.positions) < count:
-            budget = divided(budget, count / len(chosen.positions), view.max_rollouts)
+            budget = divided(budget, count / len(chosen.positions), stats.max_rollouts)
         return chosen._replace(budget=budget)
 
     def _take(self, request: SelectionRequest, count: int) -> ChosenPrompts:
@@ -92,7 +92,7 @@ class PromptSelector:
         """Return the number of candidates that selecting `count` prompts takes."""
         return count
 
-    def expect(self, view: PromptStats) -> None:
+    def expect(self, stats: PromptStats) -> None:
         """Initialise the size of the candidate pool from a sample of prompts."""
 
     @property

@@ -38,7 +38,7 @@ class WeightedDraw(PromptSelector):
         if isinstance(inner := policy.unwrapped(), Elimination):
             self.elimination = inner
         self._rollouts = rollouts
-        self._mean_chance = 1.0
+        self._mean_score = 1.0
         """Moving average of the candidates' mean sampling probability, minimum over strata. It sizes the candidate
         pool."""
         self._owed: Floats = np.zeros(0)
@@ -48,76 +48,78 @@ class WeightedDraw(PromptSelector):
         candidates = np.array(request.next(self.candidates_for(count)), np.int64)
         if not len(candidates):
             return ChosenPrompts([])
-        view, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
-        selection = self.select(view, count, strata, shares, request.shadow_share)
+        stats, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
+        selection = self.select(stats, count, strata, shares, request.shadow_share)
         return ChosenPrompts(candidates[selection.indices].tolist(), selection=selection)
 
     def candidates_for(self, count: int) -> int:
         """Return the size of the candidate pool at which the best candidates are almost certain to be among the `count`
         selected prompts."""
-        return max(math.ceil(round(count * min(1 / self._mean_chance, MAX_CANDIDATES), 6)), MIN_CANDIDATES)
+        return max(math.ceil(round(count * min(1 / self._mean_score, MAX_CANDIDATES), 6)), MIN_CANDIDATES)
 
-    def expect(self, view: PromptStats) -> None:
+    def expect(self, stats: PromptStats) -> None:
         """Initialise the size of the candidate pool from a sample of prompts. Do nothing once a candidate has been
         skipped."""
-        if self.has_skipped or not len(view.prompts):
+        if self.has_skipped or not len(stats.prompts):
             return
         if isinstance(self._policy, Adaptive):
-            self._mean_chance = 1 / float(self._policy.curriculum_weights(view, np.zeros_like(view.prompts)).max())
+            self._mean_score = 1 / float(self._policy.curriculum_weights(stats, np.zeros_like(stats.prompts)).max())
         else:
-            self._mean_chance = float(self.elimination.chances(view).mean())
+            self._mean_score = float(self.elimination.chances(stats).mean())
 
     def select(
         self,
-        view: PromptStats,
+        stats: PromptStats,
         count: int,
         strata: Ints,
         shares: Floats | None = None,
         shadow_share: float = 0.0,
         odds: Floats | None = None,
     ) -> Selection:
-        """Draw `count` of the candidates in `view`, or all if they are fewer. `strata` [M] has the stratum of each, and
-        `shares` [S] the fraction of all groups that each stratum is to get, by default its fraction of the candidates.
+        """Draw `count` of the candidates in `stats`, or all if they are fewer. `strata` [M] has the stratum of each.
+        `shares` [S] has the fraction of all groups that each stratum is to get, by default that of the candidates.
         The control groups (`shadow_share`) go to the leading candidates, so the candidates must be in random order.
         Within a stratum, probabilities are in proportion to `odds` [M], if they are given."""
         count = min(count, len(strata))
-        shadows = min(int(view.rng.binomial(count, shadow_share)), count - 1)
+        shadows = min(int(stats.rng.binomial(count, shadow_share)), count - 1)
         if shares is None:
             quotas = (count - shadows) * np.bincount(strata[shadows:]) / (len(strata) - shadows)
         else:
             quotas = self._quotas(count - shadows, strata[:shadows], strata[shadows:], shares)
-        wanted, inclusion, chances = np.ones(len(strata)), np.zeros(len(strata)), np.ones(len(strata))
+        scores, inclusion, sampling_probs = np.ones(len(strata)), np.zeros(len(strata)), np.ones(len(strata))
         means = []
         for stratum in np.flatnonzero(quotas):
             members = np.flatnonzero(strata == stratum)
-            own = self.elimination.chances(view.take(members)) if odds is None else odds[members]
-            wanted[members] = own if odds is None else own / own.max()
+            own = self.elimination.chances(stats.take(members)) if odds is None else odds[members]
+            scores[members] = own if odds is None else own / own.max()
             if len(members) >= MIN_CANDIDATES:
-                means.append(float(wanted[members].mean()))
+                means.append(float(scores[members].mean()))
             free = members[members >= shadows]
-            inclusion[free] = capped_shares(wanted[free], quotas[stratum])
-            scale = (inclusion[free] / wanted[free]).max()
-            chances[members] = np.minimum(scale * wanted[members], 1) / inclusion[free].mean()
-        self._mean_chance += (min(means or [float(wanted.mean())]) - self._mean_chance) / 2
+            inclusion[free] = capped_shares(scores[free], quotas[stratum])
+            scale = (inclusion[free] / scores[free]).max()
+            sampling_probs[members] = np.minimum(scale * scores[members], 1) / inclusion[free].mean()
+        self._mean_score += (min(means or [float(scores.mean())]) - self._mean_score) / 2
 
-        # In this order, each stratum and each range of chances gets its expected number, give or take one.
-        order = shadows + np.lexsort((wanted[shadows:], strata[shadows:]))
-        drawn = order[systematic_sample(inclusion[order], view.rng.random())]
+        # In this order, each stratum and each range of scores gets its expected number, give or take one.
+        order = shadows + np.lexsort((scores[shadows:], strata[shadows:]))
+        drawn = order[systematic_sample(inclusion[order], stats.rng.random())]
         indices = np.concatenate([np.arange(shadows), np.sort(drawn)])
-        states = np.delete(self.elimination.states(view.posterior, view.groups, view.grades), indices)
-        costs = np.delete(view.cost, indices)
+        states = np.delete(self.elimination.states(stats.posterior, stats.groups, stats.grades), indices)
+        costs = np.delete(stats.cost, indices)
         for state, tokens in zip(STATES, np.bincount(states, costs, len(STATES)).tolist(), strict=True):
             self.skipped_tokens[state] += self._rollouts * tokens
-        weights = np.where(self.elimination.unbiased & (indices >= shadows), 1 / chances[indices], 1.0)
-        return Selection(indices, chances[indices], weights, shadows)
+        weights = np.where(self.elimination.unbiased & (indices >= shadows), 1 / sampling_probs[indices], 1.0)
+        return Selection(indices, sampling_probs[indices], weights, shadows)
 
-    def thin(self, view: PromptStats, offered: int) -> Selection:
-        """Draw each of the first `offered` prompts in `view` independently, with its sampling probability. The other
+    def thin(self, stats: PromptStats, offered: int) -> Selection:
+        """Draw each of the first `offered` prompts in `stats` independently, with its sampling probability. The other
         prompts only serve to normalise these probabilities."""
-        wanted = self.elimination.chances(view)
-        indices = np.flatnonzero(view.rng.random(offered) < wanted[:offered])
-        chances = wanted[indices] / wanted.mean()
-        return Selection(indices, chances, np.where(self.elimination.unbiased, 1 / chances, 1.0), shadows=0)
+        scores = self.elimination.chances(stats)
+        indices = np.flatnonzero(stats.rng.random(offered) < scores[:offered])
+        sampling_probs = scores[indices] / scores.mean()
+        return Selection(
+            indices, sampling_probs, np.where(self.elimination.unbiased, 1 / sampling_probs, 1.0), shadows=0
+        )
 
     def _quotas(self, count: int, taken: Ints, free: Ints, shares: Floats) -> Floats:
         """Return the expected number of prompts [S] to draw from each stratum."""
@@ -130,8 +132,8 @@ class WeightedDraw(PromptSelector):
         return quotas
 
     def state_dict(self) -> dict[str, Any]:
-        return {"mean_chance": self._mean_chance, "owed": self._owed.tolist(), "skipped": dict(self.skipped_tokens)}
+        return {"mean_chance": self._mean_score, "owed": self._owed.tolist(), "skipped": dict(self.skipped_tokens)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._mean_chance, self._owed = state["mean_chance"], np.array(state["owed"])
+        self._mean_score, self._owed = state["mean_chance"], np.array(state["owed"])
         self.skipped_tokens = dict(state["skipped"])

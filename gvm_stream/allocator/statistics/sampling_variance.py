@@ -57,7 +57,7 @@ class SampledGroup(NamedTuple):
         return bool(self.coefficients.any() or self._uniform_factors(uniform_size).any())
 
     def by_norms(self, norms: Floats, uniform_size: float, weight: float, signal: float = 0.0) -> GroupVariance:
-        """`signal` is an estimate of S."""
+        """Return the group's variances, from squared norms alone. `signal` is an estimate of S."""
         uniform = weight**2 * self._uniform_factors(uniform_size) * norms
         variance = float(weight**2 * self.coefficients**2 @ norms) - weight**2 * signal / len(norms)
         return GroupVariance(variance, uniform.tolist(), weight, float(norms.mean()))

@@ -24,7 +24,7 @@ made with the coefficients that the library gave out. Both are multiplied with t
 squared bias, which averaging more steps does not reduce. With --batch, steps have only some of the prompts: the error
 then is that of the batch's gradient, the choice of prompts included, and NAME@N is a policy that gives N rollouts to
 each of as many prompts as the same number of rollouts is enough for. With --records, the prompts are real ones, and the
-figure is the reward variance that a token buys (docs/allocation.md)."""
+figure is the reward variance that a token buys (docs/policies.md)."""
 
 
 def _names(text: str) -> list[str]:

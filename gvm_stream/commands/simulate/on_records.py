@@ -76,10 +76,14 @@ def _settings(name: str, configure: Configure) -> Settings:
     if wanted and not wanted.isdecimal():
         raise ConfigError(f"policy {name}: expected a whole number of rollouts after @")
     settings = of(int(wanted or GROUP))
-    does = settings.capabilities
-    if does.changes_plan:
+    capabilities = settings.capabilities
+    if capabilities.changes_plan:
         raise ConfigError(f"policy {name} changes its plan within a group; --records takes planned designs only")
-    return of(1) if not wanted and (does.picks_prompts or does.draws_prompts or does.is_control) else settings
+    return (
+        of(1)
+        if not wanted and (capabilities.picks_prompts or capabilities.draws_prompts or capabilities.is_control)
+        else settings
+    )
 
 
 def _figures(gains: list[float], columns: dict[str, int]) -> dict[str, Any]:

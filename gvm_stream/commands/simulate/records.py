@@ -112,7 +112,7 @@ def _convert(rows: Rows, kind: type[T], where: str) -> list[T]:
         try:
             found.append(msgspec.convert(row, kind, strict=False))
         except (msgspec.ValidationError, UnicodeError) as error:
-            raise DataError(f"{where}, line {number}: {error}; docs/allocation.md describes the format") from error
+            raise DataError(f"{where}, line {number}: {error}; docs/policies.md describes the format") from error
     return found
 
 

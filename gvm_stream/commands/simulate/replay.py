@@ -47,7 +47,7 @@ def oracle(records: Records, policy: Elimination, seed: int) -> float:
     """Return the same figure for the chances that `policy` gives if it knows the true rates and costs."""
     rows = np.arange(len(records.rates))
     rates, costs = records.true_rates(rows, np.random.default_rng(seed)), records.costs
-    view = _allocator(records, rows, Settings(), seed).planner.view(rows, 0)
+    view = _allocator(records, rows, Settings(), seed).planner.prompt_stats(rows, 0)
     return _gain(policy.chances(replace(view, posterior=Posterior.exactly(rates), cost=costs)), rates, costs)
 
 

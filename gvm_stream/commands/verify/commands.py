@@ -50,7 +50,7 @@ def add_commands(parser: argparse.ArgumentParser) -> None:
     verb.add_argument("--prompt-column", metavar="NAME", help="column with the prompt (default: prompt)")
     verb.add_argument("--answer-column", metavar="NAME", help="column with the gold answer (default: answer)")
 
-    verb = add("one", _one, "explain one verdict")
+    verb = add("one", _one, "score one response, and explain the verdict")
     verb.add_argument("--gold", type=_text, help="gold answer (--gold=-x if it begins with a dash)")
     verb.add_argument("--answer", required=True, type=_text, help="response to judge (--answer=-x, likewise)")
     verb.add_argument("--prompt", default="", type=_text, help="prompt, for a reward function that takes it")

@@ -85,7 +85,7 @@ def _emphasis(settings: Settings) -> Floats:
     planner = Planner(settings, settings.make_estimates(), seed=0)
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)
-    view = replace(planner.view(np.arange(len(POINTS)), 0), posterior=known)
+    view = replace(planner.prompt_stats(np.arange(len(POINTS)), 0), posterior=known)
     if isinstance(planner.policy, Adaptive):
         return planner.policy.curriculum_weights(view, np.zeros(len(POINTS), np.int64))
     if planner.capabilities.curriculum:

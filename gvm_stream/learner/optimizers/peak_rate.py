@@ -43,7 +43,7 @@ LARGE_MISMATCH = 1.0
 
 
 class Movement(NamedTuple):
-    """The effect of one update on some responses, in nats per token."""
+    """KL divergence of one update and entropy of the policy on some responses, in nats per token."""
 
     kl: float
     """KL(before || after), without the part that rounding explains."""
@@ -54,7 +54,7 @@ class Movement(NamedTuple):
 
 
 def target_share(learner: LearnerSection, rollouts: float, batches: int) -> float:
-    """Return the target over the entropy, in a run of these `batches` with `rollouts` per update. A measured rate that
+    """Return target KL / entropy, for a run of so many `batches` with `rollouts` per update. A measured rate that
     does not decay is one for a long run."""
     shortest = SHORTEST_RUN if learner.schedule != "constant" else LONGEST_RUN
     shortest = shortest if learner.lr == "auto" else SHORTEST_CHECKED_RUN
@@ -87,7 +87,7 @@ class _RateState(msgspec.Struct):
 
 
 class PeakRate:
-    """Every rank has the same state, because it is given the same figures."""
+    """The peak learning rate of a run. Every rank gets the same measurements, and so has the same state."""
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner, self._measured, self._state = learner, learner.lr == "auto", _RateState(learner.lr)
@@ -99,11 +99,11 @@ class PeakRate:
 
     @property
     def share(self) -> float:
-        """Target over the entropy."""
+        """Ratio of the target KL to the policy's entropy."""
         return self._state.share
 
     def begin_batch(self, bounds: RateBounds, share: float) -> None:
-        """The bounds stay those of the first measurements. The share follows the estimate of the run's length."""
+        """Update the target KL to the run's estimated length. The bounds stay those of the first measurements."""
         self._state.share = share
         if self._is_new:
             self._state.bounds = bounds
@@ -172,7 +172,7 @@ class PeakRate:
 
     @property
     def _peak(self) -> float:
-        """Only updates that are far too large take a measured peak below its lower bound."""
+        """Return the peak learning rate. Only updates that are far too large take it below its lower bound."""
         if self._learner.lr != "auto":
             return self._learner.lr
         state, (start, low, high, _) = self._state, self._bounds

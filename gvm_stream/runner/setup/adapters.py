@@ -16,7 +16,7 @@ from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.sizing.memory_needs import Shape, weight_bytes
 
 MERGING_SPEED = 1e9
-"""Assumed bytes a second at which merged weights go from GPU to GPU through their file."""
+"""Assumed bytes per second at which merged weights go from GPU to GPU through their file."""
 CPU_TOKENS = {"transformers": 4000, "vllm": 110}
 """Assumed number of generated tokens in which an adapter loses the time of a merged update on a CPU. Both times
 grow with the size of the model; `benchmarks/speed/engine_costs.py` measures them."""

@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 TINY = 10_000_000
 """Number of parameters below which a model is a toy: it follows no instructions, and vLLM takes longer to start than
 it saves."""
-SHORT_RESPONSES = 64
+TRANSFORMERS_MAX_TOKENS = 64
 """Largest `sampling.max_tokens` with which the transformers engine keeps up with vLLM on a CPU. It starts sooner."""
 FIRST = {
     "gsm8k": r"\A\s*([-+]?[\d,]*\d)",
@@ -237,7 +237,7 @@ def _prefer_shared_prefixes(draft: Draft, source: str) -> None:
     from gvm_stream.producers.engines.transformers.slots import attends_to_all
 
     config = draft.config()
-    if config.producer.engine == "vllm" and config.sampling.max_tokens <= SHORT_RESPONSES:
+    if config.producer.engine == "vllm" and config.sampling.max_tokens <= TRANSFORMERS_MAX_TOKENS:
         model = load_skeleton(source)
         if attends_to_all(model, config.max_length) and not sharing_problem(model):
             draft.revise("producer.engine", "transformers", "on a CPU, it starts sooner than vLLM and keeps up here")

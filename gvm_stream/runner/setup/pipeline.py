@@ -53,7 +53,7 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
         size = math.ceil(min(wanted / group, prompts // MIN_EPOCH, affordable))
         if size > config.allocation.prompts_per_step:
             draft.revise(
-                PROMPTS, size, f"{size * group:g} rollouts a batch, to fill the engines; untested at this size"
+                PROMPTS, size, f"{size * group:g} rollouts per batch, to fill the engines; untested at this size"
             )
     if long and LAG not in draft.fixed:
         batch = step_budget(draft.config().allocation)

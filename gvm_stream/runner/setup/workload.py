@@ -10,7 +10,7 @@ from gvm_stream.config import UNLIMITED_STEPS, Config, RunSection
 RESPONSE_SHARE = 1 / 4
 """Assumed length of a response, as a share of `sampling.max_tokens`."""
 CPU_SPEED, GPU_SPEED = 3e10, 4e12
-"""Assumed tokens a second times the parameters of the model. Only the order of magnitude matters."""
+"""Assumed tokens per second times the parameters of the model. Only the order of magnitude matters."""
 MIN_BATCH_S = 0.25
 USUAL_GROUP = 4
 """Group size for estimates of time. It is not the run's, so that all recipes are evaluated on the same prompts."""

@@ -26,7 +26,7 @@ def test_an_explanation_is_what_the_policy_goes_by() -> None:
     assert half.reward_variance > hard.reward_variance
     assert half.tokens == pytest.approx(20)
     assert half.grad_sq_norm_success == pytest.approx(3.0, rel=0.2)
-    view = a.planner.view(a.prompts.candidates(0, 10, lambda position: False), 10)
+    view = a.planner.prompt_stats(a.prompts.candidates(0, 10, lambda position: False), 10)
     assert [half.variance, hard.variance] == view.variance().tolist()
     assert half.price == a.price
 

@@ -152,7 +152,7 @@ def test_the_objective_by_enumeration_of_all_draws_and_outcomes(form: dict, shad
     rates, count = np.array([0.3, 0.9, 0.5, 0.1, 0.7, 0.2]), 3
     allocator = allocator_with(**form, options={"unbiased": unbiased}, shadow_uniform=0)
     allocator.describe(IDS[:6], Features(pass_rate=[0.4, 0.01, 0.5, 0.2, 0.99, 0.1]))  # wrong, which must not matter
-    planner, view = allocator.planner, allocator.planner.view(np.arange(6), 0)
+    planner, view = allocator.planner, allocator.planner.prompt_stats(np.arange(6), 0)
 
     def draw(start: float):
         rng = SimpleNamespace(random=lambda: start, binomial=lambda *_: shadows)
