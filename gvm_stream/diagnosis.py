@@ -119,13 +119,13 @@ def _reward(batches: Sequence[StepStats]) -> float:
 def _grown(max_tokens: int) -> str:
     return (
         f"its responses are now truncated, so if `gvm-stream rollouts` shows sound text, raise sampling.max_tokens = "
-        f"{max_tokens} instead"
+        f"{max_tokens} to a larger value instead"
     )
 
 
 def _all_truncated(max_tokens: int, overlong: str) -> str:
     return (
-        f"nearly all responses are truncated: raise sampling.max_tokens = {max_tokens}, or correct data.format if the "
-        f"model does not end its answers{lost_rewards(overlong)}; a model that thinks first needs thousands of tokens, "
-        "or data.chat_template_kwargs.enable_thinking = false"
+        f"nearly all responses are truncated: raise sampling.max_tokens = {max_tokens} to a larger value, or correct "
+        f"data.format if the model does not end its answers{lost_rewards(overlong)}; a model that thinks first needs "
+        "thousands of tokens, or data.chat_template_kwargs.enable_thinking = false"
     )

@@ -17,7 +17,7 @@ from gvm_stream.wording import Detail
 NOTES = {
     "lag": "Rollouts may be max_lag batches old, and their ratio has a dual clip; max_lag=0 is on-policy.",
     "carry_over": Detail("A group with a long response may join a later batch, unless allocation.carry_over is false."),
-    "functions": Detail("Reward functions run in other processes, and see at most one group a call."),
+    "functions": Detail("Reward functions run in other processes, and see at most one group per call."),
     "group_sizes": "Groups may have other sizes than num_generations.",
     "unscored": Detail("A completion for which all rewards are None does not count in the mean of the loss."),
     "skipped": "A step without any advantage is skipped, KL penalty and entropy bonus included.",
@@ -40,7 +40,7 @@ NOTES = {
     "router": "A mixture of experts gets no load-balancing loss.",
     "unsaved": "Settings of loaded objects that transformers does not save and load again are lost.",
     "code": "Hooks, replaced methods and own classes of a loaded model are not used.",
-    "environments": "Only reward functions that name environments get it, with one rollout a call.",
+    "environments": "Only reward functions that name environments get it, with one rollout per call.",
     "instances": Detail("Environments run side by side in another process, each in its own thread."),
     "results": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
     "cut_calls": Detail("The tool calls of a turn that is cut off may be read otherwise, and are not made."),

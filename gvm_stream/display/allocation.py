@@ -36,7 +36,7 @@ def variances(variance: RelativeVariance, *, between: bool = True) -> str:
     if variance.predicted is not None:
         text += f", predicted {variance.predicted:.2g}"
     if variance.measured is not None:
-        margin = "(rough)" if variance.margin is None else f"± {variance.margin:.2g}"
+        margin = "(few samples)" if variance.margin is None else f"± {variance.margin:.2g}"
         text += f", measured {variance.measured:.2g} {margin}"
         text += f", between prompts {variance.between_prompts or 0:.2g}" * between
     return text

@@ -100,7 +100,7 @@ def _heldout(report: RunReport) -> Rows:
 def _warnings(report: RunReport) -> Rows:
     if (warning := rate_warning(report)) and warning not in report.get("harm", ""):
         yield "warning", warning
-    if (entropy := collapsed(report)).tone == "bad":
+    if (entropy := collapsed(report)).tone == "bad" and not report.get("harm"):
         yield "entropy collapsed", f"{entropy.text} {entropy.advice}"
     if problem := report.get("diagnosis"):
         yield "likely wrong", problem
@@ -122,13 +122,15 @@ def _why_not_counted(row: EvaluationReport) -> str:
 
 def _training(report: RunReport) -> Rows:
     tokens = report["tokens"]["generated"] - report["tokens"].get("evaluation", 0)
-    text = f"{report['steps']:,} batches and {tokens:,} generated tokens in {terminal.duration(report['seconds'])}"
+    skipped = sum(not row["trained"] for row in report["history"]["steps"])
+    batches = f"{report['steps']:,} batches" + f" ({skipped:,} without an update)" * bool(skipped)
+    text = f"{batches} and {tokens:,} generated tokens in {terminal.duration(report['seconds'])}"
     rate = measured_rate(report)
     yield "training", text + f"; measured learning rate {rate:.2g} at its peak" * bool(rate)
     if (judge := report.get("judge")) and judge["calls"]:
         yield "judge", f"{judge['calls']:,} calls, {judge['tokens']:,} tokens"
     if report["reason"] != ALL_DONE:
-        yield "ended" if report["outcome"] == "finished" else report["outcome"], report["reason"]
+        yield "ended", ": ".join(dict.fromkeys([report["outcome"], report["reason"]])).removeprefix("finished: ")
 
 
 def _files(report: RunReport, folder: Path, resume: str) -> Rows:
@@ -138,10 +140,10 @@ def _files(report: RunReport, folder: Path, resume: str) -> Rows:
             yield "model", str(checkpoints[-1][1])
         elif report["outcome"] == "finished":
             yield "model", "in checkpoints/ of the learner's run.dir"
-        curve = heldout_curve(report, measure := measure_of(report))
+        curve = heldout_curve(report, measure_of(report))
         top = max(curve, key=lambda point: point[1], default=(0, 0.0))
         if top[0] and top[1] > curve[-1][1] and best.exists():
-            yield "best model", f"{best} (held-out {measure} {top[1]:.3f})"
+            yield "best model", f"{best} ({top[1]:.3f}, where the last evaluation has {curve[-1][1]:.3f})"
     yield "report", str(folder / "report.html")
     if resume and report["outcome"] != "finished":
         yield "continue with", resume

@@ -60,7 +60,7 @@ class NoDemonstrations(Demonstrations, frozen=True):
 
 @DEMONSTRATIONS.register("hapo")
 class Hapo(Demonstrations, frozen=True):
-    """In a group with at most `successes` successes, the solution is one more rollout of reward 1 if a draw from the
+    """In a group with at most `successes` successes, the solution is one more successful rollout if a draw from the
     posterior of the prompt's acceptance rate is below `rate`.
 
     The posterior is Beta(a + s, b + f), where (a, b) is the prior from earlier groups, and s and f are the successes

@@ -11,6 +11,7 @@ import pytest
 from rich.console import Console
 
 from gvm_stream.broker.history.record import Record
+from gvm_stream.cli import main
 from gvm_stream.data.store import LeftOut
 from gvm_stream.display import terminal
 from gvm_stream.display.allocator_log import AllocatorLog
@@ -112,7 +113,7 @@ def test_an_interrupted_run_names_the_batch_of_its_score_and_how_to_continue(cap
     plain().summary(report() | {"outcome": "interrupted", "reason": "SIGINT", "steps": 37}, Path("a"), "--resume a")
     text = " ".join(capsys.readouterr().out.split())
     assert "0.333 before, 0.453 at batch 30" in text
-    assert "interrupted SIGINT" in text
+    assert "ended interrupted: SIGINT" in text
     assert text.endswith("continue with --resume a")
 
 
@@ -130,13 +131,14 @@ def test_a_line_of_the_allocator_fits_120_columns_with_its_prefix(what, capsys, 
     assert "waits for" in lines[-1]
 
 
-def test_the_summary_has_what_is_likely_wrong(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summary_and_status_say_what_is_likely_wrong(capsys, tmp_path) -> None:
     steps = [step_row(step, response_tokens=40.0 + step, cut_share=0.95, unsolved_groups=3) for step in range(5)]
     record = Record(steps=steps)
     record.diagnose(80)
     plain().summary(report(record), Path("runs/a"))
-    text = " ".join(capsys.readouterr().out.split())
-    assert "raise sampling.max_tokens = 80" in text
+    (tmp_path / "report.json").write_bytes(msgspec.json.encode(report(record)))
+    assert main(["status", str(tmp_path)]) == 0
+    assert " ".join(capsys.readouterr().out.split()).count("raise sampling.max_tokens = 80") == 2
 
 
 def test_the_summary_of_a_run_that_trained_nothing_is_whole(capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from gvm_stream.allocator.rule import PriorBaseline
 from gvm_stream.config import Aggregate
 from gvm_stream.config.learner import KlEstimator
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured, Opob, Rloo
@@ -60,3 +61,9 @@ def test_opob_gains_what_is_reported_where_grad_sq_norms_differ(row: tuple[str, 
                 weighted = Opob().of_measured(group, Measured([np.zeros(1)] * n, list(energies[:, None])))
                 moments += Rloo().of_group(group) ** 2 @ energies, np.concatenate(weighted) ** 2 @ energies
         assert moments[1] / moments[0] == pytest.approx(expected, abs=0.05)
+
+
+@pytest.mark.parametrize(("k", "advantages"), [(1, [0.67, -0.67]), (0.08, [1, -0.04])])
+def test_the_advantages_of_the_mixed_prompt_in_the_manual(k, advantages):
+    coefficients = PriorBaseline(1, 1, 0, 1, k).coefficients([1, 0], [True, False], [0.5, 0.5])
+    assert 2 * coefficients == pytest.approx(advantages, abs=0.005)

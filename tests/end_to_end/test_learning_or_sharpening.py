@@ -133,6 +133,11 @@ def test_the_interval_of_a_change_in_accuracy_ends_at_one(finished, solved):
         assert max(-change["low"], change["high"]) == 1
 
 
+@pytest.mark.parametrize("grouped", [False, True])
+def test_a_reward_of_zero_is_put_down_to_ranking_only_if_it_sees_groups(finished, grouped):
+    assert ("rank" in learned(finished((0, 0), (0, 0)) | {"judged_in_groups": grouped}).advice) == grouped
+
+
 def test_a_single_held_out_prompt_gives_no_default_target(finished, tmp_path, capsys):
     (tmp_path / "report.json").write_bytes(msgspec.json.encode(finished((0, 1), (0, 1), prompts=1)))
     assert main(["compare", str(tmp_path)]) == 0

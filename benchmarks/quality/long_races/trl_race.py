@@ -41,7 +41,7 @@ class Race(NamedTuple):
 
 
 RACES = (
-    Race("arithmetic", "0.15M parameters", ("2e-4", "4e-4", "8e-4"), (170_000,)),
+    Race("arithmetic", "0.15M parameters", ("2e-4", "4e-4", "8e-4"), (170_000, 260_000)),
     Race("spans", "Pythia-14M, cut to 2M", ("3e-5", "6e-5", "1.2e-4"), (40_000,)),
     Race(
         "slots",

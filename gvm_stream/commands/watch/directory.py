@@ -36,6 +36,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     reward: list[tuple[int, float]] = []
     harm: str = ""
     lr_warning: str = ""
+    diagnosis: str = ""
 
 
 def settings_file(folder: Path) -> Path:
@@ -86,6 +87,8 @@ def picture(result: RunResult, folder: Path) -> RenderableType:
     table.add_row("held-out", terminal.evaluated(result.accuracy, result.reward) if result.accuracy else "not measured")
     if warning := result.harm or result.lr_warning:
         table.add_row("warning", Text(plain(warning), "bold red"))
+    if result.diagnosis:
+        table.add_row("likely wrong", result.diagnosis)
     table.add_row("rollouts", f"{result.rollouts:,}")
     table.add_row("tokens", f"{terminal.count(result.tokens.get('generated', 0))} generated")
     table.add_row("more", f"gvm-stream report {folder}")

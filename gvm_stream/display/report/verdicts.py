@@ -43,6 +43,10 @@ NO_SAVING = (
     'This is no measured saving. For that, compare with a run that has allocation.policy = "uniform" and '
     'allocation.estimates = "learned".'
 )
+RANKING_REWARDS = (
+    "Rewards that only rank the responses of a group always have the same mean. With those, a held-out set with a "
+    "verifier of its own (data.heldout_sets) shows progress."
+)
 
 Tone = Literal["good", "bad", "unclear"]
 
@@ -71,18 +75,17 @@ def learned(report: RunReport) -> Conclusion:
         since = report.get("reward_since")
         why = f" The reward changed after batch {since}, so earlier ones do not count." if since else ""
         return Conclusion(
-            question, "Cannot be told", "unclear", f"There are no two evaluations to compare.{why}",
+            question, "Cannot be told", "unclear", f"The run has fewer than two valid evaluations.{why}",
             "One is made before training, one after, and one every eval.every_steps batches.",
         )  # fmt: skip
     (first, before), (last, after) = rows[0], rows[-1]
     constant = all(math.isclose(value, before, abs_tol=1e-9) for _, value in rows)
     if constant and (measure == "reward" or (not before and last.get("reward") == 0)):
-        return Conclusion(
-            question, "Cannot be told", "unclear",
-            f"Held-out reward was {share(before)} at every evaluation, and there are no successes to go by.",
-            "Rewards that only rank the responses of a group always have the same mean. With those, a held-out set "
-            "with a verifier of its own (data.heldout_sets) shows progress.",
-        )  # fmt: skip
+        text = f"Held-out reward was {share(before)} at every evaluation, and there are no successes to go by."
+        advice = (
+            RANKING_REWARDS if report.get("judged_in_groups", True) else "`gvm-stream rollouts` shows the responses."
+        )
+        return Conclusion(question, "Cannot be told", "unclear", text, advice)
     change, batches, changes = after - before, last["step"] - first["step"], heldout_changes(report)
     text = f"Held-out {measure} went from {share(before)} to {share(after)} in {batches} batches: "
     if sampled := changes.get(measure):
