@@ -318,17 +318,10 @@ def policy_in_words(settings: Settings) -> str:
 
 def has_one_round(settings: Settings) -> bool:
     """Return whether the first round of the sequential design takes the whole budget of a group."""
-    capabilities, budget, size = (
-        settings.capabilities,
-        settings.budget,
-        getattr(settings.make_policy(), "round_size", 0),
-    )
-    own = (
-        capabilities.own_rounds
-        or capabilities.sets_prompt_count
-        or capabilities.meets_target
-        or settings.variance_target
-    )
+    capabilities, budget = settings.capabilities, settings.budget
+    size = getattr(settings.make_policy(), "round_size", 0)
+    has_target = capabilities.meets_target or settings.variance_target
+    own = capabilities.own_rounds or capabilities.sets_prompt_count or has_target
     by_budget = capabilities.design == "sequential" and not own
     return by_budget and settings.coefficient == "rloo" and isinstance(budget, Rollouts) and size >= budget.rollouts
 

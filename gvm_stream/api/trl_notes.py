@@ -43,7 +43,7 @@ NOTES = {
     "environments": "Only reward functions that name environments get it, with one rollout per call.",
     "instances": Detail("Environments run side by side in another process, each in its own thread."),
     "results": "Tools are called in the model's order, and an episode whose results do not fit is truncated.",
-    "cut_calls": Detail("The tool calls of a turn that is cut off may be read otherwise, and are not made."),
+    "cut_calls": Detail("The tool calls of a turn that is cut off may be parsed differently, and are not made."),
 }
 """`python -m benchmarks.quality.against_trl` fails on a difference that no note of the call covers."""
 OF_SAMPLER = (

@@ -274,6 +274,7 @@ RENAMED: dict[str, dict[str, str]] = {
         **_folder("", "wire.shared_config", "MODEL OF_TARGET OPEN_DTYPE OPTIONAL_KEYS SHARED_KEYS shared_config_of"),
         "agreed_values": "wire.shared_config.shared_config_of",
         "AGREED": "wire.shared_config.SHARED_KEYS",
+        "SHORT_RESPONSES": "config.recipe_forms.MILD_COST_ABOVE_TOKENS",
         "model_content": "models.content.model_content",
     },
     "checks.before_start": {"check_tokens": "methods.distillation.check_tokens"},
@@ -349,6 +350,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "commands.watch.status": _folder(
         "", "display.status_view", "show_status picture spool not_spent calibration against_target"
     ),
+    "runner.setup.decisions": {"SHORT_RESPONSES": "TRANSFORMERS_MAX_TOKENS"},
     "config.resolve": {"follow": "merge_stored"},
     "config.data": {"visit_frequencies": "data.mixing.visit_frequencies"},
     "broker.run_state": {"recover": "broker.recovery.recover"},

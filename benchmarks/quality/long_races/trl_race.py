@@ -28,7 +28,7 @@ class Race(NamedTuple):
     model: str
     learning_rates: tuple[str, ...]
     budgets: tuple[int, ...]
-    """Budgets of the untuned call in tokens, besides that of `untuned.py`."""
+    """Budgets of the untuned call in tokens, in rising order."""
     fields: str = ""
     """Fields of `GRPOConfig` that differ from `benchmarks.common.with_trl.FIELDS`."""
 
@@ -37,17 +37,17 @@ class Race(NamedTuple):
 
     @property
     def own(self) -> list[Arm]:
-        return [untuned.arms(self.task)["default"], *((tokens, UNTUNED) for tokens in self.budgets)]
+        return [(tokens, UNTUNED) for tokens in self.budgets]
 
 
 RACES = (
     Race("arithmetic", "0.15M parameters", ("2e-4", "4e-4", "8e-4"), (170_000, 260_000)),
-    Race("spans", "Pythia-14M, cut to 2M", ("3e-5", "6e-5", "1.2e-4"), (40_000,)),
+    Race("spans", "Pythia-14M, cut to 2M", ("3e-5", "6e-5", "1.2e-4"), (25_000, 40_000)),
     Race(
         "slots",
         "SmolLM2-135M",
-        ("1.5e-5", "3e-5", "6e-5"),
-        (2_000,),
+        ("3e-5", "6e-5", "1.2e-4"),
+        (2_000, 4_000),
         "max_steps=20 per_device_train_batch_size=16 warmup_steps=2",
     ),
 )
@@ -62,8 +62,7 @@ class Results:
         return {seed: run for seed, run in self._arms.get((race.task, "proof", *arm), {}).items() if seed in SEEDS}
 
     def own_runs(self, race: Race) -> list[Runs]:
-        """Return the runs of the untuned call at each budget, in rising order."""
-        return sorted(filter(None, (self.runs(race, arm) for arm in race.own)), key=lambda runs: mean(runs, "tokens"))
+        return [runs for arm in race.own if (runs := self.runs(race, arm))]
 
     def best_trl(self, race: Race) -> Arm | None:
         """Return TRL's arm with the highest accuracy on the first seed, or None until all three have one."""

@@ -117,9 +117,8 @@ class WeightedDraw(PromptSelector):
         scores = self.elimination.chances(stats)
         indices = np.flatnonzero(stats.rng.random(offered) < scores[:offered])
         sampling_probs = scores[indices] / scores.mean()
-        return Selection(
-            indices, sampling_probs, np.where(self.elimination.unbiased, 1 / sampling_probs, 1.0), shadows=0
-        )
+        weights = np.where(self.elimination.unbiased, 1 / sampling_probs, 1.0)
+        return Selection(indices, sampling_probs, weights, shadows=0)
 
     def _quotas(self, count: int, taken: Ints, free: Ints, shares: Floats) -> Floats:
         """Return the expected number of prompts [S] to draw from each stratum."""

@@ -68,7 +68,8 @@ def learned(report: RunReport) -> Conclusion:
     question, measure, evaluations = "Did it learn?", measure_of(report), valid_evaluations(report)
     rows = [(row, value) for row in evaluations if (value := estimate(row, measure)[0]) is not None]
     if report.get("heldout_prompts") == 0:
-        text = f"The run has no held-out prompts. Its training reward was {training_reward(report)}."
+        text = "The run has no held-out prompts, so nothing was evaluated."
+        text += f" Its training reward was {training_reward(report)}."
         advice = "`gvm-stream eval` with --data.heldout measures the model and its checkpoints."
         return Conclusion(question, "Not evaluated", "unclear", text, advice)
     if len(rows) < 2:
