@@ -59,7 +59,7 @@ def _verdict(report: RunReport) -> str:
     change = changes.get("greedy_" * greedy + measure)
     if not change or change["low"] == change["high"]:
         return f"{opening or 'Whether the model improved is not known'}. {verdict.text} {verdict.advice}"
-    first, *_, last = valid_evaluations(report)
+    first, last = (valid_evaluations(report)[end] for end in (0, -1))
     before, after = (terminal.share(estimate(r.get("greedy") if greedy else r, measure)[0]) for r in (first, last))
     return (
         f"{opening or 'The model did not measurably improve'}: {'greedy ' * greedy}held-out {measure} went from "
