@@ -13,7 +13,8 @@ from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.resuming import SPOOL, read_config
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.sqlite_spool import read_copy
-from gvm_stream.data.store import PromptSet, load_prompt_set
+from gvm_stream.data.prompts import PromptSet
+from gvm_stream.data.store import load_prompt_set
 from gvm_stream.errors import DataError
 
 

@@ -68,7 +68,7 @@ def test_the_installation_is_that_of_the_manual() -> None:
 
 @pytest.mark.stream
 def test_training_from_python(checkout: Path) -> None:
-    (block,) = blocks("Train from Python")
+    block, _ = blocks("Train from Python")
     config = SMALL | {"stream.address": free_address(), "eval.prompts": 32}
     script, calls = re.subn(r"(gvm_stream\.train\(.*)\)", rf"\1, config={config})", block)
     assert calls == 1

@@ -24,7 +24,7 @@ def trained(folder, **keys):
 
 def test_a_measured_rate_is_reported_and_survives_a_resume_until_one_is_given(tmp_path, capfd):
     trained(tmp_path / "run", steps=7)
-    assert "measured; at most" in capfd.readouterr().out
+    assert "measured learning rate" in capfd.readouterr().out
     result = trained(tmp_path / "run", steps=9)
     stats = [row["stats"] for row in result.report["history"]["steps"]]
     assert 1e-4 < max(one["lr"] for one in stats) < 2e-3
