@@ -224,6 +224,7 @@ def line(status: Status, rates: Rates, width: int = LINE_WIDTH) -> str:
     last, speed = status.last_step, rates.per_second
     sampling = status.census.sampling if status.census else None
     waiting = _waiting(status) if speed and not speed[0] else ""
+    long_batch = not last or (status.pace_s or 0) > RATE_WINDOW_S  # within it, only the rollouts show progress
     routine = status.phase == "training" or (status.phase == "evaluating" and 0 < status.step < status.steps)
     start = f"{clock(status.seconds):>5}  batch {of_steps(status.step, status.steps, '/')}"
     heldout = (
@@ -235,9 +236,9 @@ def line(status: Status, rates: Rates, width: int = LINE_WIDTH) -> str:
         (0, start),
         (3, "" if routine or waiting else plain(status.phase)),
         (5, f"{clock(seconds)} left" if (seconds := seconds_left(status)) else ""),
-        (9, "" if last or not status.rollouts else f"{status.rollouts:,} rollouts"),
+        (7, f"{status.rollouts:,} rollouts" if long_batch and status.rollouts else ""),
         (8, f"{speed[0]:,.0f} tokens/s" if speed and speed[0] else ""),
-        (7, f"{sampling.mean:.1f} rollouts/prompt" if sampling else ""),
+        (9 if long_batch else 7, f"{sampling.mean:.1f} rollouts/prompt" if sampling else ""),
         (6, f"{last.cut_share:.0%} truncated" if last and last.cut_share >= OFTEN_TRUNCATED else ""),
         (4, f"reward {share(last.reward_mean)}" if last else ""),
         (1, heldout),
