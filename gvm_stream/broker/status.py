@@ -125,7 +125,7 @@ def status(broker: Broker, now: float) -> Status:
         run=broker.run,
         phase=phase(broker),
         step=allocator.committed_steps,
-        steps=expected_steps(broker, now),
+        steps=expected_steps(broker, now) if record.steps else state.steps,  # the first estimate is a mere bound
         version=broker.version,
         seconds=round(broker.seconds(now), 1),
         rollouts=state.rollouts_trained,

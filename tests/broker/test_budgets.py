@@ -82,6 +82,14 @@ def test_the_last_batch_stays_the_last_after_allocator_and_learner_have_died(sna
     assert stage.report()["outcome"] == "finished"
 
 
+@pytest.mark.parametrize("run", [{"max_seconds": 30}, {"max_generated_tokens": 180}])
+def test_the_status_shows_no_estimate_of_the_end_before_the_first_batch(run):
+    stage, _, _ = ready(with_budget(**run), p=30)
+    stage.play(until=lambda: stage.broker.dispatcher.state.length is not None)
+    status = stage.broker.status(stage.now)
+    assert (status.step, status.steps) == (0, 50)
+
+
 def test_the_status_expects_the_end_at_the_pace_so_far():
     stage, _, _ = ready(with_budget(epochs=0.5), p=30)
     stage.play(until=lambda: stage.broker.dispatcher.state.allocator.committed_steps == 2)
