@@ -149,7 +149,8 @@ def _fitting_rule(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys that keep a given group size or the unit of a given target. Keys that the rule cannot work with
     get the selection and the groups of the fourth form."""
     if key_against_rule(given) and not _asks_for_rule(given):
-        former = fitted(PLANNED_FORM, RECOMMENDED_FORMS[PLANNED_FORM][1], given)
+        needed = {"allocation.coefficient": "raft"} if given.get("learner.advantage") == "raft" else {}
+        former = fitted(PLANNED_FORM, RECOMMENDED_FORMS[PLANNED_FORM][1], {**needed, **given}) | needed
         return {key: value for key, value in former.items() if key.startswith("allocation.")}
     if given.get(TARGET):
         return {GROUP: LARGER_GROUP}

@@ -172,7 +172,7 @@ def test_config_prints_every_key_and_what_follows_and_overrides_stand_anywhere(t
 def test_config_as_json_is_one_object() -> None:
     printed = json.loads(gvm("config", "--config", EXAMPLE, "--json", "--run.steps=9").stdout)
     assert printed["config"]["run"]["steps"] == 9
-    assert printed["derived"]["most_in_flight"] == 320
+    assert printed["derived"]["most_in_flight"] == 3 * 64 * 32  # batches, prompts and max_rollouts
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def stored(config: Config, folder: Path) -> Path:
 @pytest.mark.parametrize("name", RECIPES)
 def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
     config = with_recipe(name)
-    keys = {**RECIPES[name].keys, "learner.mini_batches": 16}
+    keys = {**RECIPES[name].keys, "learner.mini_batches": 8}
     if name == "recommended-3":
         keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 64 // 4}
     assert {key: values_of(config)[key] for key in keys} == keys
@@ -162,6 +162,12 @@ def test_an_unknown_recipe_is_refused_with_the_nearest(name: str, hint: str) -> 
     assert str(caught.value).startswith(f'run.recipe = "{name}" on the command line for {EXAMPLE} is unknown; {hint}')
 
 
+@pytest.mark.parametrize(("given", "coefficient"), [((), "raft"), (("allocation.coefficient=reinforce",), "reinforce")])
+def test_the_default_recipe_plans_its_groups_for_a_given_raft_advantage(given, coefficient) -> None:
+    allocation = with_recipe("recommended-5", "learner.advantage=raft", *given).allocation
+    assert (allocation.policy, allocation.coefficient) == ("elimination", coefficient)
+
+
 def test_an_error_says_which_of_its_keys_the_recipe_has_set() -> None:
     with pytest.raises(ConfigError, match=r'\(run.recipe = "grpo" sets allocation.coefficient\)$'):
         with_recipe("grpo", "learner.advantage=raft")
@@ -184,7 +190,7 @@ def test_the_directory_of_a_run_gives_the_same_configuration(name: str, tmp_path
 
 @pytest.mark.parametrize(("before", "after"), [("single", "grpo"), ("dapo", "single"), ("gvm_raft_pp", "rloo")])
 def test_another_recipe_takes_the_place_of_that_of_a_stored_run(before: str, after: str, tmp_path: Path) -> None:
-    own = [f"run.dir={tmp_path}", "learner.entropy_bonus=0.1"]
+    own = [f"run.dir={tmp_path}", "learner.entropy_bonus=0.1", "learner.mini_batches=16"]
     folder = stored(with_recipe(before, *own), tmp_path)
     assert load_config(folder, [f"run.recipe={after}"]) == with_recipe(after, *own)
 
@@ -215,8 +221,8 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
     assert shown["from_recipe"] == ["allocation.policy", "allocation.rollouts_per_prompt", "learner.advantage"]
     assert shown["config"]["learner"] == {
         "advantage": "rloo",
-        "mini_batches": 16,
-        "lr": 7e-5,
+        "mini_batches": 8,
+        "lr": 1.5e-4,
         "micro_batch_tokens": 4096,
     }
     assert list(shown["config"]["model"]) == ["path"]

@@ -194,7 +194,7 @@ def test_links_in_source_alerts_and_dashboards_lead_to_a_page_and_anchor(folder:
         (commands, "`gvm-stream run --example nothing`"),
         (commands, "```\ngvm-stream export\n```"),
         (commands, "    gvm-stream run RUN.toml --run.stepz=5"),
-        (commands, "```\n$ gvm-stream run examples/arithmetic.toml \\\n  --learner.advantage=grpo\n```"),
+        (commands, "```\n$ gvm-stream run examples/arithmetic.toml \\\n  --learner.advantage=gpro\n```"),
         (commands, "`gvm-stream simulate --allocation.nothing=1`"),
         (keys, "`learner.rate = 3`"),
         (programs, "`make nothing`"),

@@ -16,7 +16,7 @@ from benchmarks.quality.long_races.trial import UNTUNED, Trial
 
 TOKENS = {"arithmetic": 70_000, "spans": 12_000, "roles": 9_000}
 """Budget of the default on each small task. GRPO gets three times as much."""
-SECONDS = {"slots": 720, "calls": 900}
+SECONDS = dict.fromkeys(("slots", "calls"), 720)
 """Budget of every arm with SmolLM2. A queue that has one core to itself spends as many CPU seconds."""
 SEEDS = range(201, 206)
 PAIRS = "allocation.rollouts_per_prompt=2 allocation.min_rollouts=2 allocation.max_rollouts=2"
