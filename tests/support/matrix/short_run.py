@@ -40,7 +40,6 @@ def distinct(rows: list[Row]) -> list[Row]:
         pairs = combinations(settings, 2) if row.extra == "none" else settings
         return {*pairs, (row.family, row.dtype), (row.family, row.weights == "full"), row.extra, row.source}
 
-    rows = [row for row in rows if row.extra != "pace"]  # its folder belongs to the process
     left, chosen = set().union(*map(covered, rows)), []
     while left:
         chosen.append(max(rows, key=lambda row: len(covered(row) & left)))
