@@ -33,6 +33,7 @@ from gvm_stream.allocator.feedback import RuleFeedback
 from gvm_stream.allocator.objectives import weights
 from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.published.elimination import SOLVED
 from gvm_stream.allocator.published.target import leave_one_out_rules
 from gvm_stream.allocator.rule import Adaptive, Candidates, Forecast, PriorBaseline, TargetRule, norm_ratios
 from gvm_stream.allocator.selection.base import (
@@ -230,8 +231,9 @@ class Planner:
         if self.capabilities.sets_prompt_count:
             scale = forecast.best_scale()
             count = feedback.prompts = max(1, round(planned / forecast.at(scale)[0]))
-            if count > len(stats.prompts):  # there are no further prompts to spend a saving on
-                scale = forecast.scale_for_size(planned / len(stats.prompts))
+            if count > len(stats.prompts):  # larger groups stand in for further prompts, unless these are solved
+                unsolved = self.selector.elimination.states(stats.posterior, stats.groups, stats.grades) != SOLVED
+                scale = max(scale, forecast.scale_for_size(unsolved.mean() * planned / len(unsolved)))
         else:
             scale = forecast.scale_for_size(planned / count)
         self.relative_target = correction * forecast.at(scale)[1] / unit

@@ -59,6 +59,17 @@ def test_solved_prompts_get_few_rollouts(target):
     assert mean_size(groups) < 3
 
 
+@pytest.mark.parametrize("rate", [0.0, 0.5])
+def test_too_few_prompts_fill_the_batch_with_larger_groups(rate):
+    assert mean_size(Pool([rate] * 8, prompts_per_step=64, shadow_uniform=0).groups(10)) == pytest.approx(16, rel=0.15)
+
+
+@pytest.mark.parametrize("rates", [[1.0] * 8, [0.5, 1.0] * 4])
+def test_solved_prompts_do_not_fill_the_batch(rates):
+    pool = Pool(rates, prompts_per_step=64, shadow_uniform=0)
+    assert mean_size(group for group in pool.groups(10) if pool.rate(group) == 1) < 3.5
+
+
 def test_without_a_curriculum_the_weights_undo_the_skipping():
     pool = Pool([0.5, 0.995] * 60, options={"curriculum": 0}, variance_target=2, shadow_uniform=0)
     groups = pool.groups(60, after=60)

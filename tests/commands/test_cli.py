@@ -162,7 +162,7 @@ def test_config_prints_every_key_and_what_follows_and_overrides_stand_anywhere(t
     assert done.returncode == 0
     assert "steps = 9\n" in done.stdout
     assert 'system = "two words"\n' in done.stdout
-    assert "# rollouts per step: 64\n" in done.stdout
+    assert "# rollouts per step: 128\n" in done.stdout
     again = tmp_path / "again.toml"
     again.write_text(done.stdout)
     assert "# steps is from the command line" in done.stdout
