@@ -39,7 +39,7 @@ def show(run: Path, picture: Path) -> None:
         "Curriculum weight u": rule.curriculum,
         "Draw weight": drawn,
     }
-    print(f"Scale: {scale * np.sqrt(unit):.2f}, where the median prompt has V = 1")
+    print(f"Scale: {scale * np.sqrt(unit):.2f}, where the median prompt has V = 1; strength: {rule.strength}")
     print("Prompt", *(prompts.train[i].text for i in chosen), sep=" | ")
     for name, values in columns.items():
         print(name, *(f"{values[i]:.2f}" for i in chosen), sep=" | ")

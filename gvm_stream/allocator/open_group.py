@@ -66,6 +66,7 @@ class OpenGroup:
         "deadline",
         "entries",
         "min_version",
+        "preference",
         "rollout_ids",
         "rule",
         "state",
@@ -82,7 +83,7 @@ class OpenGroup:
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
         self.rule = cast("AnyRule | None", plan.rule)
         self.between_prompt_variance, self.sampling_prob = plan.between_prompt_variance, plan.sampling_prob
-        self.target_rule = plan.target_rule
+        self.target_rule, self.preference = plan.target_rule, plan.preference
         self.size = self.first
         """Number of rollouts to launch, as far as it is decided."""
         self.unfinished = self.size
@@ -115,7 +116,8 @@ class OpenGroup:
     def plan(self) -> PlannedGroup:
         """Return the plan that the group began with."""
         required = self.prompt, self.first, self.weight, self.prior, self.shadow, self.rule
-        return PlannedGroup(*required, self.between_prompt_variance, self.sampling_prob, self.target_rule)
+        optional = self.between_prompt_variance, self.sampling_prob, self.target_rule, self.preference
+        return PlannedGroup(*required, *optional)
 
     def progress(self) -> TargetProgress | None:
         """Return how far the group has come towards its share of the variance target, if it has one."""
@@ -246,6 +248,8 @@ class OpenGroup:
         state["works"] = list(self.rollout_ids)
         if (place := [self.batch, self.deadline, self.min_version]) != [self.step, self.step, 0]:
             state["carry_over"] = place
+        if self.preference != 1:
+            state["preference"] = self.preference
         return state | ({"target_rule": msgspec.to_builtins(self.target_rule)} if self.target_rule else {})
 
     @classmethod
@@ -264,6 +268,7 @@ class OpenGroup:
         group.batch, group.deadline, group.min_version = state.get("carry_over", (group.step, group.step, 0))
         group.rule = msgspec.convert(state["rule"], AnyRule | None)
         group.target_rule = msgspec.convert(state.get("target_rule"), TargetRule | None)
+        group.preference = state.get("preference", 1.0)
         group.entries, group._progress = msgspec.convert(state["entries"], list[Entry]), None
         return group
 

@@ -35,7 +35,15 @@ from gvm_stream.allocator.policies import Outcomes, Plan, Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.published.elimination import SOLVED
 from gvm_stream.allocator.published.target import leave_one_out_rules
-from gvm_stream.allocator.rule import Adaptive, Candidates, Forecast, PriorBaseline, TargetRule, norm_ratios
+from gvm_stream.allocator.rule import (
+    Adaptive,
+    Candidates,
+    Forecast,
+    PriorBaseline,
+    TargetRule,
+    curriculum_weights,
+    norm_ratios,
+)
 from gvm_stream.allocator.selection.base import (
     SELECTION_STREAM,
     PolicyPick,
@@ -73,6 +81,8 @@ class PlannedGroup(NamedTuple):
     sampling_prob: float = 1.0
     """Sampling probability of the prompt relative to a uniform draw, from `Selection.sampling_probs`."""
     target_rule: TargetRule | None = None
+    preference: float = 1.0
+    """Curriculum weight at full strength, from `Adaptive.preferences`."""
 
 
 class Planner:
@@ -124,6 +134,12 @@ class Planner:
         alike = self.capabilities.equal_sizes or (bound and not self.capabilities.sets_prompt_count)
         return None if alike and not self.capabilities.changes_groups else "variance"
 
+    @property
+    def curriculum_strength(self) -> float | None:
+        """Strength of the curriculum of `adaptive`, from 0 to 1; None if there is none."""
+        has_one = isinstance(self.policy, Adaptive) and self.policy.curriculum
+        return self.feedback.curriculum.strength if has_one else None
+
     def plan_whole_groups(self) -> None:
         """Meet a variance target in one round from now on, for rewards that compare the responses of a group."""
         if self.settings.variance_target or self.capabilities.meets_target:
@@ -132,7 +148,7 @@ class Planner:
     def describe(self, prompts: Ints, features: Encoded) -> None:
         self.estimates.population.describe(prompts, features)
         if features.logits is not None:
-            self._size_candidates(prompts)
+            self._prepare_selection(prompts)
 
     def expect(self, prompts: Ints, successes: float, failures: float) -> None:
         """Raise ValueError for bad counts, or unless the estimates are learned."""
@@ -147,7 +163,7 @@ class Planner:
         """Take the outcomes of an evaluation by label. Raise ValueError unless the estimates are learned."""
         capped = [part._replace(rollouts=min(part.rollouts, MAX_EXPECTED)) for part in parts]
         self.estimates.population.expect_differences(capped)
-        self._size_candidates(np.concatenate([part.prompts for part in parts]))
+        self._prepare_selection(np.concatenate([part.prompts for part in parts]))
 
     def plan_batch(
         self,
@@ -183,7 +199,8 @@ class Planner:
             prompt_cost=stats.group_cost,
             prior_strength=np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
             norm_ratio=norm_ratios(stats) if pass_or_fail else np.ones(len(evidence)),
-            curriculum=cast("Adaptive", self.policy).curriculum_weights(stats, strata),
+            preference=cast("Adaptive", self.policy).preferences(stats, strata),
+            strength=self.feedback.curriculum.strength,
             min_rollouts=fewest,
             max_rollouts=stats.max_rollouts,
         )
@@ -198,16 +215,16 @@ class Planner:
         evidence, rewards = self.feedback.evidence(stats, self.estimates), self.recent_rewards.scale(())
         candidates = self.candidates(stats, evidence, strata)
         scale, count = self._scale_and_count(candidates.forecast(), stats)
-        keep_probs = candidates.keep_probs(scale)
+        keep_probs, curriculum = candidates.keep_probs(scale), candidates.curriculum
         control_share = self.shadow_share * (stats.max_rollouts > 1)
-        drawn = draw.select(stats, count, strata, shares, control_share, candidates.curriculum * keep_probs)
+        drawn = draw.select(stats, count, strata, shares, control_share, curriculum * keep_probs)
         rounds, between_prompts = self.capabilities.design == "sequential", policy.between_prompts(stats)
         groups, ratios = [], candidates.norm_ratio.tolist()
         bounds = candidates.min_rollouts, candidates.max_rollouts
         for place, i in enumerate(drawn.indices.tolist()):
             sampling_prob = float(drawn.sampling_probs[place])
             known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
-            importance = 1.0 if place < drawn.shadows else float(candidates.curriculum[i]) / sampling_prob
+            importance = 1.0 if place < drawn.shadows else float(curriculum[i]) / sampling_prob
             control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
             rule, rollouts = None, math.ceil(max(self.control_rollouts, 2) + offset)
             if not control:
@@ -216,7 +233,8 @@ class Planner:
                 rule = TargetRule(known, slopes, own_scale, *bounds, rounds, offset, prior)
                 rollouts = rule.read(()).round_end
             required = int(positions[i]), rollouts, weight * importance, (known.a, known.b), bool(control), None
-            groups.append(PlannedGroup(*required, importance**2 * float(between_prompts[i]), sampling_prob, rule))
+            between = importance**2 * float(between_prompts[i])
+            groups.append(PlannedGroup(*required, between, sampling_prob, rule, float(candidates.preference[i])))
         return groups
 
     def _scale_and_count(self, forecast: Forecast, stats: PromptStats) -> tuple[float, int]:
@@ -394,9 +412,16 @@ class Planner:
             budget = Tokens(rollouts=budget.rollouts, tokens=max(budget.tokens, floor))
         return plan(stats, budget)
 
-    def _size_candidates(self, prompts: Ints) -> None:
-        if self.capabilities.draws_prompts:
-            self.selector.expect(self.prompt_stats(self._rng(0, 6).permutation(prompts)[:1024], 0))
+    def _prepare_selection(self, prompts: Ints) -> None:
+        """Let the first batches select by what is known of these prompts before training."""
+        if not (self.capabilities.draws_prompts and len(prompts)):
+            return
+        stats, odds = self.prompt_stats(self._rng(0, 6).permutation(prompts)[:1024], 0), None
+        if isinstance(self.policy, Adaptive):
+            preferences = self.policy.preferences(stats, np.zeros_like(stats.prompts))
+            self.feedback.curriculum.expect(stats, preferences)
+            odds = curriculum_weights(preferences, self.feedback.curriculum.strength)
+        self.selector.expect(stats, odds)
 
     def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
         key = self._seed, step, purpose

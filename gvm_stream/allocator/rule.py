@@ -1,14 +1,16 @@
 """The rule of the policy `adaptive`: select prompts, and sample each until its share of the variance target is met.
 
     n             = scale * sqrt(V / c)                    rollouts that a prompt needs (Neyman allocation)
+    u             = 1 + strength * (preference - 1)        its weight in the curriculum
     probability   ~ u * min(n, 1)                          of drawing it; its importance weight is 1 / min(n, 1)
     w[j]          = weight left / rollouts left            of rollout j; sampling stops when the weights add up to 1
     v[i]          = 1 if i < j else w[i] / w[j]            for each other rollout i
     p[j]          = (a + sum(v * r)) / (a + b + sum(v))    the estimated pass rate, for rewards r of 0 and 1
     gradient      = sum(w * (r - k * p) * grad log pi)     k * p is the baseline
 
-V is the variance of one rollout's gradient, c its tokens, Beta(a, b) the prior of the pass rate, and u the prompt's
-weight in the curriculum. k is the squared gradient norm of a success over that of a failure, and at most 1.
+V is the variance of one rollout's gradient, c its tokens, and Beta(a, b) the prior of the pass rate. k is the squared
+gradient norm of a success over that of a failure, and at most 1. The preference grows with the reward variance. The
+strength is from 0 to 1, and follows the gain that the run has measured for these preferences (`feedback.py`).
 
 V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts that were launched earlier,
 so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance spending: Fisher, Statistics
@@ -67,7 +69,8 @@ class Adaptive(Policy, frozen=True, kw_only=True):
 
     curriculum: float = 2.0
     """Exponent with which a prompt's reward variance over the logarithm of its tokens sets its weight in the
-    objective, within a factor of four. It is at most 4. With 0, the gradient is that of the mean reward."""
+    objective, within a factor of four. It is at most 4. The run applies these weights only as far as it measures a gain
+    from them. With 0, the gradient is that of the mean reward."""
     keep_size: bool = False
     """Keep the number of prompts and the mean group size as they are given."""
 
@@ -85,8 +88,8 @@ class Adaptive(Policy, frozen=True, kw_only=True):
             learned_estimates=True,
         )
 
-    def curriculum_weights(self, stats: PromptStats, strata: Ints) -> Floats:
-        """Return the curriculum weights u [B], whose mean is 1 in each stratum."""
+    def preferences(self, stats: PromptStats, strata: Ints) -> Floats:
+        """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum."""
 
         def relative(values: Floats) -> Floats:
             return np.asarray(values * np.bincount(strata)[strata] / np.bincount(strata, values)[strata])
@@ -96,6 +99,11 @@ class Adaptive(Policy, frozen=True, kw_only=True):
 
     def between_prompts(self, stats: PromptStats) -> Floats:
         return BETWEEN_PROMPTS * stats.variance()
+
+
+def curriculum_weights(preferences: Floats, strength: float) -> Floats:
+    """Return u [B]. A draw by it is a mixture of a uniform draw and a draw by the preferences."""
+    return 1 + strength * (preferences - 1)
 
 
 class Forecast(NamedTuple):
@@ -137,9 +145,14 @@ class Candidates(NamedTuple):
     """Weight a + b of the prior in the baseline, in rollouts; 0 if the baseline has no prior."""
     norm_ratio: Floats
     """Factor k on the baseline, from `norm_ratios`; 1 for graded rewards."""
-    curriculum: Floats
+    preference: Floats
+    strength: float
     min_rollouts: int
     max_rollouts: int
+
+    @property
+    def curriculum(self) -> Floats:
+        return curriculum_weights(self.preference, self.strength)
 
     def needed(self, scale: Floats | float) -> Floats:
         return np.asarray(scale * np.sqrt(self.variance / self.cost))

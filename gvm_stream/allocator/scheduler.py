@@ -16,6 +16,7 @@ import msgspec
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.carry_over import carry_over
 from gvm_stream.allocator.closing import close_group, learn, real_rewards
+from gvm_stream.allocator.feedback import DrawnGroup
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
@@ -430,6 +431,13 @@ class GroupScheduler:
         complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
         variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
         self._monitor.observe_stops([(group, self._closed[group.number]) for group in groups])
+        if self._planner.curriculum_strength is not None:
+            drawn = [
+                DrawnGroup(closed.members[: group.first], group.prior, group.sampling_prob, group.preference)
+                for group, closed in complete
+                if group.target_rule and closed.members and not group.assisted
+            ]
+            self._planner.feedback.curriculum.observe(drawn, self._planner.estimates.rewards.unit or 1)
         target = batch.relative_target
         if target and (self._capabilities.meets_target or target == self._settings.variance_target):
             observed = [(one, self.groups[number].progress()) for number, one in variances.items()]

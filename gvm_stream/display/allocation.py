@@ -60,6 +60,17 @@ def sampling_by_batch(report: RunReport) -> dict[int, BatchSampling]:
     return {n: msgspec.convert(one["sampling"], BatchSampling) for n, one in counted.items() if "sampling" in one}
 
 
+def _selection(report: RunReport) -> str:
+    if report["config"]["allocation"]["options"].get("curriculum") == 0:
+        return "no curriculum"
+    counted = [census for row in report["history"]["steps"] if (census := row.get("census"))]
+    if not (strengths := [found for census in counted if (found := census.get("curriculum_strength")) is not None]):
+        return "preferred prompts with mixed outcomes"
+    if not any(strengths):
+        return "no curriculum, since no gain was measured"
+    return f"curriculum at {fmean(strengths):.0%} strength on average"
+
+
 def overall_variance(report: RunReport) -> RelativeVariance | None:
     found = report["allocation"].get("variance")
     return msgspec.convert(found, RelativeVariance) if found else None
@@ -79,7 +90,7 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
         counts = Counter(census["prompts"])
         rare = f"{counts['solved']:,} solved and {counts['hopeless']:,} hopeless"
-        yield "selection", f"preferred prompts with mixed outcomes; at the end, {rare} of {counts.total():,}"
+        yield "selection", f"{_selection(report)}; at the end, {rare} of {counts.total():,}"
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
     if variance := overall_variance(report):

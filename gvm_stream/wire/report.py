@@ -190,6 +190,8 @@ class CensusReport(TypedDict):
     """Expected tokens of the prompts skipped so far, by their state at the time."""
     calibration_error: float | None
     """Mean absolute difference between predicted and observed pass rates."""
+    curriculum_strength: NotRequired[float | None]
+    """Strength of the adaptive rule's curriculum, from 0 to 1."""
     variance: float | None
     """Variance of the batch's gradient, estimated from the gradient norms of its rollouts."""
     variance_target: float | None

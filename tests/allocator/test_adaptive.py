@@ -3,12 +3,14 @@
 import random
 from collections import Counter
 from statistics import fmean
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
 import pytest
 
 from gvm_stream.allocator import BatchAllocator, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
+from gvm_stream.allocator.feedback import CurriculumGain, DrawnGroup
 from tests.support.allocator_host import run_steps, scored, tell
 
 MIXED = [*np.random.default_rng(0).beta(0.3, 0.3, 96)]
@@ -68,6 +70,58 @@ def test_too_few_prompts_fill_the_batch_with_larger_groups(rate):
 def test_solved_prompts_do_not_fill_the_batch(rates):
     pool = Pool(rates, prompts_per_step=64, shadow_uniform=0)
     assert mean_size(group for group in pool.groups(10) if pool.rate(group) == 1) < 3.5
+
+
+@pytest.mark.parametrize(("rates", "strength"), [([0.3, 0.5, 0.7] * 32, 0), ([0.5, 0.0, 0.0, 1.0] * 24, 1)])
+def test_the_curriculum_begins_at_no_strength_and_grows_only_where_it_finds_more_signal(rates, strength):
+    pool = Pool(rates)
+    assert pool.allocator.census().curriculum_strength == 0
+    groups = pool.groups(30, after=40)
+    assert pool.allocator.census().curriculum_strength == pytest.approx(strength, abs=0.05)
+    share = fmean(pool.rate(group) == 0.5 for group in groups)
+    assert share > 0.7 if strength else share == pytest.approx(1 / 3, abs=0.03)
+
+
+def test_the_curriculum_weakens_when_its_gain_is_gone():
+    pool = Pool([0.5, 0.0, 0.0, 1.0] * 50, prompts_per_step=32)
+    pool.groups(0, after=30)
+    assert pool.allocator.census().curriculum_strength == 1
+    pool.rates = [0.5] * 200
+    pool.groups(0, after=60)
+    assert pool.allocator.census().curriculum_strength < 0.2
+
+
+def gain_of(rates, preferences, sizes, strength, groups, seed):
+    """The estimate from groups on kinds of prompts whose pass rates are Beta(2 rate, 2 - 2 rate)."""
+    rng, probs, gain, drawn = np.random.default_rng(seed), 1 + strength * (preferences - 1), CurriculumGain(), []
+    for i in rng.choice(len(rates), groups, p=probs / len(rates)):
+        prior = 2 * rates[i], 2 - 2 * rates[i]
+        outcomes = rng.random(sizes[i]) < rng.beta(*prior)
+        members = [SimpleNamespace(accepted=won, reward=5.0 + 3 * won, tokens=10 + 10 * i) for won in outcomes]
+        drawn.append(DrawnGroup(members, prior, probs[i], preferences[i]))
+    gain.observe(drawn, reward_unit=9)
+    return gain
+
+
+@pytest.mark.parametrize("strength", [0, 1])
+def test_the_gain_of_the_full_curriculum_is_measured_at_any_strength_and_group_size(strength):
+    rates, preferences, tokens = np.array([[0.5, 0.1, 0.95], [2.25, 0.5, 0.25], [10, 20, 30]])
+    signal = rates * (1 - rates)
+    exact = (preferences @ signal / (preferences @ tokens)) / (signal.sum() / tokens.sum())
+    assert gain_of(rates, preferences, [3, 1, 2], strength, 12_000, 0).estimate()[0] == pytest.approx(exact, rel=0.04)
+
+
+def test_a_gain_that_was_expected_before_training_counts_until_it_is_refuted():
+    preferences = np.array([0.25, 2.5, 0.25])
+    early, late = (gain_of([0.2] * 3, preferences, [2] * 3, 1, groups, 0) for groups in (0, 6000))
+    early.expected = late.expected = 2.0
+    assert early.strength == 1
+    assert late.strength < 0.3
+
+
+def test_arbitrary_preferences_rarely_gain_strength_by_chance():
+    found = [gain_of([0.2] * 3, np.array([0.25, 2.5, 0.25]), [2] * 3, 0, 60, seed).strength for seed in range(100)]
+    assert fmean(map(bool, found)) <= 0.06
 
 
 def test_without_a_curriculum_the_weights_undo_the_skipping():

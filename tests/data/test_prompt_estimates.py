@@ -20,6 +20,8 @@ from gvm_stream.commands.doctor import content
 from gvm_stream.config.file import load_config
 from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.display import top_view
+from gvm_stream.display.allocation import summary_rows
+from gvm_stream.display.report.census import census_charts
 from gvm_stream.display.report.verdicts import allocation_helps
 from gvm_stream.errors import GvmStreamError
 from tests.support import forks, wire_samples
@@ -105,6 +107,25 @@ def test_report_and_top_show_what_the_policy_does(run) -> None:
     report["allocation"]["by_acceptance"] = [{"visits": 99, "rollouts": 99}]
     report["config"]["allocation"]["rollouts_per_prompt"] = 1
     assert allocation_helps(report).answer == "Nothing to compare"
+
+
+@pytest.mark.stream
+@pytest.mark.parametrize(
+    ("strengths", "options", "words"),
+    [
+        ((0.0, 0.5), {}, "curriculum at 25% strength on average;"),
+        ((0.0, 0.0), {}, "no curriculum, since no gain was measured;"),
+        ((None, None), {"curriculum": 0}, "no curriculum;"),
+    ],
+)
+def test_summary_and_report_say_how_strongly_the_run_selected(run, strengths, options, words) -> None:
+    report = json.loads((run / "report.json").read_text())
+    report["config"]["allocation"]["options"] = options
+    for row in report["history"]["steps"]:
+        assert 0 <= row["census"]["curriculum_strength"] <= 1
+        row["census"]["curriculum_strength"] = strengths[row["step"] % 2]
+    assert dict(summary_rows(report))["selection"].startswith(words)
+    assert ("Curriculum strength" in [chart.title for chart in census_charts(report)]) == any(strengths)
 
 
 def test_a_frequent_answer_is_found_among_many_rare_ones() -> None:

@@ -28,6 +28,8 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Target of the gradient variance, as in `OnlineAllocator`; None while it is not known."""
     sampling: BatchSampling | None = None
     """Sampling statistics of the newest committed batch."""
+    curriculum_strength: float | None = None
+    """Strength of the curriculum of `adaptive`, from 0 to 1; None if there is none."""
 
 
 def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:

@@ -110,6 +110,7 @@ class Monitor:
             variance=None if math.isnan(self.variance) else self.variance,
             variance_target=self.variance_target,
             sampling=self.sampling,
+            curriculum_strength=self._planner.curriculum_strength,
         )
 
     def effective_prompts(self) -> float:

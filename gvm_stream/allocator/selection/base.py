@@ -92,7 +92,7 @@ class PromptSelector:
         """Return the number of candidates that selecting `count` prompts takes."""
         return count
 
-    def expect(self, stats: PromptStats) -> None:
+    def expect(self, stats: PromptStats, odds: Floats | None = None) -> None:
         """Initialise the size of the candidate pool from a sample of prompts."""
 
     @property

@@ -10,7 +10,6 @@ import numpy as np
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.published.elimination import STATES, Elimination
-from gvm_stream.allocator.rule import Adaptive
 from gvm_stream.allocator.selection.base import (
     SELECTION_STREAM,
     ChosenPrompts,
@@ -57,15 +56,12 @@ class WeightedDraw(PromptSelector):
         selected prompts."""
         return max(math.ceil(round(count * min(1 / self._mean_score, MAX_CANDIDATES), 6)), MIN_CANDIDATES)
 
-    def expect(self, stats: PromptStats) -> None:
+    def expect(self, stats: PromptStats, odds: Floats | None = None) -> None:
         """Initialise the size of the candidate pool from a sample of prompts. Do nothing once a candidate has been
-        skipped."""
-        if self.has_skipped or not len(stats.prompts):
-            return
-        if isinstance(self._policy, Adaptive):
-            self._mean_score = 1 / float(self._policy.curriculum_weights(stats, np.zeros_like(stats.prompts)).max())
-        else:
-            self._mean_score = float(self.elimination.chances(stats).mean())
+        skipped. `odds` are as in `select`."""
+        if len(stats.prompts) and not self.has_skipped:
+            scores = self.elimination.chances(stats) if odds is None else odds / odds.max()
+            self._mean_score = float(scores.mean())
 
     def select(
         self,

@@ -36,6 +36,9 @@ def census_charts(report: RunReport) -> list[Chart]:
     if selects_prompts(report):
         note = "Expected tokens of the prompts skipped so far. Others took their place, so this is no saving."
         charts.append(chart("Tokens not spent", by_state("skipped_tokens"), note))
+    if any(strengths := [row.get("curriculum_strength") for row in rows]):
+        note = "How strongly prompts with mixed outcomes are preferred, from 0 to 1. It follows the measured gain."
+        charts.append(chart("Curriculum strength", [Series("strength", floats(strengths))], note))
     if any(row["variance_target"] is not None for row in rows) and not report["allocation"].get("variance"):
         variances = [
             Series("variance", floats(row["variance"] for row in rows)),

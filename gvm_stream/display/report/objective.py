@@ -76,6 +76,8 @@ def implied(config: Config, design: str) -> Implied:
             f"{allocation.policy} prefers some prompts, so training follows a curriculum and not the mean reward. This "
             "is for prompts that differ in their acceptance rate alone."
         )
+        if allocation.policy == "adaptive":
+            text += " The curve is that of the curriculum at full strength, and is flatter at a lower one."
     return Implied(curve.tolist(), text)
 
 
@@ -87,7 +89,7 @@ def _emphasis(settings: Settings) -> Floats:
     known = Posterior.exactly(POINTS)
     view = replace(planner.prompt_stats(np.arange(len(POINTS)), 0), posterior=known)
     if isinstance(planner.policy, Adaptive):
-        return planner.policy.curriculum_weights(view, np.zeros(len(POINTS), np.int64))
+        return planner.policy.preferences(view, np.zeros(len(POINTS), np.int64))
     if planner.capabilities.curriculum:
         return planner.selector.elimination.chances(view)
     return np.ones(len(POINTS)) * planner.policy.objective_factors(known)
