@@ -27,6 +27,8 @@ MAX_CHANGE = 4.0
 UNIT_RATE = 0.1
 FULL_STRENGTH_GAIN, STANDARD_ERRORS = 1.5, 2.0
 """Gain at which the curriculum has its full strength, and half the width of the gain's confidence interval."""
+MAX_REWARD_VARIANCE = 1.0
+"""Greatest variance that a group counts with, so that no outlier decides the gain. A success and a failure have 0.5."""
 GAIN_MEMORY = 2048
 """Number of groups after which the weight of one in the gain has decayed to 1/e."""
 
@@ -57,16 +59,19 @@ class CurriculumGain(msgspec.Struct):
     expected: float = 1.0
     """Gain that the estimates from before training predict: those of an evaluation, or given pass rates."""
 
+    @property
+    def is_measured(self) -> bool:
+        return any(self.sums)
+
     def expect(self, stats: PromptStats, preferences: Floats) -> None:
-        if not any(self.sums):
-            variance, tokens = stats.reward_variance(), stats.cost
-            self.expected = float(np.average(preferences, weights=variance) / np.average(preferences, weights=tokens))
+        variance, tokens = stats.reward_variance(), stats.cost
+        self.expected = float(np.average(preferences, weights=variance) / np.average(preferences, weights=tokens))
 
     def observe(self, groups: Sequence[DrawnGroup], reward_unit: float) -> None:
         if not groups:
             return
         weight, preference = np.array([(1 / group.sampling_prob, group.preference) for group in groups]).T
-        variance = weight * [group.reward_variance(reward_unit) for group in groups]
+        variance = weight * [min(group.reward_variance(reward_unit), MAX_REWARD_VARIANCE) for group in groups]
         tokens = weight * [max(group.members[0].tokens, 1) for group in groups]
         of_gain = variance.sum(), preference @ variance, tokens.sum(), preference @ tokens
         of_error = weight.sum(), weight @ (preference - 1) ** 2, variance @ variance

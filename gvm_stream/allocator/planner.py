@@ -62,6 +62,8 @@ PRICE_RATE = 0.3
 PRICE_FACTOR_RANGE = (1e-3, 1e3)
 MAX_EXPECTED = 64
 """Greatest weight of an evaluation in the prior, in rollouts. Held-out prompts may differ from training prompts."""
+PRIOR_SAMPLE = 1024
+"""Number of prompts that stand for all of them before training."""
 MIN_REWARD_VARIANCE = 0.01
 """Mean of p (1 - p) below which a given target refers to a pool with this mean. Equal groups have next to no variance
 on solved prompts, and half of that is not worth twice the rollouts."""
@@ -148,7 +150,7 @@ class Planner:
     def describe(self, prompts: Ints, features: Encoded) -> None:
         self.estimates.population.describe(prompts, features)
         if features.logits is not None:
-            self._prepare_selection(prompts)
+            self._size_candidates(prompts)
 
     def expect(self, prompts: Ints, successes: float, failures: float) -> None:
         """Raise ValueError for bad counts, or unless the estimates are learned."""
@@ -163,7 +165,7 @@ class Planner:
         """Take the outcomes of an evaluation by label. Raise ValueError unless the estimates are learned."""
         capped = [part._replace(rollouts=min(part.rollouts, MAX_EXPECTED)) for part in parts]
         self.estimates.population.expect_differences(capped)
-        self._prepare_selection(np.concatenate([part.prompts for part in parts]))
+        self._size_candidates(np.concatenate([part.prompts for part in parts]))
 
     def plan_batch(
         self,
@@ -207,6 +209,7 @@ class Planner:
 
     def _plan_by_rule(self, policy: Adaptive, request: SelectionRequest) -> list[PlannedGroup]:
         """Return the groups of `adaptive` (`rule.py`): take candidates, set the scale, and draw."""
+        self._expect_gain(policy, request)
         draw, slopes = cast("WeightedDraw", self.selector), self.feedback.model.slopes
         positions = np.array(request.next(draw.candidates_for(self.feedback.prompts or request.size)), int)
         if not len(positions):
@@ -412,16 +415,18 @@ class Planner:
             budget = Tokens(rollouts=budget.rollouts, tokens=max(budget.tokens, floor))
         return plan(stats, budget)
 
-    def _prepare_selection(self, prompts: Ints) -> None:
-        """Let the first batches select by what is known of these prompts before training."""
-        if not (self.capabilities.draws_prompts and len(prompts)):
-            return
-        stats, odds = self.prompt_stats(self._rng(0, 6).permutation(prompts)[:1024], 0), None
-        if isinstance(self.policy, Adaptive):
-            preferences = self.policy.preferences(stats, np.zeros_like(stats.prompts))
-            self.feedback.curriculum.expect(stats, preferences)
-            odds = curriculum_weights(preferences, self.feedback.curriculum.strength)
-        self.selector.expect(stats, odds)
+    def _size_candidates(self, prompts: Ints) -> None:
+        if self.capabilities.draws_prompts and not isinstance(self.policy, Adaptive):
+            self.selector.expect(self.prompt_stats(self._rng(0, 6).permutation(prompts)[:PRIOR_SAMPLE], 0))
+
+    def _expect_gain(self, policy: Adaptive, request: SelectionRequest) -> None:
+        """Let the first batches select by what is known of the prompts before training."""
+        size, gain = len(request.prompts.ids), self.feedback.curriculum
+        if policy.curriculum and size and not gain.is_measured:
+            sample = self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False)
+            stats = self.prompt_stats(sample, request.version)
+            gain.expect(stats, preferences := policy.preferences(stats, request.prompts.strata.of(sample)[0]))
+            self.selector.expect(stats, curriculum_weights(preferences, gain.strength))
 
     def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
         key = self._seed, step, purpose

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import BatchAllocator, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
+from gvm_stream.allocator import BatchAllocator, Features, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
 from gvm_stream.allocator.feedback import CurriculumGain, DrawnGroup
 from tests.support.allocator_host import run_steps, scored, tell
 
@@ -117,6 +117,20 @@ def test_a_gain_that_was_expected_before_training_counts_until_it_is_refuted():
     early.expected = late.expected = 2.0
     assert early.strength == 1
     assert late.strength < 0.3
+
+
+def test_one_outlier_reward_does_not_decide_the_gain():
+    gain = gain_of([0.5, 0.01, 0.99], np.array([2.5, 0.25, 0.25]), [2] * 3, 1, 600, 0)
+    members = [SimpleNamespace(reward=reward, tokens=10) for reward in (0, -1e4)]
+    gain.observe([DrawnGroup(members, (1, 1), 0.25, 0.25)], reward_unit=9)
+    assert gain.strength == 1
+
+
+def test_pass_rates_that_are_given_in_several_calls_select_the_first_batch():
+    pool = Pool([0.02, 0.5, 0.98] * 50, prompts_per_step=32)
+    for kind in range(3):
+        pool.allocator.describe([*map(str, range(kind, 150, 3))], Features(pass_rate=pool.rates[kind::3]))
+    assert fmean(pool.rate(group) == 0.5 for group in pool.groups(1, after=0)) > 0.65
 
 
 def test_arbitrary_preferences_rarely_gain_strength_by_chance():
