@@ -7,11 +7,12 @@ import numpy as np
 import pytest
 
 from benchmarks.quality.long_races import lag, trl_race, untuned
-from benchmarks.quality.long_races.results import saving
+from benchmarks.quality.long_races.results import lead, read, saving
 from benchmarks.quality.long_races.table import ratio
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks/results/untuned.jsonl"
+FULL_CURRICULUM = RESULTS.with_stem("full_curriculum")
 
 
 def runs(tokens, *accuracies):
@@ -52,16 +53,24 @@ def test_trl_gets_further_seeds_at_its_best_learning_rate_once_all_three_are_tri
 
 
 def test_the_manual_has_the_recorded_cost_of_lag():
-    assert lag.table(RESULTS) in (ROOT / "docs/results.md").read_text()
+    assert lag.table(FULL_CURRICULUM) in (ROOT / "docs/results.md").read_text()
 
 
 def test_the_manual_has_the_recorded_runs_of_the_untuned_call():
     assert f"\n{untuned.table(RESULTS)}\n<!--" in (ROOT / "docs/results.md").read_text()
 
 
+def test_the_manual_has_the_recorded_lead_over_the_full_curriculum():
+    arms = [(task, "proof", *untuned.arms(task)["default"]) for task in untuned.TOKENS | untuned.SECONDS]
+    leads = [lead(read(RESULTS)[arm], read(FULL_CURRICULUM)[arm]) for arm in arms]
+    assert " | ".join(leads) in (ROOT / "docs/results.md").read_text()
+
+
 def test_the_manual_and_the_readme_have_the_figures_of_the_recorded_runs():
-    results, manual = trl_race.Results(RESULTS), (ROOT / "docs/results.md").read_text()
-    assert set(map(str, results.queue())) <= {json.loads(line)["trial"] for line in RESULTS.read_text().splitlines()}
+    results, manual = trl_race.Results(FULL_CURRICULUM), (ROOT / "docs/results.md").read_text()
+    assert set(map(str, results.queue())) <= {
+        json.loads(line)["trial"] for line in FULL_CURRICULUM.read_text().splitlines()
+    }
     assert results.table() in manual
     assert results.headline() in manual
     assert results.headline() in (ROOT / "README.md").read_text()
