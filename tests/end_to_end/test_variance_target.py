@@ -4,6 +4,7 @@ import json
 import re
 
 import msgspec
+import numpy as np
 import pytest
 from msgspec.structs import replace
 from rich.console import Console
@@ -80,6 +81,31 @@ def test_verdict_and_advice_go_by_the_error_of_the_measurements(sampling, betwee
     found = [MeasuredVariance(sampling=s, uniform=1, between_prompts=b) for s, b in zip(sampling, between, strict=True)]
     (verdict,) = target_verdicts({"allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.5, found))}})
     assert (verdict.answer, "prompts_per_step" in verdict.advice) == (answer, advised)
+
+
+@pytest.mark.parametrize(
+    ("sampling", "uniform"),
+    [
+        ((710, 390, 67, -680, -2100), (710, 1100, 4900, 2700, 120_000)),
+        ((390, 240_000, -670, 11_000, 3700, 39_000, 13), (940, 50_000, 1400, 3200, 8500, 14_000, 0)),
+    ],
+    ids=["seems met", "seems missed"],
+)
+def test_one_large_measurement_decides_no_verdict(sampling, uniform):
+    """The figures are from two runs of the arithmetic example."""
+    found = [MeasuredVariance(sampling=s, uniform=u, between_prompts=0) for s, u in zip(sampling, uniform, strict=True)]
+    (verdict,) = target_verdicts({"allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.5, found))}})
+    assert verdict.answer == "Within the measurement's error"
+
+
+@pytest.mark.parametrize("count", [5, 10, 30])
+def test_the_interval_of_heavy_tailed_measurements_covers_the_true_variance(count):
+    rng, covered = np.random.default_rng(0), 0
+    for norms in rng.lognormal(0, 2, (300, count)):
+        measured = [MeasuredVariance(sampling=u * rng.exponential(0.5), uniform=u, between_prompts=0) for u in norms]
+        found = pooled(0.5, None, measured)
+        covered += abs(found.measured - 0.5) <= found.margin
+    assert covered >= 0.93 * 300
 
 
 def test_rewards_that_compare_responses_get_one_round_also_after_a_restart():

@@ -33,7 +33,7 @@ def test_the_measured_variance_is_that_of_repeated_groups(off_policy, size, monk
 
     responses = [rollout(model, 0, [k], rewards[k], off_by=off_by[k]) for k in range(12)]
     trainer, measured = trainer_of(model, lr=1e-12, max_logprob_mismatch=9.0), []
-    for batch in rng.choice(12, (8, 6, size), p=chances):
+    for batch in rng.choice(12, (12, 6, size), p=chances):
         groups = [
             group(n, *(replace(responses[k], work=size * n + j) for j, k in enumerate(ks)))
             for n, ks in enumerate(batch)

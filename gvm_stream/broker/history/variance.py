@@ -51,7 +51,8 @@ def pooled(
     if not sum(one.uniform for one in measured) > 0:
         return RelativeVariance(target=target, predicted=predicted)
     sampling, uniform, between = np.array([(one.sampling, one.uniform, one.between_prompts) for one in measured]).T
-    (ratio, margin), (excess, of_excess) = _ratio(sampling, uniform), _ratio(between - sampling, uniform)
+    ratio, margin = _ratio(sampling, uniform, target)
+    excess, of_excess = _ratio(between - sampling, uniform, target)
     return RelativeVariance(
         target=target,
         predicted=predicted,
@@ -62,10 +63,17 @@ def pooled(
     )
 
 
-def _ratio(above: Floats, below: Floats) -> tuple[float, float | None]:
-    """Return a ratio of sums, and half its 95 % interval by the delta method."""
+def _ratio(above: Floats, below: Floats, target: float) -> tuple[float, float | None]:
+    """Return a ratio of sums, and half its 95 % interval by the delta method.
+
+    The terms are heavy-tailed. One that dominates the sums sets the ratio, so its residual is nearly 0, and the plain
+    interval is narrowest where it should be widest. The variance therefore counts one further residual: the largest
+    excess of a term over its mean. A term of the denominator counts as if its ratio had been twice the `target`.
+    """
     ratio, count = float(above.sum() / below.sum()), len(above)
     if count < 3:
         return ratio, None
     quantile = 1.96 + 2.4 / (count - 2)  # Student's t within 2 %
-    return ratio, quantile * float((above - ratio * below).std(ddof=1) / below.mean() / count**0.5)
+    largest = max(terms.max() - terms.mean() for terms in (above, 2 * target * below))
+    error = np.hypot((above - ratio * below).std(ddof=1) * count**0.5, largest)
+    return ratio, quantile * float(error / below.sum())
