@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import Literal, NamedTuple
 
@@ -19,6 +20,8 @@ class Name(NamedTuple):
 
 
 GET = Name("attribute", "get")
+AFTER_A_KEY = ("CALL", "CONST", "SMALL_INT")
+"""Instructions which show that the constant before them is a whole argument."""
 
 
 class Access(NamedTuple):
@@ -63,7 +66,7 @@ def accesses(code: CodeType) -> list[Access]:
             name = Name("attribute", step.argval)
         elif step.opname == "LOAD_CONST" and isinstance(step.argval, str) and end == index - 1:
             name = Name("key", step.argval) if _is_subscript(steps[index + 1 : index + 4]) else None
-            if found[-1].path[-1] == GET and steps[index + 1].opname.endswith(("CALL", "CONST", "SMALL_INT")):
+            if found[-1].path[-1] == GET and steps[index + 1].opname.endswith(AFTER_A_KEY):
                 found[-1] = found[-1]._replace(path=(*found[-1].path[:-1], Name("key", step.argval)))
         elif step.opname == "COPY" and end == index - 1 and steps[index + 1].opname == "LOAD_ATTR":  # as in a.b += 1
             end = index
@@ -75,6 +78,34 @@ def accesses(code: CodeType) -> list[Access]:
         if index + 1 < len(steps) and steps[index + 1].is_jump_target:
             end = -1
     return found
+
+
+def imported_modules(steps: list[dis.Instruction]) -> Iterator[str]:
+    """Yield the modules that code imports. In `from a import b`, `a.b` may be one."""
+    module = ""
+    for step in steps:
+        if step.opname == "IMPORT_NAME":
+            yield (module := step.argval)
+        elif step.opname == "IMPORT_FROM" and module:
+            yield f"{module}.{step.argval}"
+
+
+def computes_attribute_names(steps: list[dis.Instruction]) -> bool:
+    """Return whether code uses `getattr` in another way than with a constant name."""
+    for index in (index for index, step in enumerate(steps) if step.argval == "getattr"):
+        rest = [step for step in steps[index + 2 : index + 12] if step.opname != "LOAD_ATTR"]
+        if not (rest[1:] and rest[0].opname == "LOAD_CONST" and rest[1].opname.endswith(AFTER_A_KEY)):
+            return True
+    return False
+
+
+def constant_keys(codes: Iterable[CodeType]) -> dict[Name, set[str]]:
+    """Return the keys that are read, for each name that is only ever followed by a constant key."""
+    following: dict[Name, set[Name | None]] = defaultdict(set)
+    for path, _ in (access for code in codes for access in accesses(code)):
+        for name, after in zip(path, (*path[1:], None), strict=True):
+            following[name].add(after if after and after.kind == "key" else None)
+    return {name: {key.text for key in keys if key} for name, keys in following.items() if None not in keys}
 
 
 def _is_subscript(steps: list[dis.Instruction]) -> bool:

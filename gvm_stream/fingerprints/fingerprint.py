@@ -49,6 +49,8 @@ class References(msgspec.Struct):
     """Paths of the other files that it names."""
     words: set[str] = set()
     """Those of its names and texts that show how it uses files and services."""
+    reads: int = 0
+    """Number of places at which it opens a file."""
 
 
 def checksum_of(*values: object) -> str:

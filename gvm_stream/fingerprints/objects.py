@@ -7,12 +7,15 @@ the functions change themselves, such as counters and caches, are kept apart as 
 from __future__ import annotations
 
 import copyreg
+import decimal
+import dis
 import functools
 import inspect
+import logging
 import os
 import re
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -22,9 +25,17 @@ from typing import Any
 
 import xxhash
 
-from gvm_stream.fingerprints.bytecode import Name, accesses, instructions
+from gvm_stream.fingerprints.bytecode import (
+    Name,
+    accesses,
+    computes_attribute_names,
+    constant_keys,
+    imported_modules,
+    instructions,
+)
 from gvm_stream.fingerprints.fingerprint import Fingerprint, References, checksum_of
-from gvm_stream.fingerprints.sources import find_module, named_files, telling_words
+from gvm_stream.fingerprints.references import references_of
+from gvm_stream.fingerprints.sources import find_module
 from gvm_stream.user_code import is_local
 
 FUNCTIONS = "the script's functions or the values that they read (as compiled by Python {}.{})".format(
@@ -40,8 +51,9 @@ WITHOUT_VALUE = frozenset({"abc", "asyncio", "concurrent", "io", "logging", "thr
 """Packages whose objects, such as locks and logs, decide no reward."""
 NOT_SCORING = ("__init__", "__post_init__", "__new__", "__eq__", "__hash__", "__setattr__", "__delattr__")
 PLAIN_BASES = ("abc", "argparse", "builtins", "types", "typing")
-READS_ALL = frozenset({"__dict__", "asdict", "astuple", "attrgetter", "format", "getattr", "vars"})
+READS_ALL = frozenset({"__dict__", "asdict", "astuple", "attrgetter", "getattr", "vars"})
 """Names by which code reads attributes that it does not name."""
+FORMAT_FIELD = re.compile(r"\{\w*\.([\w.]+)")
 SECRET = re.compile("API_?KEY|(TOKEN|SECRET|PASSWORD)$")
 
 
@@ -55,6 +67,7 @@ class _Walk:
     def __init__(self, functions: Mapping[str, object], survey: _Walk | None = None) -> None:
         """`survey` is a first walk, which has found all code."""
         self._survey, self._changing = survey, survey.changing() if survey else set()
+        self._keys = constant_keys(survey.scoring_codes() if survey else ())
         self._secrets = {text: name for name, text in os.environ.items() if SECRET.search(name) and len(text) >= 16}
         self._seen: dict[int, tuple[object, str]] = {}
         """Checksums by id. The objects are kept so that no id is used twice."""
@@ -64,6 +77,9 @@ class _Walk:
         self._methods: set[int] = set()
         self._texts: set[str] = set()
         self._words: set[str] = set()
+        self._names = Counter[str]()
+        """Number of uses of each name of a variable, an attribute or a library."""
+        self._logs: set[str] = set()
         self._modules: set[tuple[str, str]] = set()
         self._imported: dict[str, ModuleType] = {}
         self._state: list[tuple[str, object, str]] = []
@@ -73,24 +89,30 @@ class _Walk:
         for name, module in sorted(self._imported.items()):
             used = {key: value for key, value in vars(module).items() if key in self._words and key[:2] != "__"}
             found.parts[f"the values in module {name}"] = checksum_of(self._members("variable", used.items()))
+        if "decimal" in self._names:
+            found.parts["the decimal context"] = checksum_of(decimal.getcontext().prec, decimal.getcontext().rounding)
+        if "mpmath" in self._names and (mpmath := sys.modules.get("mpmath")):
+            found.parts["the precision of mpmath"] = checksum_of(mpmath.mp.prec)
         for name, value, reason in self._state:
             found.add(Fingerprint(state={f"`{name}` (which {reason})": self._checksum(value, name)}))
+
+    def scoring_codes(self) -> list[CodeType]:
+        return [one.__code__ for one in self._functions if id(one) not in self._methods or one.__name__ in self._called]
 
     def changing(self) -> set[Name]:
         """Return the names of what a call of the functions may change."""
         found = set()
-        for function in self._functions:
-            if id(function) not in self._methods or function.__name__ in self._called:
-                code = function.__code__
-                parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-                for path, changes in accesses(code):
-                    if changes and (path[0].kind == "variable" or path[0].text in parameters):
-                        found.add(path[-1])
+        for code in self.scoring_codes():
+            parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+            for path, changes in accesses(code):
+                if changes and (path[0].kind == "variable" or path[0].text in parameters):
+                    found.add(path[-1])
         return found
 
     def references(self) -> References:
         folders = {os.path.dirname(function.__code__.co_filename) for function in self._functions}
-        return References(self._modules, named_files(self._texts, folders), telling_words(self._words, self._words))
+        found = references_of(self._names, self._texts & self._words, self._texts, folders)
+        return References(self._modules, found.files - self._logs, found.words, found.reads)
 
     def _checksum(self, value: object, name: str) -> str:
         """Return a text that stands for a value. `name` is that of its variable."""
@@ -100,6 +122,8 @@ class _Walk:
             return hex(value)
         if type(value) is str or isinstance(value, PurePath):
             self._texts.add(text := str(value))
+            if "{" in text:
+                self._called.update(".".join(FORMAT_FIELD.findall(text)).split("."))
             return self._secrets.get(text) or repr(text)
         if type(value) is bytes:
             return xxhash.xxh3_64_hexdigest(value)
@@ -164,7 +188,8 @@ class _Walk:
         if isinstance(value, CodeType):  # its instructions are among those of its function
             return None
         if package in WITHOUT_VALUE:
-            self._words |= {"write"} if package == "logging" else set()
+            handlers = [value, *getattr(value, "handlers", ()), *logging.root.handlers] * (package == "logging")
+            self._logs |= {one.baseFilename for one in handlers if isinstance(one, logging.FileHandler)}
             return None
         if package in ("builtins", "functools"):
             for wrapped in ("__wrapped__", "fget", "func"):
@@ -178,7 +203,7 @@ class _Walk:
         if package == "typing":
             return _without_addresses(value)
         if package == "pandas":
-            return self._checksum(value.to_dict(), name)
+            return self._checksum(list(value.items()), name)  # an index may repeat its labels
         if package not in BY_VALUE or kind.__module__.startswith("numpy.random"):
             return self._unknown(value, name)
         if package in ("argparse", "types") and hasattr(value, "__dict__"):
@@ -197,7 +222,7 @@ class _Walk:
     def _definition(self, value: FunctionType | type | ModuleType, name: str) -> object:
         module = _module_of(value)
         if not _is_own(value):
-            self._words.add(getattr(module, "__name__", "").partition(".")[0])
+            self._names[getattr(module, "__name__", "").partition(".")[0]] += 1
             if isinstance(value, FunctionType) and "<locals>" in value.__code__.co_qualname:  # a decorator's result
                 inner = {"registry": value.registry} if hasattr(value, "registry") else _enclosed(value)
                 self._functions.append(value)
@@ -229,8 +254,10 @@ class _Walk:
         steps = instructions(code)
         words = {step.argval for step in steps if isinstance(step.argval, str) and "FAST" not in step.opname}
         self._words |= words
-        self._called |= set() if name in NOT_SCORING else words
-        for module in (step.argval for step in steps if step.opname == "IMPORT_NAME"):
+        self._names.update(s.argval for s in steps if s.opcode in dis.hasname or s.opname == "LOAD_DEREF")
+        if name not in NOT_SCORING:
+            self._called |= words if computes_attribute_names(steps) else words - {"getattr"}
+        for module in imported_modules(steps):
             self._modules |= {(str(file), str(root)) for file, root in find_module(module, local=True)}
             if is_local(sys.modules.get(module)):
                 self._imported[module] = sys.modules[module]
@@ -260,7 +287,6 @@ class _Walk:
             if step.kind == "key" and type(value) is dict:
                 value, name = value.get(step.text), step
             elif isinstance(value, ModuleType) and is_local(value) and step.text in vars(value):
-                self._modules |= {(str(file), str(root)) for file, root in find_module(value.__name__)}
                 value, name = vars(value)[step.text], step if step in self._changing else Name("variable", step.text)
             elif step.kind == "attribute" and step in self._changing:
                 value, name = getattr(value, "__dict__", {}).get(step.text), step
@@ -272,7 +298,16 @@ class _Walk:
 
     def _members(self, kind: Any, members: Iterable[tuple[str, object]]) -> list[tuple[str, str]]:  # noqa: ANN401
         fixed = {name: value for name, value in members if not self._is_state(Name(kind, name), value)}
-        return [(name, self._checksum(fixed[name], name)) for name in sorted(fixed)]
+        return [(name, self._checksum(self._entries(Name(kind, name), fixed[name]), name)) for name in sorted(fixed)]
+
+    def _entries(self, name: Name, value: object) -> object:
+        """Return a value, but of a dict of options only the entries that the code reads. The others are state."""
+        if type(value) is not dict or not (keys := self._keys.get(name)):
+            return value
+        self._state += [
+            (f"{name.text}[{key!r}]", one, "no code names") for key, one in value.items() if key not in keys
+        ]
+        return {key: one for key, one in value.items() if key in keys}
 
     def _is_state(self, name: Name, value: object) -> bool:
         """Return whether the functions change a variable, and if so, keep its value for `Fingerprint.state`."""

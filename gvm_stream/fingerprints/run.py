@@ -69,7 +69,7 @@ def fingerprints_of(config: Config, folder: Path) -> RunFingerprints:
     }
     reward.unknown |= {name for name, used in outside.items() if used}
     plain = plain_checksum(paths)
-    code = OF_PARTS + checksum_of(sorted(reward.parts.values())) if reward.parts.keys() - {CODE} else plain
+    code = plain if reward.parts in ({}, {CODE: plain}) else OF_PARTS + checksum_of(sorted(reward.parts.values()))
     data = {key: file_checksum(Path(path)) for key, path in _data_paths(config).items() if os.path.exists(path)}
     return RunFingerprints(code, plain, reward, file_checksum(folder / "prompts.msgpack"), data)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import os
-import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -14,32 +13,27 @@ import msgspec
 import xxhash
 
 from gvm_stream.fingerprints.fingerprint import CODE, Fingerprint, References, file_checksum
+from gvm_stream.fingerprints.references import (
+    named_files,
+    named_folders,
+    references_fingerprint,
+    references_in,
+    texts_in,
+)
 from gvm_stream.user_code import SAVED
 
 MARK = "# fingerprint: "
 """Prefix of the line in which a file that `train` has saved holds its `Fingerprint` and `References`."""
-WRITES = frozenset({
-    "FileHandler", "basicConfig", "dump", "save", "savetxt", "shelve", "sqlite3", "to_csv", "to_json", "to_parquet",
-    "write", "write_bytes", "write_text", "writelines", "writerow", "writerows",
-})  # fmt: skip
-"""Names that show that code may write files."""
-WRITING_MODES = frozenset({"a", "a+", "ab", "at", "w", "w+", "wb", "wt"})
-SERVICES = frozenset({
-    "aiohttp", "anthropic", "environ", "from_pretrained", "getenv", "glob", "httpx", "iterdir", "listdir", "litellm",
-    "load_dataset", "openai", "requests", "rglob", "socket", "subprocess", "urlopen",
-})  # fmt: skip
-"""Names by which code gets values that have no checksum."""
-READS = frozenset({"open", "read_bytes", "read_csv", "read_text"})
-FILE_NAME = re.compile(r"[^\n\0]{1,1000}\.[A-Za-z]\w{0,11}")
-MAX_NAMES = 1000
-"""Largest number of texts that are tried as paths."""
+PARENTS = 3
+"""Number of folders above a file that it may have added to `sys.path`."""
 
 
 def source_fingerprint(paths: Iterable[str], arguments: Collection[str] = ()) -> Fingerprint:
     """Return the fingerprint of the objects at these import paths, with the modules that they import from beside them,
     and without comments and layout. `arguments` are texts that they get, which may name files."""
     found, references, sources = Fingerprint(), References(files=named_files(arguments, ())), []
-    waiting = []
+    waiting, elsewhere = [], set[Path]()
+    roots = {Path(root).absolute() for root in (*sys.path, "")}
     for module in _modules(paths):
         waiting += (files := find_module(module))
         found.unknown |= set() if files else {f"{module} (which is not on this machine)"}
@@ -50,12 +44,18 @@ def source_fingerprint(paths: Iterable[str], arguments: Collection[str] = ()) ->
             waiting += [(Path(module), Path(root)) for module, root in sorted(more.modules)]
         else:
             sources.append(ast.unparse(tree))
-            more = _references(tree, file)
+            waiting += _on_extended_path(tree, file)
+            elsewhere.update(one for root in roots for one in _imported(tree, file, root) if not _is_library(one, root))
+            more = references_in(tree, file)
         references.files |= more.files
         references.words |= more.words
+        references.reads = max(references.reads, more.reads)  # a module's code is also among the saved functions
+    # These may be libraries that are installed from their folders, and other hosts may have other copies.
+    for file in sorted(elsewhere - {file.absolute() for file, _ in waiting}):
+        found.add(Fingerprint(state={f"{file.name} (which is imported from another folder)": file_checksum(file)}))
     if sources:
         found.parts[CODE] = _joined(sources)
-    found.add(_referred(references))
+    found.add(references_fingerprint(references))
     return found
 
 
@@ -77,43 +77,6 @@ def find_module(module: str, *, local: bool = False) -> list[tuple[Path, Path]]:
     roots = (Path(root).absolute() for root in (*sys.path, ""))
     found = [(file, root) for root in roots for file in _files(module, root)][:1]
     return [one for one in found if not (local and (module in sys.builtin_module_names or _is_library(*one)))]
-
-
-def named_files(texts: Collection[str], folders: Iterable[str]) -> set[str]:
-    """Return the files that `texts` name, in the current folder, in `folders`, or in a folder that they name."""
-    names = sorted(filter(FILE_NAME.fullmatch, texts))[:MAX_NAMES]
-    roots = {"", *folders}
-    if names and len(texts) <= MAX_NAMES:
-        roots |= {path for root in roots for text in texts if os.path.isdir(path := os.path.join(root, text))}
-    paths = {os.path.abspath(os.path.join(root, name)) for root in roots for name in names}
-    return {path for path in paths if os.path.isfile(path) and not path.endswith(".py")}
-
-
-def telling_words(names: set[str], constants: set[str]) -> set[str]:
-    """Return `References.words` of code with these names and constant texts."""
-    writes = "open" in names and constants & WRITING_MODES
-    return names & (READS | WRITES | SERVICES) | ({"write"} if writes else set())
-
-
-def _referred(references: References) -> Fingerprint:
-    found = Fingerprint(unknown={f"what the code gets from `{word}`" for word in references.words & SERVICES})
-    if references.words & READS and not references.files:
-        found.unknown.add("the files that the code opens")
-    for file in filter(os.path.isfile, map(Path, sorted(references.files))):
-        if file.stem in ("config", "report") and os.path.isdir(file.with_name("allocator")):  # a run writes it
-            continue
-        if references.words & WRITES or file.suffix == ".log":
-            found.add(Fingerprint(state={f"{file.name} (which the code itself may write)": file_checksum(file)}))
-        else:
-            found.add(Fingerprint(parts={file.name: file_checksum(file)}))
-    return found
-
-
-def _references(tree: ast.Module, file: Path) -> References:
-    nodes = list(ast.walk(tree))
-    texts = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-    names = {getattr(node, field, "") for node in nodes for field in ("id", "attr", "module", "name")}
-    return References(files=named_files(texts, [str(file.parent)]), words=telling_words(names, texts))
 
 
 def _saved(file: Path) -> tuple[Fingerprint, References]:
@@ -161,6 +124,15 @@ def _imported(tree: ast.Module, file: Path, root: Path) -> Iterator[Path]:
             base = file.joinpath(*[".."] * node.level).resolve() if node.level else root
             for name in ("", *(alias.name for alias in node.names)):
                 yield from _files(f"{node.module or ''}.{name}", base)
+
+
+def _on_extended_path(tree: ast.Module, file: Path) -> list[tuple[Path, Path]]:
+    """Return the imports of a file that uses `sys.path`, from the folders above it and from those that it names."""
+    if not any(getattr(node, "attr", "") == "path" and ast.unparse(node) == "sys.path" for node in ast.walk(tree)):
+        return []
+    folders = named_folders(texts_in(tree), map(str, file.absolute().parents[:PARENTS]))
+    roots = sorted({Path(folder).resolve() for folder in folders} - {file.resolve().parent})
+    return [(one, root) for root in roots for one in _imported(tree, file, root) if not _is_library(one, root)]
 
 
 def _files(module: str, root: Path) -> list[Path]:

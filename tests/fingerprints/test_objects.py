@@ -1,5 +1,6 @@
 """Which values of a script make its reward another one."""
 
+import decimal
 import os
 import subprocess
 import sys
@@ -36,8 +37,17 @@ CHANGED = [
     "X = argparse.Namespace(calls=0, limit=N)\ndef f(r): X.calls += 1; return X.limit",
     "X, Y = [N], {}\ndef f(r): Y[X[0]] = X; return 1",
     "X, Y = {'a': 1}, {'a': 1, 'b': N}\ndef f(r): return (X if r else Y)['a'] + Y.get('b', 0)",
+    "f = functools.partial(lambda r, x: x['a'], x={'a': N, 'b': 1})",
+    "f = functools.partial(lambda r, x: x['a'] + x[r], x={'a': 1, 'b': N})",
+    "f = functools.partial(lambda r, x: '{0.a}'.format(x), x=argparse.Namespace(a=N))",
+    "X = argparse.Namespace(w_a=N)\ndef f(r): return getattr(X, f'w_{r}')",
+    "X = argparse.Namespace(a=N)\ndef f(r): return getattr(X, 'a', 0)",
 ]
 SAME = [
+    "f = functools.partial(lambda r, x: x['limit'], x={'limit': 1, 'steps': N})",
+    "class C:\n def __init__(s, x): s.x = x\n def __call__(s, r): return s.x['a']\nf = C({'a': 1, 'steps': N})",
+    "f = functools.partial(lambda r, x: '{}'.format(x.a), x=argparse.Namespace(a=1, resume=N))",
+    "X = argparse.Namespace(a=1, resume=N)\ndef f(r): return getattr(X, 'a', 0)",
     "X = 0\ndef f(r):\n global X\n X += 1",
     "X = {}\ndef f(r): X[r] = 1",
     "X = []\ndef f(r): X.append(r)",
@@ -89,6 +99,17 @@ def test_counters_caches_and_options_that_the_reward_does_not_read_are_no_change
 )
 def test_what_cannot_be_compared_is_named(script, name):
     assert fingerprint(script, 2).uncertain(fingerprint(script, 1)) == [name]
+
+
+def test_rows_of_a_table_count_even_if_they_share_their_label():
+    script = "import pandas\nX = pandas.DataFrame({'gold': [N, 5]}, index=[0, 0])\ndef f(r): return X"
+    assert fingerprint(script, 2).changed(fingerprint(script, 1)) == [FUNCTIONS]
+
+
+def test_the_precision_of_decimals_counts():
+    script = "decimal.getcontext().prec = N\ndef f(r): return decimal.Decimal(r) / 3"
+    with decimal.localcontext():
+        assert fingerprint(script, 2).changed(fingerprint(script, 1)) == ["the decimal context"]
 
 
 def test_the_checksums_are_the_same_in_every_process():

@@ -58,6 +58,67 @@ def test_a_corrected_file_of_the_reward_is_a_change_once(tmp_path, monkeypatch, 
     assert resume() == (second, [], "")
 
 
+def write_reward(source, saved):
+    if saved:
+        exec(source, names := {"__name__": "__main__"})
+        source = save_functions({"score": names["score"]}).source.decode()
+    Path("reward.py").write_text(source)
+
+
+@pytest.mark.parametrize(
+    ("imports", "saved"),
+    [
+        ("from own_graders import own_gsm", True),
+        ("from own_graders import own_gsm", False),
+        ("import sys; sys.path.append('own_graders'); import own_gsm", False),
+    ],
+)
+def test_a_corrected_module_in_another_folder_is_a_change(imports, saved):
+    Path("own_graders").mkdir()
+    (module := Path("own_graders/own_gsm.py")).write_text("LIMIT = 1")
+    write_reward(f"def score(response):\n    {imports}\n    return own_gsm.LIMIT", saved)
+    first = begin()
+    assert resume() == (first, [], "")
+    module.write_text("LIMIT = 2")
+    second, changed, _ = resume()
+    assert (second != first, changed) == (True, [CODE])
+
+
+def test_a_changed_module_on_the_python_path_is_named(monkeypatch):
+    Path("lib").mkdir()
+    monkeypatch.syspath_prepend(Path("lib").absolute())
+    Path("lib/own_grader.py").write_text("score = min")
+    Path("reward.py").write_text("from own_grader import score")
+    assert (begin(), [], "") == resume()
+    Path("lib/own_grader.py").write_text("score = max")
+    assert "own_grader.py (which is imported from another folder)" in resume()[2]
+
+
+@pytest.mark.parametrize("saved", [False, True])
+@pytest.mark.parametrize(
+    ("expression", "named"),
+    [
+        ("importlib.import_module(response)", "`import_module`"),
+        ("os.system('python check.py')", "`system`"),
+        ("open(response), open('key.txt')", "the files that the code opens"),
+        ("numpy.load(f'gold/{response}.npy')", "the files that the code opens"),
+    ],
+)
+def test_computed_names_of_files_and_modules_cannot_be_compared(expression, named, saved):
+    write_reward(f"import importlib, os, numpy\ndef score(response): return {expression}", saved)
+    begin()
+    assert named in resume()[2]
+
+
+@pytest.mark.parametrize("saved", [False, True])
+def test_logging_does_not_hide_a_corrected_file(saved):
+    start = "import logging\nlog = logging.getLogger('own')\ndef main(): logging.basicConfig(level=20)\n"
+    write_reward(start + READER.replace("return", "log.debug('system'); return"), saved)
+    assert (begin(), [], "") == resume()
+    Path("key.txt").write_text("2")
+    assert resume()[1] == ["key.txt"]
+
+
 def test_a_log_of_the_reward_is_no_change():
     Path("reward.py").write_text("def score(response): print(response, file=open('key.txt', 'a'))")
     first = begin()
