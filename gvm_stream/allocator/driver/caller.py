@@ -6,6 +6,9 @@ are left. So a repeated failure is followed at once by a control, which is a cal
 - The prompt is bad if controls return while none of its own calls does. Only then is a rollout given up.
 - The engine is busy if a control fails, or a prompt returns that has failed. Calls then back off.
 - The engine is dead if nothing returns for `patience_s`, and the calls that were running by then fail too.
+
+A busy engine may have room for a short control but not for a long prompt. So a prompt that is refused with an error
+known to be transient is retried while other calls wait, if need be until the engine is idle.
 """
 
 from __future__ import annotations
@@ -14,8 +17,10 @@ import inspect
 import logging
 import math
 import random
-from collections import Counter
+import re
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import NamedTuple, SupportsFloat
 
 import anyio
@@ -38,6 +43,8 @@ CONTROLS, CONTROLS_AFTER_TIMEOUTS = 12, 4
 least halves the chance of blaming a good prompt. Timeouts take too long for as many."""
 BUSY_CALLS = 256
 """Number of returned calls for which an engine counts as busy after the last sign of it."""
+TRANSIENT_ERRORS = 16
+"""Number of kinds of transient errors that are remembered."""
 
 
 class Returned(NamedTuple):
@@ -46,6 +53,20 @@ class Returned(NamedTuple):
     result: RolloutResult
     seconds: float
     version: int
+
+
+@dataclass
+class _Suspect:
+    """A prompt that has failed and not returned since."""
+
+    error: str = ""
+    """Kind of its last error."""
+    seconds: float = 0.0
+    """Duration of the call that ended with it."""
+    controls: Counter[int] = field(default_factory=Counter)
+    """Number of returned controls by group."""
+    failed_alone: bool = False
+    """Whether it has failed on an idle engine."""
 
 
 class RolloutCaller:
@@ -60,8 +81,9 @@ class RolloutCaller:
         """Number of calls that have returned, and the number from which the engine no longer counts as busy."""
         self._failing_since = math.inf
         """Time on `clock` of the first failure since a call has returned."""
-        self._suspects: dict[PromptId, Counter[int]] = {}
-        """Number of returned controls by group, for each prompt that has failed and not returned since."""
+        self._suspects: dict[PromptId, _Suspect] = {}
+        self._transient: deque[str] = deque(maxlen=TRANSIENT_ERRORS)
+        """Kinds of errors after which the same prompt has returned."""
         self._good: PromptId | None = None
         """Prompt of the last call that has returned."""
         self._logged: int | None = None
@@ -79,7 +101,12 @@ class RolloutCaller:
             if isinstance(result, Returned):
                 return result
             attempts_left -= 1
-            controls, timed_out = self._suspects[item.prompt], isinstance(result, TimeoutError)
+            suspect = self._suspects[item.prompt]
+            controls, timed_out = suspect.controls, isinstance(result, TimeoutError)
+            if attempts_left <= 0 and not timed_out and self._may_lack_room(suspect):
+                if retried := await self._retry_ahead(item.prompt, suspect):
+                    return retried
+                continue
             needed = (CONTROLS_AFTER_TIMEOUTS if timed_out else CONTROLS) if self._busy else 1
             if controls[item.group] >= needed:
                 if attempts_left <= 0 and self._logged != item.group:
@@ -105,6 +132,26 @@ class RolloutCaller:
     def _out_of_patience(self) -> bool:
         return self.clock.now() - self._failing_since >= self._patience_s
 
+    def _may_lack_room(self, suspect: _Suspect) -> bool:
+        refused = suspect.error in self._transient and suspect.seconds <= LONGEST_PAUSE_S
+        return refused and bool(suspect.controls) and not suspect.failed_alone
+
+    async def _retry_ahead(self, prompt: PromptId, suspect: _Suspect) -> Returned | None:
+        """Retry with exponential back-off while other calls wait, until the prompt fails on an idle engine."""
+        pause_s = FIRST_PAUSE_S
+        while self._may_lack_room(suspect):
+            jittered_s = pause_s * self._random.uniform(0.5, 1)
+            self._window.hold(jittered_s + 2 * suspect.seconds + FIRST_PAUSE_S)
+            await anyio.sleep(jittered_s)
+            # Younger calls may be retries that are about to be refused too.
+            accepted_by = anyio.current_time() - 2 * suspect.seconds
+            idle = not any(start < accepted_by for start in self._window.running)
+            if isinstance(result := await self._call(prompt), Returned):
+                return result
+            suspect.failed_alone |= idle and pause_s == LONGEST_PAUSE_S
+            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+        return None
+
     async def _call(self, prompt: PromptId) -> Returned | BaseException:
         began, version = anyio.current_time(), self._allocator.version
         with self._window.call() as number:
@@ -112,14 +159,17 @@ class RolloutCaller:
         seconds = anyio.current_time() - began
         if isinstance(result, BaseException):
             self._failing_since = min(self._failing_since, self.clock.now())
-            controls = self._suspects.setdefault(prompt, Counter())
-            if self._busy and not controls.total():  # once others have worked in its place, only they show congestion
+            suspect = self._suspects.setdefault(prompt, _Suspect())
+            suspect.error, suspect.seconds = _kind(result), seconds
+            if self._busy and not suspect.controls:  # once others have worked in its place, only they show congestion
                 self._window.shrink(number, seconds)
             return result
         self._returned, self._good, self._failing_since = self._returned + 1, prompt, math.inf
         self._window.raise_ceiling()
-        if self._suspects.pop(prompt, None) is not None:
+        if cleared := self._suspects.pop(prompt, None):
             self._busy_until = self._returned + BUSY_CALLS
+            if cleared.error not in self._transient:
+                self._transient.append(cleared.error)
         return Returned(result, seconds, version)
 
     async def _result(self, prompt: PromptId) -> RolloutResult | BaseException:
@@ -179,3 +229,8 @@ class RolloutCaller:
         usable = prompts.usable()
         drawn = [prompts.ids[usable[n]] for n in self._random.sample(range(len(usable)), min(len(usable), 64))]
         return min(drawn, key=lambda prompt: (prompt in self._suspects, prompt == suspect), default=suspect)
+
+
+def _kind(error: BaseException) -> str:
+    """Return the type of an error and its first words, without numbers and ids."""
+    return " ".join([type(error).__name__, *re.findall(r"\b[^\W\d]+\b", str(error)[:200])[:4]])

@@ -35,10 +35,11 @@ class CongestionWindow:
         self._size = self._ceiling = math.inf
         self._growth, self._grows_at = 1, -math.inf
         self._pause_s = self._least_pause_s = FIRST_PAUSE_S
+        self._held_until = -math.inf
         self._line, self._ended = anyio.Lock(), anyio.Event()
 
     async def wait_for_room(self) -> None:
-        if self._size == self._ceiling == math.inf:
+        if self._size == self._ceiling == math.inf and self._held_until <= anyio.current_time():
             return
         async with self._line:
             while (running := len(self.running)) >= min(self._size, self._ceiling):
@@ -47,6 +48,13 @@ class CongestionWindow:
                     await self._ended.wait()
                 if pause.cancelled_caught:
                     self._grow()
+            until = anyio.current_time()
+            while until < self._held_until:  # noqa: ASYNC110  (a deadline that may be extended)
+                await anyio.sleep_until(until := self._held_until)
+
+    def hold(self, seconds: float) -> None:
+        """Keep the calls in line waiting for so long, whatever the size of the window."""
+        self._held_until = max(self._held_until, anyio.current_time() + seconds)
 
     @contextmanager
     def call(self) -> Iterator[int]:

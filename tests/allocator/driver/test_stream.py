@@ -251,6 +251,34 @@ async def test_a_busy_engine_loses_no_rollout_and_hides_no_bad_prompt(backend, k
 
 
 @on_both
+@pytest.mark.parametrize("limit", ["KV cache", "tokens per second", "slots of a replica"])
+async def test_an_engine_that_has_room_only_for_some_prompts_loses_no_rollout(backend, limit):
+    rng, running, admitted = random.Random(0), [], []
+
+    def tokens(prompts):
+        return sum(1 if prompt % 5 else 8 for prompt in prompts)
+
+    async def rollout(prompt):
+        await anyio.sleep(0.005)
+        prompt, now = int(prompt), anyio.current_time()
+        full = {
+            "KV cache": tokens([*running, prompt]) > 32,
+            "tokens per second": tokens([prompt, *(one for at, one in admitted[-10:] if at > now - 1)]) > 10,
+            "slots of a replica": sum(bool(one % 8) == bool(prompt % 8) for one in running) >= 8,
+        }
+        if full[limit] or prompt == 1:
+            raise ConnectionError(f"503, request {rng.getrandbits(64):x}")
+        running.append(prompt)
+        admitted.append((now, prompt))
+        await anyio.sleep(rng.uniform(1, 5))
+        running.remove(prompt)
+        return 1.0
+
+    batches = await collect(allocator := new(32, policy="uniform", prompts_per_step=8), rollout)
+    assert (sum(len(batch.rollouts) for batch in batches), allocator.quarantined) == (8 * 31, ["1"])
+
+
+@on_both
 async def test_scattered_failures_do_not_slow_the_stream_down(backend):
     rng = random.Random(0)
 
