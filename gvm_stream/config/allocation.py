@@ -47,7 +47,14 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
         ),
     ] = "own"
     objective_power: Annotated[float, Meta(gt=0, le=1, description="Exponent of the objective `power`.")] = 0.5
-    prompts_per_step: Annotated[int, Meta(ge=1, description="Number of prompts (groups) in a training batch.")] = 32
+    prompts_per_step: Annotated[
+        int,
+        Meta(
+            ge=1,
+            description="Number of prompts (groups) in a training batch. If the adaptive rule chooses the mean "
+            "group size, this number varies, and the number of rollouts stays.",
+        ),
+    ] = 32
     rollouts_per_prompt: Annotated[
         float,
         Meta(
@@ -120,7 +127,7 @@ class AllocationSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
             ge=1,
             le=1_000_000,
             description="Largest number of rollouts of a group. With variance_target, the default grows to four times "
-            "the size of equal groups that would meet the target.",
+            "the size of equal groups that would meet the target. A recipe raises it for a large rollouts_per_prompt.",
         ),
     ] = 32
     keep: Annotated[

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from gvm_stream.config import AllocationSection, SamplingSection
 from gvm_stream.config.recipe_forms import CURRENT_FORM, RECOMMENDED_FORMS, fitted, form_of
-from gvm_stream.config.variance_target import under_target
+from gvm_stream.config.variance_target import TARGET, under_target
 from gvm_stream.errors import ConfigError
 
 
@@ -164,10 +164,7 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     in_evaluations = given.get("eval.max_tokens") or length
     if "verifier.overlong.mode" in keys and isinstance(length, int) and isinstance(in_evaluations, int):
         keys["verifier.overlong.buffer_tokens"] = max(1, min(length // OVERLONG_PARTS, in_evaluations))
-    rollouts = given.get("allocation.rollouts_per_prompt")
-    fixed = keys["allocation.policy"] in ("uniform", "dapo")
-    if fixed and isinstance(rollouts, int | float) and AllocationSection().max_rollouts < rollouts < math.inf:
-        keys["allocation.max_rollouts"] = math.ceil(rollouts)
+    keys |= _room_for_groups(keys, given)
     options = given.get("allocation.options")
     by_reward = isinstance(options, dict) and options.get("metric") == "reward"
     if name == "dapo" and (by_reward or given.get("allocation.policy", name) != name):
@@ -177,6 +174,18 @@ def recipe_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     keys = under_target(keys, {**given, "run.recipe": name})
     replaced = {key for key, value in keys.items() if given.get(key, value) != value}
     return {key: value for key, value in keys.items() if BELONGS_TO.get(key) not in replaced}
+
+
+def _room_for_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, int]:
+    """Return a larger `allocation.max_rollouts` if the given mean group size needs one."""
+    rollouts, policy = given.get("allocation.rollouts_per_prompt"), keys["allocation.policy"]
+    fixed = policy in ("uniform", "dapo")
+    if not (isinstance(rollouts, int | float) and rollouts < math.inf) or (given.get(TARGET) and not fixed):
+        return {}
+    largest = rollouts if fixed else 2 * rollouts
+    needed = largest if policy == "adaptive" else rollouts
+    enough = needed <= keys.get("allocation.max_rollouts", AllocationSection().max_rollouts)
+    return {} if enough else {"allocation.max_rollouts": math.ceil(largest)}
 
 
 def option_keys() -> dict[str, str]:

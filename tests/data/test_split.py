@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gvm_stream.commands.verify.dataset import check_rows
-from gvm_stream.errors import ConfigError
+from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.runner.setup.decisions import decide
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL
@@ -58,6 +58,25 @@ def test_rows_that_differ_in_what_the_reward_reads_are_split_by_it(decided, prom
 def test_only_the_rows_that_equal_held_out_ones_are_left_out(decided, prompts, keys):
     config = keys(decided(rows(prompts, range(10)), rows(1, range(8, 14))))
     assert [bad.row for bad in prepared(config).bad_rows] == [bad.row for bad in check_rows(config).refused] == [9, 10]
+
+
+@pytest.mark.parametrize(("answers", "others", "kept"), [(100, 1, 101), (2, 40, 40)])
+def test_a_prompt_with_several_answers_is_kept_if_it_makes_up_most_rows(decided, answers, others, kept):
+    found = prepared(decided(rows(1, range(answers), "answer") + rows(1 + others, [1], "answer")[1:], column="answer"))
+    assert len(found.train) + len(found.heldout) == kept
+
+
+def test_a_few_repeated_tasks_are_told_that_batches_are_smaller_than_asked_for(tmp_path):
+    (file := tmp_path / "rows.json").write_text(json.dumps(rows(4, [1] * 50, "answer")))
+    keys = ["allocation.prompts_per_step=16", "allocation.rollouts_per_prompt=8", "data.heldout_share=0"]
+    notes = " ".join(decide(str(MODEL), str(file), keys).notes)
+    assert all(words in notes for words in ("repeat 4 tasks", "only 4 x 8 rollouts"))
+    assert "at most once" not in " ".join(decide(str(MODEL), str(file), [*keys, "data.duplicates=keep"]).notes)
+
+
+def test_a_refused_evaluation_on_the_training_prompts_names_the_limit(decided):
+    with pytest.raises(DataError, match="at most 16 different"):
+        prepared(decided(rows(20, [1]), rows(20, [1])))
 
 
 def test_copies_of_questions_with_an_id_stay_on_one_side(decided):

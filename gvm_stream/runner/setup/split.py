@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from gvm_stream.config.verifier import used_kinds
+from gvm_stream.data.split import FEW_PROMPTS
 from gvm_stream.errors import DataError
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.survey import Survey
@@ -17,10 +18,11 @@ SHARES = (1 / 16, 1 / 8, 1 / 4, 1 / 2)
 def decide_tasks(draft: Draft, survey: Survey) -> Survey:
     """Decide what becomes of rows with the same prompt, and return the survey of the rows as the run will read them."""
     if survey.conflicts:
-        if survey.checksums or survey.unused_images or "python" not in used_kinds(draft.config().verifier):
+        few = survey.checksums and survey.conflicting_rows <= len(survey.checksums) + survey.repeated_rows
+        if few or survey.unused_images or "python" not in used_kinds(draft.config().verifier):
             draft.decide("data.conflicts", "drop", f"{survey.conflicts:,} prompts occur again with another answer")
         else:
-            draft.decide("data.conflicts", "keep", "every prompt has several answers, which only the reward sees")
+            draft.decide("data.conflicts", "keep", "most rows differ only in their answers, which the reward sees")
             survey = survey.again(draft.config())
     if not survey.checksums:
         conflict = 'every prompt has several answers; expected prompts that tell them apart, or data.conflicts = "keep"'
@@ -34,6 +36,11 @@ def decide_tasks(draft: Draft, survey: Survey) -> Survey:
     if len(survey.checksums) == 1 and "data.duplicates" not in draft:
         draft.decide("data.duplicates", "keep", "there is one task, and a batch takes each of its rows at most once")
         return survey.again(draft.config())
+    if len(survey.checksums) <= min(FEW_PROMPTS, survey.repeated_rows) and "data.duplicates" not in draft:
+        draft.notes.append(
+            f"The rows repeat {len(survey.checksums)} tasks, and a batch takes each at most once. For larger batches, "
+            'set data.duplicates = "keep".'
+        )
     return survey
 
 

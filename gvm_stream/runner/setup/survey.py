@@ -65,6 +65,8 @@ class Survey:
         """Largest number of tests of a programming task."""
         self.conflicts = 0
         """Number of prompts that a set has several times, with gold answers whose texts differ."""
+        self.conflicting_rows = self.repeated_rows = 0
+        """Number of training rows that repeat a prompt which has a conflict, and one which has none."""
         self.checksums: list[int] = []
         """`checksum` of each distinct training prompt without a conflict."""
         self._sets: dict[Split, list[array[int]]] = {split: [] for split in SPLITS}
@@ -136,7 +138,7 @@ class Survey:
             self._measure(prompt, code="code" in kinds)
             key = hash(repeat_key(prompt, data)) << 32 | checksum(task_of(prompt, data))
             answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
-            if key in answers and data.duplicates == "keep":
+            if key in answers:
                 repeats[key] += 1
             if answers.setdefault(key, answer) != answer:
                 answers[key] = None
@@ -144,6 +146,10 @@ class Survey:
         self.conflicts += sum(answer is None for answer in answers.values())
         if split == "train":
             self.categories += [name for name in categories.found() if name not in self.categories]
+            self.conflicting_rows += sum(rows for key, rows in repeats.items() if answers[key] is None)
+            self.repeated_rows += sum(rows for key, rows in repeats.items() if answers[key] is not None)
+        if data.duplicates != "keep":
+            repeats.clear()
         usable = [key for key, answer in answers.items() if answer is not None]
         self.checksums += (key & 0xFFFFFFFF for key in usable if split == "train")
         self._sets[split].append(array("L", (key & 0xFFFFFFFF for key in usable for _ in range(1 + repeats[key]))))

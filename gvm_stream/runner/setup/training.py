@@ -81,10 +81,10 @@ def decide_training(
     if not (gpu or tiny) and config.producer.engine == "transformers" and draft.given("allocation.max_lag"):
         draft.decide("producer.kv_policy", "keep", "on a CPU, a recomputed token costs half as much as a new one")
     prompts = int(str(draft.given("allocation.prompts_per_step")))
-    if len(checksums) == 1 and train < max(2, prompts):
+    if train < prompts or train == len(checksums) == 1:
         draft.notes.append(
             f"A batch takes each row at most once, so it has only {train} x {group:g} rollouts. For more, repeat the "
-            "row, or raise allocation.rollouts_per_prompt."
+            'rows with data.duplicates = "keep", or raise allocation.rollouts_per_prompt.'
         )
     if prompts < config.learner.mini_batches:
         draft.decide("learner.mini_batches", prompts, "no more than there are prompts in a batch")
