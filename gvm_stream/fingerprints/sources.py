@@ -44,14 +44,14 @@ def source_fingerprint(paths: Iterable[str], arguments: Collection[str] = ()) ->
             waiting += [(Path(module), Path(root)) for module, root in sorted(more.modules)]
         else:
             sources.append(ast.unparse(tree))
-            waiting += _on_extended_path(tree, file)
+            waiting += [new for new in _on_extended_path(tree, file) if new[0] not in _resolved(waiting)]
             elsewhere.update(one for root in roots for one in _imported(tree, file, root) if not _is_library(one, root))
             more = references_in(tree, file)
         references.files |= more.files
         references.words |= more.words
         references.reads = max(references.reads, more.reads)  # a module's code is also among the saved functions
     # These may be libraries that are installed from their folders, and other hosts may have other copies.
-    for file in sorted(elsewhere - {file.absolute() for file, _ in waiting}):
+    for file in sorted({file.resolve() for file in elsewhere} - _resolved(waiting)):
         found.add(Fingerprint(state={f"{file.name} (which is imported from another folder)": file_checksum(file)}))
     if sources:
         found.parts[CODE] = _joined(sources)
@@ -109,6 +109,10 @@ def _parsed(waiting: list[tuple[Path, Path]]) -> Iterator[tuple[Path, ast.Module
 def _is_library(file: Path, root: Path) -> bool:
     ours = file.is_relative_to(Path(__file__).parents[1])
     return ours or root.name.endswith("-packages") or root == Path(os.__file__).parent
+
+
+def _resolved(modules: list[tuple[Path, Path]]) -> set[Path]:
+    return {file.resolve() for file, _ in modules}
 
 
 def _joined(sources: list[str]) -> str:

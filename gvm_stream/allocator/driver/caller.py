@@ -138,17 +138,19 @@ class RolloutCaller:
 
     async def _retry_ahead(self, prompt: PromptId, suspect: _Suspect) -> Returned | None:
         """Retry with exponential back-off while other calls wait, until the prompt fails on an idle engine."""
-        pause_s = FIRST_PAUSE_S
+        pause_s, idle = FIRST_PAUSE_S, False
         while self._may_lack_room(suspect):
             jittered_s = pause_s * self._random.uniform(0.5, 1)
             self._window.hold(jittered_s + 2 * suspect.seconds + FIRST_PAUSE_S)
             await anyio.sleep(jittered_s)
-            # Younger calls may be retries that are about to be refused too.
+            # Younger calls may be retries that are about to be refused too. If not, the next round sees them.
             accepted_by = anyio.current_time() - 2 * suspect.seconds
-            idle = not any(start < accepted_by for start in self._window.running)
+            was_idle, idle = idle, not any(start < accepted_by for start in self._window.running)
             if isinstance(result := await self._call(prompt), Returned):
                 return result
-            suspect.failed_alone |= idle and pause_s == LONGEST_PAUSE_S
+            latest = self._suspects[prompt]  # a new record if another rollout of the prompt has returned
+            suspect.error, suspect.seconds = latest.error, latest.seconds
+            suspect.failed_alone |= was_idle and idle and pause_s == LONGEST_PAUSE_S
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         return None
 
