@@ -145,7 +145,8 @@ def _assign(
     }
     need = main_memory_bytes(config, shape, len(learner), len(engines)) if learner else 0
     if need > memory * (OFFLOADING_SHARE if strict and config.learner.offload_state else 1):
-        raise DoesNotFit(f"the processes need {_gib(need)} of main memory, and there are {_gib(memory)}")
+        usable = f", of which offloading may use {OFFLOADING_SHARE:.0%}" * (need <= memory)
+        raise DoesNotFit(f"the processes need {_gib(need)} of main memory, and there are {_gib(memory)}{usable}")
     return placements | engines
 
 

@@ -12,9 +12,10 @@ from gvm_stream.checks.engine import check_engine
 from gvm_stream.config import step_budget
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
+from gvm_stream.runner.gpus.assignment import OFFLOADING_SHARE
 from gvm_stream.runner.gpus.placement import division_advice, place, shortage
 from gvm_stream.runner.gpus.timing import sampling_seconds, training_seconds
-from gvm_stream.sizing.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory
+from gvm_stream.sizing.memory_needs import cache_bytes, cache_rows, engine_bytes, learner_memory, main_memory_bytes
 from tests.support import ROOT
 from tests.support.described_cards import CARDS, ENGINES, PAGE, QWEN, drafted, machine, table
 from tests.support.effort import effort
@@ -53,6 +54,9 @@ def test_a_chosen_run_fits_uses_all_gpus_and_is_divided_well(name, size, engine)
         for ranks in range(len(learner) + 1, count):
             if learner_memory(config, shape, ranks).total > 0.95 * gpus[0].memory:
                 continue  # with 4 bits, two ranks gather more than they shard
+            usable = OFFLOADING_SHARE * (count * CARDS[name][1] << 30)
+            if config.learner.offload_state and main_memory_bytes(config, shape, ranks, count - ranks) > usable:
+                continue  # pinned memory is rounded up, by a factor that depends on the number of ranks
             other = seconds(config, size, gpus[0], ranks, count - ranks)
             assert seconds(config, size, gpus[0], len(learner), len(places)) <= 1.15 * other
 
