@@ -106,7 +106,7 @@ class Change(NamedTuple):
     figures: torch.Tensor
     """What was reported, with the gradient norm of each rollout if it was measured."""
     tokens: int
-    """Those that the policy has computed."""
+    """Those that the policy has computed for gradients, without the passes that measure an update."""
     shared: int
     """Those that it says it has not computed again."""
 
@@ -143,7 +143,9 @@ def weight_change(
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model = load_and_shard(str(folder), config, ranks, gradient_checkpointing=config.learner.gradient_checkpointing)
-    model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: computed.append(inputs[0].numel()))
+    model.get_input_embeddings().register_forward_pre_hook(
+        lambda _, inputs: computed.append(inputs[0].numel() * torch.is_grad_enabled())
+    )
 
     def weights():
         return torch.cat([whole(one.detach()).flatten().double() for one in model.parameters() if one.requires_grad])
