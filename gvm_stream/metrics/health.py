@@ -48,6 +48,7 @@ class Health:
     @asynccontextmanager
     async def turning(self) -> AsyncIterator[None]:
         """Record a turn every second while the block runs, unless something blocks the event loop."""
+        self.turn()  # a probe may come before the task has started
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._record_turns)
             yield

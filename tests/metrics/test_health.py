@@ -102,6 +102,12 @@ async def test_a_blocked_event_loop_turns_healthz_red_and_a_free_one_green_again
             assert await trio.to_thread.run_sync(get, url) == (200, "ok\n")
 
 
+async def test_an_event_loop_is_well_before_its_tasks_have_started(url: str, health: Health, clock: Clock) -> None:
+    clock.now = 42.0
+    async with health.turning():
+        assert get(f"{url}/healthz") == (200, "ok\n")
+
+
 def test_an_unknown_path_names_the_ones_there_are(url: str) -> None:
     status, text = get(f"{url}/health")
     assert status == 404
