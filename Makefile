@@ -83,7 +83,7 @@ test-simulation: $(READY)
 	$(BIN)/python -m benchmarks.faults.simulation --seeds 18 --batches 3000
 	$(BIN)/python -m benchmarks.faults.simulation --first 18 --seeds 1000 --batches 20
 
-# The whole life of a run for every pair of settings; writes the tables of docs/compatibility.md. Half an hour.
+# The whole life of a run for every pair of settings; writes the tables of docs/compatibility.md. About an hour.
 test-matrix: $(WITH_VLLM)
 	GVM_STREAM_TEST_LONG=1 $(BIN)/pytest -m matrix
 
