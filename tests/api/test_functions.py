@@ -178,7 +178,7 @@ def test_a_key_that_a_module_reads_from_the_environment_is_not_saved(tmp_path, m
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("KEY", secret := "k" * 30)
     keys = reward_keys(importlib.import_module("judged").key, tmp_path / "run" / "rewards.py")
-    (content,) = re.findall(r"b'(.*)'", (tmp_path / "run" / "rewards.py").read_text())
+    (content,) = re.findall(r"b64decode\(b'(.*)'", (tmp_path / "run" / "rewards.py").read_text())
     assert secret.encode() not in base64.b64decode(content)
     monkeypatch.setenv("KEY", "r" * 20)
     assert python(tmp_path, "-c", JUDGE, keys["function"]) == {"key": 20}
