@@ -292,7 +292,7 @@ class Dispatcher:
             if self._skipped >= self._config.learner.max_skipped:
                 reason = reason or LEARNED.format(self._skipped)
             if reason:
-                log.info("batch %d is the last: %s", batch.step, reason)
+                log.info("batch %d is the last: %s", batch.step + 1, reason)
                 self._apply(LastBatchChosen(batch.step + 1, reason))
         return msgspec.structs.replace(batch, last=True) if state.last else batch
 

@@ -317,7 +317,7 @@ class Learner:
         if ranks.first:
             metrics.at_scrape(ttl_cache(ttl=DISK_INTERVAL_S)(self._export_disk))
         if self._step < committed:
-            log.info("batches %d to %d are trained on again", self._step, committed - 1)
+            log.info("batches %d to %d are trained on again", self._step + 1, committed)
 
     def run(self) -> None:
         feed = self._feed

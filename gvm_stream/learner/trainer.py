@@ -335,12 +335,12 @@ class Trainer:
     def _warn(self, step: int, metrics: StepMetrics, skipped: Skip | None, skips: Sequence[_Done]) -> None:
         clamped, tokens = int(metrics.clamped.sum()), int(metrics.tokens.sum())
         if skipped:
-            log.warning("batch %d skipped: %s", step, skipped.reason)
+            log.warning("batch %d skipped: %s", step + 1, skipped.reason)
         else:
             for done in skips:
-                log.warning("a mini-batch of batch %d skipped: %s", step, done.skipped and done.skipped.reason)
+                log.warning("a mini-batch of batch %d skipped: %s", step + 1, done.skipped and done.skipped.reason)
         if clamped:
-            log.warning("batch %d: the log-ratio of %d of %d tokens was clamped", step, clamped, tokens)
+            log.warning("batch %d: the log-ratio of %d of %d tokens was clamped", step + 1, clamped, tokens)
 
 
 def _nothing_usable(plan: BatchPlan, groups: Sequence[SampleGroup]) -> Skip | None:
