@@ -41,17 +41,20 @@ def _newest_report(run: Path) -> RunReport:
     from gvm_stream.broker.resuming import SPOOL
     from gvm_stream.broker.spool_report import spool_report
     from gvm_stream.broker.sqlite_spool import batches_in
+    from gvm_stream.wire.membership import is_open
 
-    folder, committed = report_file(run).parent, 0
+    folder, report = report_file(run).parent, None
     try:
         written = load_report(run)
     except RunNotEnded:
         if (report := spool_report(folder)) is None:
             raise
     else:
+        unchanged = (0, written.get("steps"))
         with suppress(StreamError, OSError):
-            committed = (batches_in(run / SPOOL) or (0, 0))[0] if run.is_dir() else 0
-        if not committed or committed == written.get("steps") or (report := spool_report(folder)) is None:
+            if run.is_dir() and (is_open(run) or (batches_in(run / SPOOL) or (0, 0))[0] not in unchanged):
+                report = spool_report(folder)
+        if report is None or report["steps"] in unchanged:
             return written
     sys.stderr.write(
         plain(f"the run in {folder} has not ended; this is its state after batch {report['steps']}") + "\n"

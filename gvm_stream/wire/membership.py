@@ -5,6 +5,7 @@ Processes on different hosts need not share a directory, so no single value name
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 import socket
@@ -70,6 +71,12 @@ def record_ending(config: Config, outcome: str, reason: str) -> None:
         write_atomically(Path(config.run.dir) / ENDING, msgspec.json.encode(ending))
 
 
+def is_open(folder: Path) -> bool:
+    """Return whether the run's last allocator has recorded no ending, because it still runs or was killed. A report in
+    `folder` is then that of an earlier start. Runs without an id recorded no endings, and do not count as open."""
+    return os.path.exists(folder / RUN_ID) and not os.path.exists(folder / ENDING)
+
+
 class Membership:
     """The run of a producer or learner. Create it before the heavy imports: the run may end during those."""
 
@@ -102,6 +109,10 @@ class Membership:
             return
         if ending != self.earlier_ending or self.is_final(ending):
             raise (RefusedError if ending.outcome == "refused" else RunOver)(self.in_words(ending))
+
+    def standing_ending(self) -> RunEnding | None:
+        """Return `earlier_ending`, unless an allocator has resumed the run since."""
+        return self.earlier_ending if self.earlier_ending == self._ending() else None
 
     def is_final(self, ending: RunEnding) -> bool:
         return (ending.outcome, ending.budgets) == ("finished", _budgets(self._config))

@@ -31,7 +31,7 @@ class AllocatorWait:
 
     def announce(self) -> None:
         seconds = self.seconds_left
-        if self._membership and (ending := self._membership.earlier_ending):
+        if self._membership and (ending := self._membership.standing_ending()):
             log.info("%s", self._membership.in_words(ending))
             if self._membership.is_final(ending):
                 seconds = min(seconds, self._stream.silence_s)

@@ -41,6 +41,20 @@ def test_a_killed_run_has_a_page_and_can_end_where_it_stands(tmp_path, gvm, ever
     assert_account_sums(ended)
 
 
+def test_the_report_from_before_a_resume_is_not_taken_for_the_result(tmp_path, gvm):
+    run = tmp_path / "run"
+    gvm("run", str(CONFIG), *steady(tmp_path, run__steps="1"))
+    assert "was resumed" not in gvm("compare", str(run))
+    resume = ["run", "--resume", str(run), "--run.steps=1000"]
+    with Gate(tmp_path) as gate, started(resume, tmp_path / "killed.txt") as supervisor:
+        gate.hold(6)
+        assert "has not ended" in gvm("report", str(run))
+        kill_all(supervisor.pid)
+    assert "has not ended" in gvm("report", str(run))
+    assert "was killed, continue it" in gvm("status", str(run), status=1)
+    assert "batches after 1 are left out" in " ".join(gvm("compare", str(run)).split())
+
+
 def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_one(tmp_path, gvm):
     run, small = tmp_path / "run", {"run__steps": "1", "eval__prompts": "8", "allocation__prompts_per_step": "4"}
     gvm("run", str(CONFIG), "--plain", *steady(tmp_path, **small))

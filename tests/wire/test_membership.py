@@ -15,6 +15,7 @@ from gvm_stream.processes.deadline import DEADLINE_FILE, Deadline
 from gvm_stream.wire.link import open_link
 from gvm_stream.wire.membership import Membership, open_run, record_ending
 from gvm_stream.wire.messages import PROTOCOL, Hello
+from gvm_stream.wire.waiting import AllocatorWait
 from gvm_stream.wire.zap import listening
 from tests.support.doubles import local_stream
 from tests.support.stream_processes import CONFIG
@@ -88,6 +89,18 @@ def test_a_run_that_may_be_resumed_is_waited_for_until_it_ends_again(tmp_path, o
     record_ending(config_in(tmp_path), outcome, "its reason")
     with pytest.raises(RunOver, match="its reason"):
         member.check_not_over()
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+async def test_an_earlier_failure_is_announced_only_until_the_run_is_resumed(tmp_path, caplog, resumed):
+    record_ending(config := config_in(tmp_path), "failed", "its reason")
+    member = Membership(config, "learner")
+    if resumed:
+        open_run(config)
+    with caplog.at_level("INFO", "gvm_stream.wire.waiting"):
+        AllocatorWait(config.stream, member, 300).announce()
+    assert "waiting for the allocator" in caplog.text
+    assert ("has failed: its reason" in caplog.text) != resumed
 
 
 @pytest.mark.parametrize("launcher", ["variable", "torchrun"])

@@ -19,6 +19,7 @@ from gvm_stream.display.report.greedy import greedy_note
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
 from gvm_stream.wire.measure import Measure, bounded, is_complete, success_guessed
+from gvm_stream.wire.membership import is_open
 from gvm_stream.wire.report import HeldoutChange, RunReport, rows_by_reason
 
 Cost = Literal["tokens", "seconds"]
@@ -94,8 +95,8 @@ class ComparedRun(msgspec.Struct, frozen=True):
 
 
 def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
-    """Return the runs that have a curve, each once, and a sentence for each of the others. Raise DataError if there is
-    none, or if a report cannot be used."""
+    """Return the runs that have a curve, each once, and sentences on what is left out. Raise DataError if there is
+    no such run, or if a report cannot be used."""
     files = {Path(os.path.realpath(report_file(path))): path for path in paths}
     places = [file.parent if file.name == REPORT else file.with_suffix("") for file in files]
     root = os.path.commonpath([place.parent for place in places])
@@ -113,6 +114,8 @@ def read_runs(paths: Sequence[Path]) -> tuple[list[ComparedRun], list[str]]:
             left_out.append(f"{name} is left out: its first evaluation is of another measure, or lacks verdicts.")
         elif len(run.evaluations) > 1:
             runs.append(run)
+            if is_open(place):
+                left_out.append(f"{name} was resumed and has not ended since: batches after {run.steps} are left out.")
         elif run.heldout_rows == "none":
             left_out.append(f"{name} is left out: it has no held-out prompts, and so no evaluations.")
         else:

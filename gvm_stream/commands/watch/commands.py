@@ -44,6 +44,7 @@ def _status(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.watch.directory import has_ended
     from gvm_stream.commands.watch.status import fetch_status
     from gvm_stream.display.status_view import show_status
+    from gvm_stream.wire.membership import is_open
 
     folder = _folder(options)
     if folder and has_ended(folder):
@@ -54,7 +55,7 @@ def _status(options: argparse.Namespace, overrides: list[str]) -> int:
     except StreamError as error:
         if folder is None:
             raise
-        if not os.path.exists(folder / REPORT):
+        if is_open(folder) or not os.path.exists(folder / REPORT):
             raise StreamError(
                 f"{error}; if the run in {folder} was killed, continue it with gvm-stream run --resume {folder}"
             ) from error
