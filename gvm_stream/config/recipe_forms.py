@@ -34,7 +34,7 @@ RECOMMENDED_FORMS: dict[str, tuple[str, dict[str, Any]]] = {
             "allocation.coefficient": "rloo",
             GROUP: 2,
             "learner.advantage": "allocated",
-            "learner.loss": "pg",
+            "learner.loss": "ppo_clip",
             "learner.aggregate": "seq_sum",
             "learner.mini_batches": 4,
         },
@@ -116,7 +116,7 @@ def fitted(name: str, keys: dict[str, Any], given: Mapping[str, Any]) -> dict[st
     """Return the `keys` of a form as they go with the `given` ones, whose values need not be valid."""
     own = found if isinstance(found := given.get(OPTIONS), dict) else {}
     if name == CURRENT_FORM:
-        return keys | _fitting_rule(given)
+        return keys | _fitting_rule(given) | _fitting_loss(given)
     if name == PLANNED_FORM:
         length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
         if isinstance(length, int) and length > MILD_COST_ABOVE_TOKENS and not own.get("unbiased"):
@@ -160,6 +160,12 @@ def _fitting_rule(given: Mapping[str, Any]) -> dict[str, Any]:
         return {GROUP: 1}
     least = given.get("allocation.min_rollouts")
     return {GROUP: max(least, LARGER_GROUP)} if isinstance(least, int) and least > 2 else {}
+
+
+def _fitting_loss(given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the loss `pg` if an option that only it has is given."""
+    options = given.get("learner.loss_options")
+    return {"learner.loss": "pg"} if isinstance(options, dict) and options.keys() & {"weights", "cap"} else {}
 
 
 def _rounds(given: Mapping[str, Any]) -> dict[str, int]:

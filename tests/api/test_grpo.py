@@ -255,7 +255,7 @@ def test_a_recipe_wins_over_the_defaults_of_trl_and_own_keys_over_everything(tra
     config, notes = translated(args=args, recipe="recommended", lr=2e-5, max_seconds=60)
     assert (config.allocation.policy, config.learner.loss, config.learner.advantage) == (
         "adaptive",
-        "pg",
+        "ppo_clip",
         "allocated",
     )
     assert (config.allocation.prompts_per_step, config.learner.lr, config.run.steps) == (4, 2e-5, 1_000_000)

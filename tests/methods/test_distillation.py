@@ -215,7 +215,7 @@ def test_a_teacher_with_other_tokens_is_refused(tmp_path: Path) -> None:
     ("overrides", "message"),
     [
         (["--learner.loss=distill"], 'learner.loss = "distill" needs learner.teacher'),
-        ([f"--learner.teacher={ARITHMETIC}"], 'has no effect with learner.loss = "pg"'),
+        ([f"--learner.teacher={ARITHMETIC}"], 'has no effect with learner.loss = "ppo_clip"'),
         (
             ["--learner.loss=distill", "--learner.teacher=http://127.0.0.1:1", "--sampling.temperature=0.5"],
             r"sampling.temperature = 0.5 must be 1 if learner.teacher is a server",

@@ -32,7 +32,7 @@ MIN_BATCHES = 32
 """Number of batches for which a budget in epochs or tokens must still last when a batch grows for long responses."""
 MAX_STALE_STEPS, MAX_STALE_STEPS_OF_DEFAULT = 16, 32
 """Greatest lag in optimiser steps: as many as DAPO makes on one batch (arXiv 2503.14476), and for the default recipe
-that of `benchmarks/quality/long_races/lag.py`."""
+with its trust region that of `benchmarks/quality/long_races/lag.py`."""
 LAG, PROMPTS = "allocation.max_lag", "allocation.prompts_per_step"
 
 
@@ -68,7 +68,8 @@ def decide_pipeline(draft: Draft, gpus: Sequence[Gpu], prompts: int) -> None:
 
 
 def greatest_lag(config: Config) -> int:
-    steps = MAX_STALE_STEPS_OF_DEFAULT if config.run.recipe == CURRENT_FORM else MAX_STALE_STEPS
+    is_default = config.run.recipe == CURRENT_FORM and config.learner.loss == "ppo_clip"
+    steps = MAX_STALE_STEPS_OF_DEFAULT if is_default else MAX_STALE_STEPS
     return max(1, min(MAX_LAG, steps // config.learner.mini_batches))
 
 

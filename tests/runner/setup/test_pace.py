@@ -30,6 +30,7 @@ def on_eight(*given):
         ("sampling.max_tokens=1024", 6, 8, "keep"),
         ("sampling.max_tokens=32768", 1, 4, "recompute"),
         ("allocation.max_lag=4", 2, 4, "keep"),
+        ("learner.loss=pg", 2, 4, "keep"),
         ("allocation.max_lag=0", 1, 0, "recompute"),
         ("learner.publish_every=1", 1, 4, "keep"),
         ("run.steps=12", 1, 4, "keep"),
