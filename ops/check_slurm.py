@@ -95,9 +95,7 @@ def check(script: str, folder: Path, *, keys: bool) -> None:
     os.chdir(folder)
     file = folder / "run.toml"
     text = (ROOT / "examples" / "arithmetic.toml").read_text().replace('"arithmetic/', f'"{ROOT}/examples/arithmetic/')
-    file.write_text(
-        text := text.replace("steps = 170", "steps = 100000").replace("mini_batches = 16", "mini_batches = 2")
-    )
+    file.write_text(text := text.replace("steps = 170", "steps = 100000"))
     call("gvm-stream", "keys", "create", "keys")
     export = f"--export=ALL,RUN_FILE={file},KEYS=keys,LEARNER_GPUS=2,PRODUCERS=2,ALLOCATOR=localhost"
 

@@ -3,12 +3,14 @@ allocator."""
 
 from __future__ import annotations
 
+import math
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, OffloadPolicy, fully_shard
+from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
 from gvm_stream.errors import RunOver, StreamError, WaitInterrupted
@@ -18,6 +20,8 @@ from gvm_stream.models.adapters import has_adapter, iter_weights, whole
 from gvm_stream.models.loading import decoder_layers
 from gvm_stream.models.quantized_layers import quantized_layers
 from gvm_stream.wire.messages import Batch, Stop, ToAllocator, Welcome
+
+_ALL_GATHER = "all_gather_single", "all_gather_into_tensor"
 
 
 def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str, *, offload: bool = False) -> PreTrainedModel:
@@ -48,7 +52,7 @@ def shard(model: PreTrainedModel, ranks: Ranks, device: str, dtype: str, *, offl
         )
         sharded.set_gradient_divide_factor(1.0)
         sharded.set_force_sum_reduction_for_comms(True)  # a custom factor needs this without NCCL
-        sharded.set_custom_all_gather(_Collective(ranks, "all_gather_single", "all_gather_into_tensor"))  # type: ignore[arg-type]
+        sharded.set_custom_all_gather(_Collective(ranks, *_ALL_GATHER))  # type: ignore[arg-type]
         sharded.set_custom_reduce_scatter(_Collective(ranks, "reduce_scatter_single", "reduce_scatter_tensor"))  # type: ignore[arg-type]
     return model
 
@@ -66,6 +70,16 @@ class _Collective:
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, **options: object) -> object:
         self._ranks.proceed()
         return self._operation(output_tensor, input_tensor, **options)
+
+
+def gathered(part: DTensor, device: torch.device, ranks: Ranks) -> Tensor:
+    """Return a sharded parameter whole, on `device`. Unlike `full_tensor`, it raises OutOfMemoryError on all ranks if
+    one of them has no room."""
+    rows, local = math.ceil(len(part) / ranks.size), part.to_local()
+    own, everything = (local.new_zeros((n * rows, *part.shape[1:]), device=device) for n in (1, ranks.size))
+    own[: len(local)] = local
+    _Collective(ranks, *_ALL_GATHER)(everything, own, group=part.device_mesh.get_group())
+    return everything[: len(part)]
 
 
 def weights_of(model: PreTrainedModel, dtype: str | None = None) -> dict[str, Tensor]:

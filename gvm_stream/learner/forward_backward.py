@@ -290,6 +290,7 @@ class ForwardBackward:
                 "tokens": batch.mask,
                 "distance": distance,
                 "log_ratio": responses.log_ratio,
+                "log_ratio_squared": responses.log_ratio.square(),
                 "ratio": ratio,
                 "ratio_squared": ratio**2,
                 "clamped": distance > MAX_LOG_RATIO,

@@ -43,6 +43,7 @@ def export_batch(metrics: Metrics, pace: Pace, batch: Batch, result: StepResult,
     metrics.set("gvm_cut_share", stats.cut_share)
     metrics.set("gvm_mean_response_tokens", stats.response_tokens)
     metrics.set("gvm_logprob_mismatch", stats.mismatch)
+    metrics.set("gvm_sampler_kl", stats.sampler_kl)
     metrics.set("gvm_effective_sample_size", stats.effective_sample_size)
     metrics.set("gvm_entropy", stats.entropy)
     metrics.set("gvm_kl", stats.kl)

@@ -12,9 +12,11 @@ from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import ForwardBackward
 from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
 from gvm_stream.learner.optimizers.peak_rate import PeakRate, target_share
+from gvm_stream.learner.optimizers.sampler_kl import LagLimit
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.probe_responses import ProbeResponses
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.step_metrics import StepMetrics
 from gvm_stream.learner.update_kl import UpdateKl
 from gvm_stream.sample import SampleGroup
 
@@ -47,16 +49,17 @@ class RateControl:
         if lengths:
             rollouts = len(lengths) / learner.mini_batches
             bounds = rate_bounds(learner, self._parameters, fmean(lengths), rollouts)
-            self.peak.begin_batch(bounds, target_share(learner, rollouts, batches))
+            lag = LagLimit.of(learner, self._config.allocation.max_lag, max(1, fmean(lengths)))
+            self.peak.begin_batch(bounds, target_share(learner, rollouts, batches), lag)
 
     def before_update(self, groups: Sequence[SampleGroup], on_progress: Callable[[], None]) -> None:
         """`groups` are those of the update."""
         due, self._pending = self.peak.is_due(self._batch, first=not self._trained), None
         self._trained |= {group.id for group in groups}
         if due and (rows := self._responses.beside(self._trained, self._groups, self._batch)):
-            passes, share, started = self._passes, self.peak.share, time.monotonic()
+            passes, started = self._passes, time.monotonic()
             self._pending = self._guard.run(
-                lambda: UpdateKl(self._config, passes.model, self._ranks, passes.pack_rows(rows), share, on_progress)
+                lambda: UpdateKl(self._config, passes.model, self._ranks, passes.pack_rows(rows), on_progress)
             )
             self._count_time(started)
 
@@ -70,8 +73,9 @@ class RateControl:
                 self._found = self._found._replace(kl=moved.kl, target=target)
             self._count_time(started)
 
-    def end_batch(self, mismatch: float) -> BatchKl:
-        self.peak.saw_mismatch(mismatch)
+    def end_batch(self, metrics: StepMetrics) -> BatchKl:
+        self.peak.saw_mismatch(metrics.mismatch)
+        self.peak.saw_sampler_kl(metrics.sampler_kl, first=not self._batch)
         self._responses.remember(self._groups, self._batch)
         self._groups = ()
         return self._found

@@ -31,6 +31,8 @@ class StepMetrics:
     """Sum over the tokens of |log-ratio|, in nats."""
     log_ratio: Floats
     """Log-ratio of the whole response: the sum over its tokens, each clamped."""
+    log_ratio_squared: Floats
+    """Sum over the tokens of their squared log-ratios."""
     ratio: Floats
     ratio_squared: Floats
     clamped: Floats
@@ -53,6 +55,11 @@ class StepMetrics:
     @property
     def mismatch(self) -> float:
         return self._by_token(self.distance)
+
+    @property
+    def sampler_kl(self) -> float:
+        """KL(sampler || policy) per token in nats: half the mean squared log-ratio (k2 of Schulman 2020)."""
+        return self._by_token(self.log_ratio_squared) / 2
 
     @property
     def kl(self) -> float:

@@ -150,7 +150,7 @@ class Trainer:
         for method in self._methods.learner:
             method.after_batch()
         metrics = StepMetrics.joined([d.metrics for d in done])
-        update = self._control.end_batch(metrics.mismatch)
+        update = self._control.end_batch(metrics)
         skips = [d for d in done if d.skipped]
         learned = {rollout_id for d in done if not d.skipped for rollout_id in d.rollout_ids}
         skipped = _nothing_usable(plan, decoded) or (done[0].skipped if len(skips) == len(done) else None)
@@ -191,6 +191,7 @@ class Trainer:
             update_kl_target=update.target,
             update_kl_seconds=update.seconds,
             lr_warning=self._control.peak.warning,
+            sampler_kl=metrics.sampler_kl,
             replay_share=self._replay.last_share,
         )
         grad_sq_norms = {}

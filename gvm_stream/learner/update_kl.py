@@ -1,7 +1,8 @@
 """KL divergence between the policy before and after one optimiser step, on responses that the step did not train on.
 
 The learner computes both distributions itself, at the same prefixes. So neither lag nor an engine's log-probs enter,
-and no token is sampled for the estimate. Rounding would look like movement, and is subtracted or avoided.
+and no token is sampled for the estimate. Both are computed in float32 where the model allows it. Elsewhere, the KL that
+rounding adds is subtracted.
 """
 
 from __future__ import annotations
@@ -18,21 +19,20 @@ from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import PackedStep
+from gvm_stream.learner.full_precision import full_precision, runs_in_float32
 from gvm_stream.learner.optimizers.peak_rate import Movement
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.forward import response_states
 from gvm_stream.models.head import head_of
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.logprobs import likeliest_tokens, token_logprobs
-from gvm_stream.models.precision import dithered, fast_products, weights_in_float32
+from gvm_stream.models.precision import dithered, fast_products
 from gvm_stream.models.sharing import keep_attention_fused
 
 TOP_K = 64
 """Number of likeliest tokens that are compared one by one. All others count as one token."""
 MIN_PROBABILITY = 1e-6
 """Smallest probability of all other tokens that float32 can tell from 0."""
-MAX_ROUNDING = 0.25
-"""KL from rounding, over the KL of interest, up to which bfloat16 is precise enough."""
 ROUNDING_ERROR, STANDARD_ERRORS = 0.25, 2.0
 """Error of the KL that is subtracted for rounding: a share of it, plus a multiple of its standard error."""
 
@@ -52,31 +52,20 @@ class UpdateKl:
     """One measurement, created before the step. All ranks must take part."""
 
     def __init__(
-        self,
-        config: Config,
-        model: PreTrainedModel,
-        ranks: Ranks,
-        probe: PackedStep,
-        share: float,
-        on_progress: Callable[[], None],
+        self, config: Config, model: PreTrainedModel, ranks: Ranks, probe: PackedStep, on_progress: Callable[[], None]
     ) -> None:
-        """`share` is the KL that is of interest, over the entropy. If the rounding of bfloat16 is not well below that,
-        the passes are computed in float32 where this is possible."""
         self._config, self._model, self._ranks, self._probe = config, model, ranks, probe
-        self._dtype, self._on_progress = config.model.dtype, on_progress
+        self._exact, self._on_progress = runs_in_float32(config, model), on_progress
+        if self._exact:
+            keep_attention_fused(model, torch.float32, compute_device(model))
         self._tokens = sum(row.num_loss_tokens for part in probe.parts for row in part.rows)
         self._before = self._distributions()
         self._entropy = self._sum(sum(one.entropy for one in self._before)) / self._tokens
         self._rounding: Tensor | None = None
-        """KL of each token between two roundings of the policy before the step."""
-        if self._dtype == "bfloat16":
+        """KL of each token between two roundings of the policy before the step; None in float32."""
+        if not self._exact:
             with dithered(model, 0):
                 self._rounding = self._divergences()
-            coarse = self._sum(self._rounding.sum()) / self._tokens > MAX_ROUNDING * share * self._entropy
-            if coarse and _runs_in_float32(config, model):
-                keep_attention_fused(model, torch.float32, compute_device(model))
-                self._dtype, self._rounding = "float32", None
-                self._before = self._distributions()
 
     def result(self) -> Movement:
         """Return how far the model has moved since this object was created."""
@@ -113,15 +102,13 @@ class UpdateKl:
     @contextmanager
     def _passes(self) -> Iterator[None]:
         device = compute_device(self._model)
-        autocast = torch.autocast(device.type, torch.bfloat16, enabled=self._dtype == "bfloat16")
-        weights = weights_in_float32(self._model) if self._dtype == "float32" else nullcontext()
         learner = self._config.learner
         uncompiled = learner.compile and learner.attention != "flex_attention"  # too few passes to pay for compiling
         with (
             torch.no_grad(),
-            fast_products(device, self._dtype, self._model),
-            autocast,
-            weights,
+            fast_products(device, "float32" if self._exact else "bfloat16", self._model),
+            torch.autocast(device.type, torch.bfloat16, enabled=not self._exact),
+            full_precision(self._model, self._ranks) if self._exact else nullcontext(),
             torch.compiler.set_stance("force_eager") if uncompiled else nullcontext(),
         ):
             yield
@@ -130,9 +117,3 @@ class UpdateKl:
 def _with_rest(logprobs: Tensor) -> Tensor:
     top = logprobs.double().exp().clamp(min=torch.finfo(torch.float32).tiny)
     return torch.cat([top, (1 - top.sum(1, keepdim=True)).clamp(min=MIN_PROBABILITY)], 1)
-
-
-def _runs_in_float32(config: Config, model: PreTrainedModel) -> bool:
-    """FSDP, 4-bit layers and flash attention are bound to bfloat16, and so are the cached features of images."""
-    bound = config.model.quantized or config.learner.attention.startswith("flash") or config.data.images
-    return not (bound or isinstance(model, FSDPModule))

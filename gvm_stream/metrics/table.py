@@ -533,7 +533,12 @@ TABLE: tuple[Spec, ...] = (
     Spec("learner", "counter", "gvm_tokens_clamped", "Tokens whose log-ratio was clamped.", unit="tokens"),
     Spec("learner", "gauge", "gvm_loss", "Loss of the last batch.", start=UNKNOWN),
     Spec("learner", "gauge", "gvm_learning_rate", "Mean learning rate of the last batch; 0 if skipped.", start=UNKNOWN),
-    Spec("learner", "gauge", "gvm_learning_rate_too_high", "1 once the run has warned of a given `learner.lr`."),
+    Spec(
+        "learner",
+        "gauge",
+        "gvm_learning_rate_too_high",
+        "1 while the run warns that a given `learner.lr` is too high, or that it has lowered a measured one.",
+    ),
     Spec(
         "learner",
         "gauge",
@@ -615,6 +620,15 @@ TABLE: tuple[Spec, ...] = (
         "gvm_logprob_mismatch",
         "Mean absolute difference between the learner's log-probs and those at sampling, for the last batch. It "
         "includes what the lag and the batch's earlier steps have changed.",
+        unit="nats",
+        start=UNKNOWN,
+    ),
+    Spec(
+        "learner",
+        "gauge",
+        "gvm_sampler_kl",
+        "KL divergence between the policy that sampled the last batch and the learner's, per token. It is estimated as "
+        "half the squared log-ratio.",
         unit="nats",
         start=UNKNOWN,
     ),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -15,7 +15,6 @@ from transformers import PreTrainedModel
 
 from gvm_stream.dependencies.private_names import dispatch_mode, has_native_bfloat16
 from gvm_stream.models import switches
-from gvm_stream.models.loading import decoder_layers
 
 _PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm", "baddbmm")}
 _BLOCK = 1 << 22
@@ -43,31 +42,6 @@ def dithered(model: PreTrainedModel, first_row: int) -> RemovableHandle:
         return (output + output * (eps * noise.to(output.device))).to(output.dtype)
 
     return model.get_input_embeddings().register_forward_hook(dither)
-
-
-@contextmanager
-def weights_in_float32(model: PreTrainedModel) -> Iterator[None]:
-    """Return a context in which each decoder layer, and each module outside them, has its bfloat16 weights in float32
-    during its own forward pass. So there is never a copy of them all."""
-    layers, originals = set(decoder_layers(model)), dict[nn.Module, list[tuple[nn.Parameter, Tensor]]]()
-
-    def low(module: nn.Module) -> list[nn.Parameter]:
-        return [one for one in module.parameters(recurse=module in layers) if one.dtype == torch.bfloat16]
-
-    def convert(module: nn.Module, inputs: object) -> None:
-        originals[module] = [(parameter, parameter.data) for parameter in low(module)]
-        for parameter, data in originals[module]:
-            parameter.data = data.float()
-
-    def restore(module: nn.Module, inputs: object, output: object) -> None:
-        for parameter, data in originals.pop(module, ()):
-            parameter.data = data
-
-    with ExitStack() as hooks:
-        for module in filter(low, model.modules()):
-            hooks.enter_context(module.register_forward_pre_hook(convert))
-            hooks.enter_context(module.register_forward_hook(restore, always_call=True))
-        yield
 
 
 def fast_products(

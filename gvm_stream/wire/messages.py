@@ -386,9 +386,11 @@ class StepStats(Message, frozen=True, kw_only=True):
     update_kl_seconds: float = 0.0
     """The part of `seconds` that went into measuring it."""
     lr_warning: str = ""
-    """Sentence on a given learning rate that is far too high, with a rate that would do."""
+    """Sentence on a given learning rate that is too high, or on a measured one that was lowered for the lag."""
     replay_share: float = 0.0
     """Share of the batch's positive advantages that replayed responses have."""
+    sampler_kl: float = 0.0
+    """KL(sampler || policy) per response token trained on, estimated as half the squared log-ratio."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):

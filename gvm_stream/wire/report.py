@@ -176,9 +176,11 @@ class LearnerReport(TypedDict):
     update_kl_seconds: NotRequired[float]
     """Part of `seconds` that went into measuring it."""
     lr_warning: NotRequired[str]
-    """Warning about a given learning rate that is far too high, with a rate that would do."""
+    """Warning about a given learning rate that is too high, or about a measured one that was lowered for the lag."""
     replay_share: NotRequired[float]
     """Share of the batch's positive advantages that replayed responses had."""
+    sampler_kl: NotRequired[float]
+    """KL divergence between the sampler and the learner's policy, in nats per token."""
 
 
 class CensusReport(TypedDict):

@@ -150,7 +150,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
-              summary: Log-probs of learner and engines differ by 0.4 nats
+              summary: Log-probs of learner and engines differ by 0.4 nats, from lag or a faulty engine
               runbook_url: docs/operating.md#gvmlogprobmismatch
 
   - name: an engine computes with wrong weights
@@ -228,7 +228,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, run: a}
             exp_annotations:
-              summary: The given learning rate moves the policy far more than an update should
+              summary: The learning rate moves the policy too far, in one update or over the lag of its rollouts
               runbook_url: docs/operating.md#gvmlearningratetoohigh
       - {alertname: GvmModelGotWorse, eval_time: 4m}
       - alertname: GvmModelGotWorse

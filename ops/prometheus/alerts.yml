@@ -50,7 +50,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Log-probs of learner and engines differ by {{ $value | printf "%.2g" }} nats
+          summary: Log-probs of learner and engines differ by {{ $value | printf "%.2g" }} nats, from lag or a faulty engine
           runbook_url: docs/operating.md#gvmlogprobmismatch
 
       - alert: GvmEngineQuarantined
@@ -97,7 +97,7 @@ groups:
         expr: gvm_learning_rate_too_high == 1
         labels: {severity: warning}
         annotations:
-          summary: The given learning rate moves the policy far more than an update should
+          summary: The learning rate moves the policy too far, in one update or over the lag of its rollouts
           runbook_url: docs/operating.md#gvmlearningratetoohigh
 
       - alert: GvmModelGotWorse

@@ -144,6 +144,15 @@ def run_steps(loss: str, ranks: Ranks, folder: Path) -> dict[str, Any]:
     }
 
 
+def first_update_kl(ranks: Ranks, dtype: str) -> float:
+    """The weights are bfloat16 values, whose last bit is far larger than the update."""
+    model = shard(make_model("qwen2").bfloat16().float(), ranks, "cpu", dtype)
+    learner = LearnerSection(lr=2e-6, mini_batches=2, micro_batch_tokens=128, max_logprob_mismatch=20.0)
+    return (
+        Trainer(make_config(learner, dtype=dtype), model, ranks).train(0, make_groups(0), lambda: None).stats.update_kl
+    )
+
+
 def logprobs_of(canary: Canary) -> torch.Tensor:
     return torch.from_numpy(np.frombuffer(canary.logprobs, "<f4").copy())
 
@@ -210,6 +219,7 @@ def as_a_rank(task: str, folder: Path) -> None:
                 torch.save(change.weights, folder / f"{name}.pt")
         torch.save({when: reductions(when, ranks) for when in ("step", "pass")}, folder / f"reductions-{ranks.rank}.pt")
         torch.save(measured_rates(ranks), folder / f"rates-{ranks.rank}.pt")
+        torch.save(first_update_kl(ranks, "bfloat16"), folder / f"kl-{ranks.rank}.pt")
         torch.save(published_in_place(ranks), folder / f"in-place-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
@@ -244,6 +254,11 @@ def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:
     first, second = (torch.load(two_ranks / f"rates-{rank}.pt") for rank in range(2))
     assert first == second == pytest.approx(measured_rates(Ranks()), rel=0.02)
     assert first[-1] > 10 * first[0]
+
+
+def test_two_ranks_in_bfloat16_measure_the_kl_of_their_master_weights(two_ranks: Path) -> None:
+    first, second = (torch.load(two_ranks / f"kl-{rank}.pt") for rank in range(2))
+    assert first == second == pytest.approx(first_update_kl(Ranks(), "float32"), rel=0.2, abs=0)
 
 
 @pytest.mark.parametrize("loss", FAMILIES)

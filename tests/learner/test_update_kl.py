@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import ExitStack, nullcontext
 
 import msgspec
 import numpy as np
@@ -18,6 +19,7 @@ from gvm_stream.learner.ranks import join_ranks
 from gvm_stream.learner.trainer import Trainer
 from gvm_stream.wire.samples import decode_group
 from tests.support.effort import few
+from tests.support.emulated_cuda import emulated_cuda
 from tests.support.families import FAMILIES, save_family
 from tests.support.training import PROMPT, bits, make_config, make_model, varied_groups
 
@@ -113,22 +115,57 @@ def test_the_rounding_of_bfloat16_does_not_lower_the_rate(lora_rank):
 
 
 @pytest.mark.parametrize("family", few(FAMILIES, ["Qwen3.5", "gpt-oss", "LFM2", "Gemma-3"]))
-def test_an_adapter_on_bfloat16_weights_is_measured_in_float32_in_every_family(family, tmp_path, monkeypatch):
+def test_an_adapter_on_bfloat16_weights_is_measured_in_float32_in_every_family(family, tmp_path):
     """This update is far below the rounding of bfloat16."""
     learner = LearnerSection(lr=1e-6, lora_rank=4, mini_batches=2, max_logprob_mismatch=100.0)
-    monkeypatch.setattr("gvm_stream.learner.update_kl.MAX_ROUNDING", 0)
     torch.manual_seed(0)
     add_adapter(model := load_model(str(save_family(family, tmp_path)), "bfloat16", "cpu"), learner, None)
     assert 0 < trained(learner, 1, model=model, dtype="bfloat16")[0].update_kl < 1e-6
 
 
-def test_a_sharded_model_in_bfloat16_has_its_rounding_subtracted():
+def test_a_model_that_is_bound_to_bfloat16_has_its_rounding_subtracted(monkeypatch):
     learner = LearnerSection(lr="auto", mini_batches=2)
     exact = trained(learner, model=coarse_model(0, "float32"))[-1].lr
-    with join_ranks("cpu", sharded=True) as ranks:
-        model = shard(coarse_model(0, "bfloat16"), ranks, "cpu", "bfloat16")
-        rounded = trained(learner, model=model, dtype="bfloat16", ranks=ranks)[-1].lr
-    assert exact / 2 < rounded < 2 * exact
+    monkeypatch.setattr("gvm_stream.learner.update_kl.runs_in_float32", lambda *_: False)
+    assert exact / 2 < trained(learner, model=coarse_model(0, "bfloat16"), dtype="bfloat16")[-1].lr < 2 * exact
+
+
+def large_model_trained(way, monkeypatch):
+    """Return the KL of the first measured update and the last rate, for bfloat16 values whose last bit is a thousand
+    times the update. The model counts as one of 8 billion parameters, and its fitting rate is within their bounds."""
+    model, dtype = make_model(), "float32" if way in ("float32", "TF32") else "bfloat16"
+    for layer in model.model.layers:
+        for matrix in (one for one in layer.parameters() if one.ndim == 2):
+            matrix.data *= 10
+    model.lm_head.weight.data *= 50
+    model.to(torch.bfloat16).float()
+    monkeypatch.setattr(type(model), "num_parameters", lambda _: 8 * 10**9)
+    monkeypatch.setattr("gvm_stream.learner.rate_control.target_share", lambda *_: 1e-9)
+    learner, ranks = LearnerSection(lr="auto", mini_batches=2, max_logprob_mismatch=100.0), None
+    batches = [varied_groups(k) for k in range(6)]
+    with ExitStack() as stack:
+        if way == "sharded":
+            ranks = stack.enter_context(join_ranks("cpu", sharded=True))
+            shard(model, ranks, "cpu", dtype)
+        elif way != "float32":
+            stack.enter_context(emulated_cuda("high"))
+            model.to("cuda")
+        trainer = Trainer(make_config(learner, dtype=dtype), model, ranks)
+        stats = [trainer.train(k, groups, lambda: None).stats for k, groups in enumerate(batches)]
+        assert torch.get_float32_matmul_precision() == ("high" if way in ("TF32", "bfloat16") else "highest")
+    return stats[0].update_kl, stats[-1].lr
+
+
+@pytest.mark.parametrize("way", ["TF32", "bfloat16", "sharded"])
+def test_rounding_does_not_hide_the_updates_of_a_large_model(way, monkeypatch):
+    exact = large_model_trained("float32", monkeypatch)
+    assert large_model_trained(way, monkeypatch) == pytest.approx(exact, rel=0.2)
+
+
+def test_the_emulated_gpu_rounds_an_update_away_unless_it_is_asked_for_full_precision(monkeypatch):
+    kl, _ = large_model_trained("float32", monkeypatch)
+    monkeypatch.setattr("gvm_stream.learner.update_kl.full_precision", lambda *_: nullcontext())
+    assert large_model_trained("TF32", monkeypatch)[0] != pytest.approx(kl, rel=0.8)
 
 
 def test_a_given_rate_is_kept_and_warned_of_with_one_that_gets_no_warning():

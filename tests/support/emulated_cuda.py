@@ -1,8 +1,9 @@
 """A CUDA device for a torch without one. Values, autograd and autocast are real; a mark on a storage says where it is.
 
 As on a GPU, operations refuse tensors and generators of mixed devices, and numpy refuses a tensor on the device. The
-device counts the host's waits for it, the bytes on either side, and attention that would find no fused kernel. Streams,
-FSDP, NCCL, compilation and kernels that exist for CUDA alone are not emulated.
+device counts the host's waits for it, the bytes on either side, and attention that would find no fused kernel. From
+compute capability 8, it multiplies float32 matrices in TF32 unless torch's precision is "highest". Streams, FSDP, NCCL,
+compilation and kernels that exist for CUDA alone are not emulated.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ aten, CUDA = torch.ops.aten, torch.device("cuda", 0)
 READING = {aten._local_scalar_dense, aten.nonzero, aten.equal, aten.masked_select, aten._unique2, aten.bincount}
 """Operations whose result, or its shape, the host must wait for."""
 INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}
+PRODUCTS = {aten.mm, aten.addmm, aten.bmm, aten.baddbmm}
+"""Their last two arguments are the factors."""
 
 
 @dataclass
@@ -53,6 +56,10 @@ class Device:
     waits: Counter = field(default_factory=Counter)
     """By the innermost line of gvm_stream."""
     unfused_attention: int = 0
+
+    @property
+    def uses_tf32(self):
+        return self.capability >= (8, 0) and torch.get_float32_matmul_precision() != "highest"
 
     def take(self, tensor):
         if not on_device(tensor) and not tensor.is_meta:
@@ -87,6 +94,11 @@ def on_device(tensor):
 
 def is_cuda(device):
     return isinstance(device, str | torch.device) and str(device).startswith("cuda")
+
+
+def in_tf32(tensor):
+    """Round float32 values to the nearest with a mantissa of 10 bits."""
+    return ((tensor.view(torch.int32) + (1 << 12)) & -(1 << 13)).view(torch.float32)
 
 
 def tensors_in(*values):
@@ -209,6 +221,8 @@ class Operations(TorchDispatchMode):
             raise RuntimeError(f"Expected all tensors to be on the same device, but found cuda:0 and cpu in {kind}")
         if kind in READING or any(index.dtype == torch.bool or not on_device(index) for index in indices):
             self._device.wait()
+        if kind in PRODUCTS and args[-1].dtype == torch.float32 and self._device.uses_tf32:
+            args = (*args[:-2], *map(in_tf32, args[-2:]))
         result = operation(*args, **options)
         for tensor in tensors_in(result):
             self._device.take(tensor)
@@ -216,8 +230,9 @@ class Operations(TorchDispatchMode):
 
 
 @contextmanager
-def emulated_cuda(**described):
-    """Yield the `Device`, which this thread and those that start meanwhile have."""
+def emulated_cuda(precision="highest", **described):
+    """Yield the `Device`, which this thread and those that start meanwhile have. `precision` is torch's for float32
+    products at the start; the learner's process sets "high"."""
     device, start = Device(**described), threading.Thread._bootstrap_inner
     autocast, enabled, dtype = torch.autocast.__init__, torch.is_autocast_enabled, torch.get_autocast_dtype
 
@@ -251,6 +266,8 @@ def emulated_cuda(**described):
         },
     }
     with ExitStack() as stack:
+        stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+        torch.set_float32_matmul_precision(precision)
         for owner, values in replaced.items():
             stack.enter_context(patch.multiple(owner, **values))
         with Calls(device), Operations(device):

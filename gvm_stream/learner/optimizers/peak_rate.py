@@ -1,11 +1,12 @@
 """The peak learning rate: measured if `learner.lr = "auto"`, and otherwise checked.
 
-    target  = 0.15 x entropy / number of updates of the run, in nats per token
+    target  = 0.15 x entropy / number of updates of the run, in nats per token, or what the lag allows
     fitting = rate x sqrt(target / KL)
 
-KL is that of one update at that rate, and grows with its square. Updates are mostly noise, so their KLs add up, and the
-target gives every run the same total. The peak is the geometric mean of the first fitting rates. Later measurements
-can only lower it, so a policy that has lost its entropy, and moves little, gets no higher rate.
+KL is that of one update at that rate, and grows with its square. Updates are mostly noise, so the KL of a whole run
+grows with their number, and the target gives every run the same total. The peak is the geometric mean of the first
+fitting rates. Later measurements can only lower it, so a policy that has lost its entropy, and moves little, gets no
+higher rate. It is also halved whenever the policy gets too far from its sampler.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import msgspec
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.optimizers.lr_bounds import RateBounds
+from gvm_stream.learner.optimizers.sampler_kl import PREDICTED_TOO_FAR, LagLimit, SamplerWatch
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +30,8 @@ TOTAL_SHARE, MAX_SHARE = 0.15, 0.01
 SHORTEST_RUN, SHORTEST_CHECKED_RUN, LONGEST_RUN = 1280, 3200, 20_000
 """Bounds on the number of rollouts that a run counts as. A given rate is checked as for a run of some length, because
 a short run is often the trial of a long one."""
+LONGEST_CLIPPED_RUN = 6400
+"""The same upper bound for a decaying rate under `ppo_clip`, whose trust region tolerates larger updates."""
 MIN_ENTROPY = 1e-3
 """Entropy in nats per token below which float32 could not measure the target."""
 SATURATED = 2.0
@@ -38,8 +42,11 @@ MIN_GROWTH, MAX_GROWTH = 4.0, 30.0
 """Bounds on the factor by which the peak rises after an update that was too small to measure."""
 BRAKE, WARNING = 3.0, 4.0
 """Rate over the fitting rate from which a measured rate is lowered, and from which a given one is warned of."""
+NOTABLE_CUT = 1.25
+"""Factor from which it is reported that the lag lowers the rate of a stored run."""
 LARGE_MISMATCH = 1.0
 """Mismatch in nats per token from which the policy has clearly left its own samples behind."""
+TOO_HIGH_FOR_LAG = "the learning rate is too high for the lag"
 
 
 class Movement(NamedTuple):
@@ -56,9 +63,11 @@ class Movement(NamedTuple):
 def target_share(learner: LearnerSection, rollouts: float, batches: int) -> float:
     """Return target KL / entropy, for a run of so many `batches` with `rollouts` per update. A measured rate that
     does not decay is one for a long run."""
-    shortest = SHORTEST_RUN if learner.schedule != "constant" else LONGEST_RUN
+    decays = learner.schedule != "constant"
+    longest = LONGEST_CLIPPED_RUN if decays and learner.loss == "ppo_clip" else LONGEST_RUN
+    shortest = SHORTEST_RUN if decays else LONGEST_RUN
     shortest = shortest if learner.lr == "auto" else SHORTEST_CHECKED_RUN
-    total = min(max(rollouts * learner.mini_batches * batches, shortest), LONGEST_RUN)
+    total = min(max(rollouts * learner.mini_batches * batches, shortest), longest)
     return min(MAX_SHARE, TOTAL_SHARE * rollouts / total)
 
 
@@ -84,6 +93,11 @@ class _RateState(msgspec.Struct):
     saturated: bool = False
     """Whether a KL has been too large to tell by how much the rate is too high."""
     warning: str = ""
+    lag: LagLimit | None = None
+    """None before the first batch, and in states whose rate was measured without regard to the lag."""
+    sampler: SamplerWatch = msgspec.field(default_factory=SamplerWatch)
+    rounded: bool = False
+    """Whether updates are measured in bfloat16, which may hide them."""
 
 
 class PeakRate:
@@ -91,22 +105,35 @@ class PeakRate:
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner, self._measured, self._state = learner, learner.lr == "auto", _RateState(learner.lr)
+        self._lowered = ""
+        """Sentence on a stored rate that was too high for its lag. It lasts until the next resume."""
+        self._braked = ""
+        """Sentence on the last cut for the KL to the sampler."""
 
     @property
     def warning(self) -> str:
-        """Sentence on a given rate that is far too high; empty if it is not."""
-        return self._state.warning
+        """Sentence on a given rate that is too high, or on a measured one that was; else empty."""
+        return self._state.warning or self._lowered or self._braked * bool(self._state.sampler.pause)
 
-    @property
-    def share(self) -> float:
-        """Ratio of the target KL to the policy's entropy."""
-        return self._state.share
-
-    def begin_batch(self, bounds: RateBounds, share: float) -> None:
-        """Update the target KL to the run's estimated length. The bounds stay those of the first measurements."""
-        self._state.share = share
+    def begin_batch(self, bounds: RateBounds, share: float, lag: LagLimit) -> None:
+        """Update the target KL to the run's estimated length and its lag. The bounds stay those of the first
+        measurements, and shorter responses do not raise the limit."""
+        state, before = self._state, self._state.lag
+        if self._measured and not (before or self._is_new):
+            state.limit = self._peak
+        state.share = share
         if self._is_new:
-            self._state.bounds = bounds
+            state.bounds = bounds
+        if before and before.drift == lag.drift:
+            state.lag = lag if lag.kl < before.kl else before
+            return
+        peak, state.lag = self._peak, lag
+        if state.warning.startswith(TOO_HIGH_FOR_LAG):
+            state.warning = ""
+        if not self._measured:
+            self._check_given()
+        elif not before and peak > NOTABLE_CUT * self._peak:
+            self._lowered = self._cut_for_lag(peak)
 
     def rate(self, step: int) -> float:
         """Return the rate of optimiser step `step`, counted from 0, before the schedule."""
@@ -119,7 +146,8 @@ class PeakRate:
         state = self._state
         if self._measured and not state.entropies:
             return True
-        return first and (self._is_new or bool(state.suspect) or state.jumped or batch % EVERY == 0)
+        alarmed = bool(state.suspect) or state.jumped or state.sampler.is_due
+        return first and (self._is_new or alarmed or batch % EVERY == 0)
 
     def saw_mismatch(self, mismatch: float) -> None:
         """Take the mismatch of a batch, which shows at no cost that the policy has suddenly moved."""
@@ -127,18 +155,24 @@ class PeakRate:
         state.jumped |= mismatch > 2 * state.mismatch > 0
         state.mismatch = max(state.mismatch, mismatch)
 
+    def saw_sampler_kl(self, kl: float, *, first: bool) -> None:
+        """Take the KL between a batch's sampler and the policy. `first` is true for the first batch of the run."""
+        if not self._state.warning:
+            self._state.sampler.saw(kl, self._lag, first=first)
+
     def observe(self, moved: Movement, lr: float, step: int) -> float:
         """Take the movement of optimiser step `step`, which had the rate `lr`. Return the target for its KL."""
         state, rate = self._state, lr / self._warm_up(step)
         entropy = max(moved.entropy, MIN_ENTROPY) if self._is_new else fmean(state.entropies)
-        target, kl = state.share * entropy, moved.kl if math.isfinite(moved.kl) else entropy
+        target, kl = self._share(entropy) * entropy, moved.kl if math.isfinite(moved.kl) else entropy
         kl *= 1 + kl / entropy  # beyond the entropy, a KL grows with the rate, and no longer with its square
         smallest = max(moved.error, target / MAX_GROWTH**2)
         factor, is_clear = math.sqrt(target / max(kl, smallest)), kl > smallest
         state.jumped, state.saturated = False, state.saturated or not moved.kl < SATURATED
+        state.rounded = moved.error > 0
         if not self._is_new:
             self._watch(rate * factor if is_clear else math.inf, rate)
-        elif self._measured and not (is_clear or state.unit_rates) and self._peak < self._bounds.high:
+        elif self._measured and not (is_clear or state.unit_rates) and self._peak < self._search_limit:
             state.growth *= max(MIN_GROWTH, factor)
         else:
             state.entropies.append(entropy)
@@ -147,6 +181,8 @@ class PeakRate:
             elif self._measured and state.unit_rates and smallest == moved.error:
                 self._allow_for(rate * min(factor, MIN_GROWTH))
             self._after_first_measurement()
+        if sampler_kl := state.sampler.caused_by(kl, self._lag):
+            self._brake(sampler_kl)
         return target
 
     def state_dict(self) -> dict[str, Any]:
@@ -167,8 +203,22 @@ class PeakRate:
         return self._state.bounds
 
     @property
+    def _lag(self) -> LagLimit:
+        return self._state.lag or LagLimit()
+
+    def _share(self, entropy: float = 0.0) -> float:
+        """Return target KL / entropy. By default, the entropy is that of the first measurements."""
+        return min(self._state.share, self._lag.update_kl / (entropy or fmean(self._state.entropies)))
+
+    @property
     def _fitting(self) -> float:
-        return geometric_mean(self._state.unit_rates) * math.sqrt(self._state.share)
+        return geometric_mean(self._state.unit_rates) * math.sqrt(self._share())
+
+    @property
+    def _search_limit(self) -> float:
+        """Return the highest rate while no update has been measured. One that rounding hides may be large enough."""
+        _, low, high, _ = self._bounds
+        return math.sqrt(low * high) if self._state.rounded and low else high
 
     @property
     def _peak(self) -> float:
@@ -177,8 +227,8 @@ class PeakRate:
             return self._learner.lr
         state, (start, low, high, _) = self._state, self._bounds
         if not state.unit_rates:
-            return min(start * state.growth, high, state.limit)
-        newest = state.unit_rates[-1] * math.sqrt(state.share) if self._is_new else self._fitting
+            return min(start * state.growth, self._search_limit, state.limit)
+        newest = state.unit_rates[-1] * math.sqrt(self._share()) if self._is_new else self._fitting
         return min(max(self._fitting, low), high, BRAKE * newest, state.limit)
 
     def _warm_up(self, step: int) -> float:
@@ -191,18 +241,46 @@ class PeakRate:
         """Count the lower bound on the fitting rate that an update hidden by rounding gives, if it contradicts the
         measurements so far. One of those may have been rounding itself."""
         if least > self._fitting:
-            self._state.unit_rates.append(least / math.sqrt(self._state.share))
+            self._state.unit_rates.append(least / math.sqrt(self._share()))
 
     def _after_first_measurement(self) -> None:
+        if not self._measured:
+            self._check_given()
+        elif not self._is_new:
+            log.info("the learning rate is measured: %.2g, before its schedule", self._peak)
+
+    def _check_given(self) -> None:
         """The fewer measurements there are, the more a given rate must exceed their mean. After a large mismatch, the
         worst one counts, because a policy that is already wrecked moves less."""
-        state, count = self._state, len(self._state.unit_rates)
-        if self._measured and not self._is_new:
-            log.info("the learning rate is measured: %.2g, before its schedule", self._peak)
-        elif not self._measured and count and state.mismatch > LARGE_MISMATCH:
-            self._warn(min(state.unit_rates) * math.sqrt(state.share))
-        elif not self._measured and count and self._peak > WARNING * 2 ** (1 / count - 1 / 5) * self._fitting:
+        state = self._state
+        if not (count := len(state.unit_rates)):
+            return
+        peak, unit_rate = self._peak / 2 ** (1 / count - 1 / 5), geometric_mean(state.unit_rates)
+        sampler_kl = self._lag.drift * fmean(state.entropies) * (peak / unit_rate) ** 2
+        if state.mismatch > LARGE_MISMATCH:
+            self._warn(min(state.unit_rates) * math.sqrt(self._share()))
+        elif peak > WARNING * unit_rate * math.sqrt(state.share):
             self._warn(self._fitting)
+        elif self._share() < state.share and sampler_kl > PREDICTED_TOO_FAR * self._lag.kl:
+            self._warn(self._fitting, for_lag=True)
+
+    def _brake(self, sampler_kl: float) -> None:
+        """A single large update keeps the policy far from its sampler for the whole lag, so the peak is only halved."""
+        peak = self._peak
+        if self._measured:
+            self._state.limit = peak / 2
+            self._braked = self._cut_for_lag(peak)
+        else:
+            self._warn(peak * math.sqrt(self._lag.kl / sampler_kl), for_lag=self._lag.max_lag > 1)
+
+    def _cut_for_lag(self, before: float) -> str:
+        unclipped = '; learner.loss = "ppo_clip" has a trust region, which "pg" lacks' * (self._learner.loss == "pg")
+        sentence = (
+            f"the measured learning rate falls from {before:.2g} to {self._peak:.2g}: with allocation.max_lag = "
+            f"{self._lag.max_lag}, it took the policy too far from the one that sampled its rollouts{unclipped}"
+        )
+        log.warning("%s", sentence)
+        return sentence
 
     def _watch(self, fitting: float, rate: float) -> None:
         """Single measurements have heavy tails, so it takes two in a row to lower the peak for good, or to warn."""
@@ -217,17 +295,23 @@ class PeakRate:
             else:
                 self._warn(mean)
 
-    def _warn(self, fitting: float) -> None:
-        """The advice is no lower than published rates, and a rate close to it gets no warning."""
-        state, learner, fitting = self._state, self._learner, max(fitting, self._bounds.low)
-        if state.warning or self._peak <= BRAKE * fitting:
+    def _warn(self, fitting: float, *, for_lag: bool = False) -> None:
+        """The advice is no lower than published rates, and a rate close to them gets no warning."""
+        state, learner, low = self._state, self._learner, self._bounds.low
+        if state.warning or self._peak <= BRAKE * (low if for_lag else max(fitting, low)):
             return
-        fitting = min(fitting, self._bounds.advice) if state.saturated else fitting
+        fitting = min(max(fitting, low), self._bounds.advice if state.saturated else math.inf)
         rates = {"lr": self._peak} | ({"muon_lr": learner.muon_lr} if learner.optimizer == "muon" else {})
         given = " and ".join(f"learner.{key} = {rate:g}" for key, rate in rates.items())
         advised = " and ".join(f"{rate * fitting / self._peak:.1g}" for rate in rates.values())
+        problem = f"the learning rate is too high: with {given}, updates move the policy far more than they should"
+        if for_lag:
+            problem = (
+                f"{TOO_HIGH_FOR_LAG}: with {given} and allocation.max_lag = {self._lag.max_lag}, the policy gets too "
+                "far from the one that sampled its rollouts"
+            )
         state.warning = (
-            f"the learning rate is too high: with {given}, updates move the policy far more than they should, which "
-            f'can wreck the model; about {advised} would do, and learner.lr = "auto" measures the rate'
+            f"{problem}, which can wreck the model; {'a lower lag or ' * for_lag}about {advised} would do, and "
+            'learner.lr = "auto" measures the rate'
         )
         log.warning("%s", state.warning)

@@ -130,7 +130,7 @@ LEARNER = dashboard(
             ),
             graph(
                 "Warnings",
-                "1 while a given learning rate is far too high, or the last evaluation is worse than the first.",
+                "1 while the run warns of its learning rate, or the last evaluation is worse than the first.",
                 "none",
                 Curve("gvm_learning_rate_too_high", "rate too high"),
                 Curve("gvm_heldout_fallen", "model got worse"),

@@ -73,9 +73,11 @@ ZERO_SIGNAL = graph(
 )
 MISMATCH = graph(
     "Log-prob mismatch",
-    "Mean distance between the learner's log-probs and those at sampling. Large: not the same weights.",
+    "Mean distance between the learner's log-probs and those at sampling. Large: too much lag for the learning "
+    "rate, or an engine with other weights.",
     "suffix: nats",
     Curve("gvm_logprob_mismatch", "mismatch"),
+    Curve("gvm_sampler_kl", "KL to the sampler"),
 )
 ESS = graph(
     "Effective sample size",

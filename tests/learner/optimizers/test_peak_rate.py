@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 
+import msgspec
 import numpy as np
 import pytest
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.optimizers.lr_bounds import RateBounds, rate_bounds
 from gvm_stream.learner.optimizers.peak_rate import FIRST_MEASUREMENTS, Movement, PeakRate, target_share
+from gvm_stream.learner.optimizers.sampler_kl import LagLimit
 
 ROLLOUTS, BATCHES = 64, 100
 
@@ -17,16 +19,17 @@ ROLLOUTS, BATCHES = 64, 100
 class Run:
     """One update a batch. At the rate `fitting`, its KL meets the target once AdamW's momentum has settled."""
 
-    def __init__(self, fitting, lr="auto", *, parameters=10**8, tokens=30, noise=0.0, seed=0, **keys):
+    def __init__(self, fitting, lr="auto", *, parameters=10**8, tokens=30, noise=0.0, seed=0, lag=1, **keys):
         self.learner = LearnerSection(lr=lr, schedule="linear", **keys)
         self.peak, self.fitting, self.entropy = PeakRate(self.learner), fitting, 0.5
         self.bounds = rate_bounds(self.learner, parameters, tokens, ROLLOUTS)
         self.share = target_share(self.learner, ROLLOUTS, BATCHES)
+        self.lag = LagLimit.of(self.learner, lag, tokens)
         self.noise, self.random, self.rates, self.measured = noise, np.random.default_rng(seed), [], 0
 
-    def train(self, batches, mismatch=0.01):
+    def train(self, batches, mismatch=0.01, sampler_kl=0.0):
         for step in range(len(self.rates), len(self.rates) + batches):
-            self.peak.begin_batch(self.bounds, self.share)
+            self.peak.begin_batch(self.bounds, self.share, self.lag)
             self.rates.append(lr := self.peak.rate(step))
             if self.peak.is_due(step, first=True):
                 momentum = (1 + 0.9 ** (step + 1)) / (1 - 0.9 ** (step + 1))
@@ -35,6 +38,7 @@ class Run:
                 self.peak.observe(Movement(kl, self.entropy), lr, step)
                 self.measured += 1
             self.peak.saw_mismatch(mismatch)
+            self.peak.saw_sampler_kl(sampler_kl, first=not step)
         return self
 
 
@@ -120,7 +124,7 @@ def test_a_given_rate_is_kept_and_only_a_far_too_high_one_is_warned_of_in_five_b
 @pytest.mark.parametrize("kl", [30.0, math.nan])
 def test_the_advice_after_a_wrecking_update_follows_the_published_rates(kl):
     run = Run(1e-4, 1e5)
-    run.peak.begin_batch(run.bounds, run.share)
+    run.peak.begin_batch(run.bounds, run.share, run.lag)
     run.peak.observe(Movement(kl, 0.5), 1e5, 0)
     assert "about 2e-05 would do" in run.peak.warning
 
@@ -137,7 +141,7 @@ def test_a_rate_that_has_wrecked_smollm2_on_calls_is_warned_of_by_its_mismatch(k
     for scale in (1, 0.2):
         run = Run(0, lr=1.5e-4)
         for batch, (kl, entropy, mismatch) in enumerate(zip(kls, entropies, mismatches, strict=True)):
-            run.peak.begin_batch(run.bounds, 0.0015)
+            run.peak.begin_batch(run.bounds, 0.0015, run.lag)
             run.peak.observe(Movement(kl, entropy), 1.5e-4, 2 * batch)
             run.peak.saw_mismatch(scale * mismatch)
         assert bool(run.peak.warning) == (scale == 1)
@@ -171,6 +175,8 @@ def test_a_resume_with_another_setting_forgets_the_measurements_and_the_warning(
         ({}, 64, 10**9, 0.15 * 64 / 20_000),
         ({"schedule": "constant"}, 64, 30, 0.15 * 64 / 20_000),
         ({}, 4096, 100, 0.01),
+        ({"loss": "ppo_clip"}, 64, 1000, 0.15 / 100),
+        ({"loss": "ppo_clip", "schedule": "constant"}, 64, 1000, 0.15 * 64 / 20_000),
     ],
 )
 def test_the_updates_of_a_run_share_one_total(keys, rollouts, batches, share):
@@ -181,9 +187,100 @@ def test_the_updates_of_a_run_share_one_total(keys, rollouts, batches, share):
 @pytest.mark.parametrize(("error", "bounds"), [(5e-4, (3, 10)), (0.05, (0.99, 1.01))])
 def test_hidden_updates_raise_a_rate_that_one_noisy_measurement_has_set_if_the_target_would_show(error, bounds):
     peak = PeakRate(LearnerSection(lr="auto"))
-    peak.begin_batch(RateBounds(1e-5, 0.0, 1.0), 0.01)
+    peak.begin_batch(RateBounds(1e-5, 0.0, 1.0), 0.01, LagLimit())
     peak.observe(Movement(7e-4, 1.0, 5e-4), peak.rate(200), 200)
     first = peak.rate(200)
     for _ in range(4):
         peak.observe(Movement(0.0, 1.0, error), peak.rate(200), 200)
     assert bounds[0] < peak.rate(200) / first < bounds[1]
+
+
+def test_updates_that_rounding_hides_take_a_large_model_only_to_the_middle_of_its_bounds():
+    run = Run(0, parameters=8e9)
+    for step in range(200, 210):
+        run.peak.begin_batch(run.bounds, run.share, run.lag)
+        run.peak.observe(Movement(0.0, 0.5, 7e-4), run.peak.rate(step), step)
+    assert run.peak.rate(210) == pytest.approx(math.sqrt(run.bounds.low * run.bounds.high))
+    assert not run.peak.is_due(11, first=True)
+
+
+LONG = {"tokens": 100, "mini_batches": 4}
+"""Its target is 2.4e-4 nats. Lags of 2 and 8 batches drift 67 and 462 times as far as one update."""
+
+
+@pytest.mark.parametrize(
+    ("keys", "factor"),
+    [
+        ({"lag": 2}, 1),
+        ({"lag": 8}, math.sqrt(0.02 / (461.8 - 66.7) / 2.4e-4)),
+        ({"lag": 8, "tokens": 5}, 1),
+    ],
+)
+def test_the_rate_allows_for_the_lag_and_the_length_of_responses(keys, factor):
+    assert Run(1e-4, **LONG | keys).train(BATCHES).rates[-1] == pytest.approx(1e-4 * factor, rel=0.01)
+
+
+def test_a_policy_far_from_its_sampler_halves_the_rate_once_per_lag_and_says_so_meanwhile():
+    run = Run(1e-4, lag=8, **LONG).train(60)
+    before = run.rates[-1]
+    assert run.train(1, sampler_kl=0.2).train(5).rates[-1] == pytest.approx(before, rel=0.01)
+    assert run.train(10, sampler_kl=0.2).rates[-1] == pytest.approx(before / 2, rel=0.01)
+    assert "allocation.max_lag = 8" in run.peak.warning
+    assert run.train(20).rates[-1] == pytest.approx(before / 2, rel=0.01)
+    assert not run.peak.warning
+
+
+@pytest.mark.parametrize("lr", ["auto", 4e-5])
+@pytest.mark.parametrize(("start", "sampler_kl"), [(0, 0.2), (20, 3.0)])
+def test_a_kl_to_the_sampler_that_is_due_to_the_engine_changes_nothing(lr, start, sampler_kl):
+    usual = Run(1e-4, lr, lag=8, **LONG).train(BATCHES)
+    run = Run(1e-4, lr, lag=8, **LONG).train(start).train(BATCHES - start, sampler_kl=sampler_kl)
+    assert (run.rates, run.peak.warning) == (usual.rates, "")
+    assert run.measured <= usual.measured + 1
+
+
+def test_a_given_rate_that_only_the_lag_makes_too_high_is_warned_of_in_five_batches_with_the_lag():
+    for seed in range(100):
+        near, far, low = (
+            Run(1e-4, lr, noise=0.5, seed=seed, lag=lag, **LONG) for lr, lag in ((12e-5, 1), (12e-5, 8), (4e-5, 8))
+        )
+        assert "learner.lr = 0.00012 and allocation.max_lag = 8" in far.train(5).peak.warning
+        assert near.train(BATCHES).peak.warning == low.train(BATCHES).peak.warning == ""
+    assert "lag" not in Run(1e-4, 1e-3, lag=8, **LONG).train(5).peak.warning
+
+
+def test_a_given_rate_is_warned_of_three_batches_after_the_policy_has_left_its_sampler():
+    run = Run(1e-4, 5e-5, lag=8, **LONG).train(20)
+    assert "allocation.max_lag = 8" in run.train(3, sampler_kl=0.2).peak.warning
+    assert set(run.rates) == {5e-5}
+
+
+def resumed(run, *, of_0c76aed3=False, **keys):
+    state, again = run.peak.state_dict(), Run(run.fitting, run.learner.lr, **LONG | keys)
+    if of_0c76aed3:
+        fields = msgspec.msgpack.decode(state["peak_rate"])
+        state = {
+            "peak_rate": msgspec.msgpack.encode(
+                {k: v for k, v in fields.items() if k not in ("lag", "sampler", "rounded")}
+            )
+        }
+    again.peak.load_state_dict(state)
+    again.rates = [*run.rates]
+    return again.train(1)
+
+
+def test_a_stored_rate_that_ignored_the_lag_is_lowered_at_once_with_a_warning_and_never_raised():
+    stored = Run(1e-4, **LONG).train(60)
+    run = resumed(stored, of_0c76aed3=True, lag=8)
+    assert run.rates[-1] == pytest.approx(Run(1e-4, lag=8, **LONG).train(61).rates[-1])
+    assert "allocation.max_lag = 8" in run.peak.warning
+    assert 'learner.loss = "ppo_clip"' in run.peak.warning
+    assert not resumed(run, lag=8).peak.warning
+    clipped = resumed(stored, of_0c76aed3=True, loss="ppo_clip")
+    assert (clipped.rates[-1], clipped.peak.warning) == (pytest.approx(1e-4, rel=0.01), "")
+
+
+def test_a_resume_with_another_lag_judges_a_given_rate_again():
+    run = resumed(Run(1e-4, 12e-5, **LONG).train(20), lag=8)
+    assert "allocation.max_lag = 8" in run.peak.warning
+    assert not resumed(run, lag=2).peak.warning

@@ -1,0 +1,41 @@
+"""The KL that a lag adds up to, against torch's optimiser and the exact divergence."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+
+from gvm_stream.config import LearnerSection
+from gvm_stream.learner.optimizers.sampler_kl import LagLimit, drift
+from gvm_stream.learner.trainer import Trainer
+from tests.support.training import good_and_bad, make_config, make_model, score, train
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9, 0.95])
+def test_the_drift_is_the_squared_distance_that_adamw_moves_on_noise(momentum):
+    generator, weights, path = torch.Generator().manual_seed(0), torch.zeros(20_000), []
+    optimizer = torch.optim.AdamW([weights], betas=(momentum, 0.999), weight_decay=0)
+    for _ in range(200):
+        weights.grad = torch.randn(len(weights), generator=generator)
+        optimizer.step()
+        path.append(weights.clone())
+    one, *more = (float((path[-1] - path[-1 - steps]).square().sum()) for steps in (1, 4, 16, 32))
+    assert [moved / one for moved in more] == pytest.approx([drift(steps, momentum) for steps in (4, 16, 32)], rel=0.06)
+
+
+def test_more_momentum_and_more_steps_per_batch_each_allow_less_for_an_update():
+    keys = {"betas": (0.0, 0.999)}, {}, {"optimizer": "muon"}, {"optimizer": "muon", "mini_batches": 4}
+    limits = [LagLimit.of(LearnerSection(**one), 8, 1000).update_kl for one in keys]
+    assert limits == sorted(set(limits), reverse=True)
+    assert limits[0] == pytest.approx(0.02 / 6)
+
+
+def test_the_kl_to_the_sampler_is_half_the_squared_log_ratio_of_the_trained_tokens():
+    model = make_model()
+    sampler, trainer = copy.deepcopy(model), Trainer(make_config(LearnerSection(lr=1e-2)), model)
+    assert train(trainer, good_and_bad(sampler)).stats.sampler_kl == pytest.approx(0, abs=1e-10)
+    ratios = torch.cat([score(model, tokens) - score(sampler, tokens) for tokens in ([4, 5], [6, 7, 8])])
+    expected = float(ratios.square().mean() / 2)
+    assert train(trainer, good_and_bad(sampler)).stats.sampler_kl == pytest.approx(expected, rel=1e-3)
