@@ -16,6 +16,7 @@ from gvm_stream.config.dotted_keys import values_of
 from gvm_stream.config.file import load_config, parse_config, written
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.errors import ConfigError
+from gvm_stream.runner.setup.decisions import decide
 from tests.support import ROOT
 from tests.support.matrix.short_run import train
 
@@ -35,7 +36,7 @@ def stored(config: Config, folder: Path) -> Path:
 @pytest.mark.parametrize("name", RECIPES)
 def test_a_recipe_sets_its_keys_on_the_example_and_each_has_an_effect(name: str) -> None:
     config = with_recipe(name)
-    keys = {**RECIPES[name].keys, "learner.mini_batches": 8}
+    keys = dict(RECIPES[name].keys)
     if name == "recommended-3":
         keys["allocation.options"] = keys["allocation.options"] | {"margin": 0.05 / 4, "min_signal_groups": 64 // 4}
     assert {key: values_of(config)[key] for key in keys} == keys
@@ -100,6 +101,9 @@ def test_without_a_recipe_every_key_has_its_default() -> None:
         ("recommended", "allocation.options.curriculum=0", "allocation.policy", "adaptive"),
         ("recommended-5", "learner.advantage=rloo", "allocation.policy", "elimination"),
         ("recommended-5", "allocation.max_rollouts=1", "allocation.rollouts_per_prompt", 1),
+        ("recommended-5", "learner.loss_options.high=0.3", "learner.loss", "ppo_clip"),
+        ("recommended-5", "learner.loss_options.weights=mask", "learner.loss", "pg"),
+        ("recommended-5", "learner.loss_options.cap=3", "learner.loss", "pg"),
         ("recommended-5", "allocation.keep=2", "learner.advantage_options", {}),
         ("recommended-5", "allocation.policy=uniform", "allocation.min_rollouts", 2),
         ("dapo", "sampling.max_tokens=20480", "verifier.overlong.buffer_tokens", 4096),
@@ -226,8 +230,8 @@ def test_the_differences_say_which_keys_come_from_the_recipe(tmp_path: Path, cap
     assert shown["from_recipe"] == ["allocation.policy", "allocation.rollouts_per_prompt", "learner.advantage"]
     assert shown["config"]["learner"] == {
         "advantage": "rloo",
-        "mini_batches": 8,
-        "lr": 1.5e-4,
+        "lr": "auto",
+        "schedule": "linear",
         "micro_batch_tokens": 4096,
     }
     assert list(shown["config"]["model"]) == ["path"]
@@ -245,6 +249,20 @@ def test_a_stored_run_keeps_its_keys_although_its_recipe_has_changed(tmp_path: P
     (tmp_path / "config.json").write_bytes(msgspec.json.encode(before))
     config = load_config(tmp_path, ["run.steps=999"])
     assert (config.allocation.options, config.allocation.cost, config.learner.advantage_options) == ({}, "tokens", {})
+
+
+def test_a_stored_run_of_the_default_keeps_the_loss_without_a_trust_region_until_another_is_given(tmp_path) -> None:
+    stored(with_recipe("recommended-5", "learner.loss=pg"), tmp_path)
+    assert load_config(tmp_path, ["run.steps=999", "allocation.max_lag=8"]).learner.loss == "pg"
+    assert load_config(tmp_path, ["learner.loss=ppo_clip"]).learner.loss == "ppo_clip"
+
+
+def test_the_example_has_the_method_that_init_chooses() -> None:
+    chosen = decide(str(EXAMPLE.with_suffix("") / "model"), str(EXAMPLE.with_suffix("") / "train.jsonl")).config()
+    sizes = {"micro_batch_tokens": 0, "threads": 0}
+    assert msgspec.structs.replace(load_config(EXAMPLE).learner, **sizes) == msgspec.structs.replace(
+        chosen.learner, **sizes
+    )
 
 
 @pytest.mark.parametrize("override", ["allocation.policy=uniform", "run.recipe=grpo", "run.recipe=single"])
