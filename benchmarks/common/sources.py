@@ -65,3 +65,7 @@ def _shuffled(rows: Iterable[Row]) -> list[Row]:
     distinct = list({row["prompt"]: row for row in rows}.values())
     random.Random(0).shuffle(distinct)
     return distinct
+
+
+def as_chat(row: Row) -> object:
+    return [{"role": "user", "content": row["prompt"]}] if isinstance(row["prompt"], str) else row["prompt"]

@@ -24,14 +24,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.common.report import say
 from benchmarks.quality.long_races.heldout import accuracies
 from benchmarks.quality.long_races.measure import measure
-from benchmarks.quality.long_races.supervised import fine_tune, with_small_vocabulary
+from benchmarks.quality.long_races.supervised import fine_tune
 from benchmarks.quality.long_races.tasks import TASKS, Splits
 from benchmarks.quality.long_races.trial import Trial
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.forks.client import wait_for_imports
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
 
-VOCABULARY_ROWS = 1500
 CEILING = {"steps": 600, "lr": 3e-4}
 """Default keys of the arm `supervised`, which trains on the solutions. The arm `start` does not train."""
 
@@ -39,10 +38,7 @@ CEILING = {"steps": 600, "lr": 3e-4}
 def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
     with FileLock(keep / f"{task}.lock"):
         if not (keep / task).exists():
-            texts = [row[key] for row in splits.warm_up[:VOCABULARY_ROWS] for key in ("prompt", "solution")]
-            parts = with_small_vocabulary(TASKS[task].model, texts)
-            fine_tune(*parts, splits.warm_up, *TASKS[task].warm_up)
-            for part in parts:
+            for part in TASKS[task].warm_up(TASKS[task].model, splits.warm_up):
                 part.save_pretrained(keep / f"{task}.new")
             (keep / f"{task}.new").rename(keep / task)
     return keep / task

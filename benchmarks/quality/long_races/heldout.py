@@ -8,14 +8,12 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.evaluation import Rows
-from benchmarks.common.sources import Row
-from benchmarks.common.tasks import MODEL
-from benchmarks.quality.long_races.tasks import Task, as_chat
+from benchmarks.common.sources import Row, as_chat
+from benchmarks.quality.long_races.tasks import Task
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
 
-SAMPLED_PROMPTS, SAMPLES = 400, 8
-SAMPLED_WITH_SMOLLM2 = 64
+SAMPLES = 8
 
 
 def greedy_rewards(task: Task, rows: list[Row], model: Path) -> Floats:
@@ -27,8 +25,7 @@ def accuracies(task: Task, rows: list[Row], model: Path) -> dict[str, Any]:
     """Return the greedy accuracy, overall and by kind, and of the first prompts that at temperature 1 and pass@8."""
     heldout, engine = _loaded(task, rows, model)
     greedy = heldout.rewards(engine, range(len(rows)), 1, temperature=0)
-    most = SAMPLED_WITH_SMOLLM2 if task.model == MODEL else SAMPLED_PROMPTS
-    sampled = heldout.rewards(engine, range(min(most, len(rows))), SAMPLES)
+    sampled = heldout.rewards(engine, range(min(task.sampled_prompts, len(rows))), SAMPLES)
     kinds = np.array([row["kind"] for row in rows])
     figures = {"greedy": greedy, "sampled": sampled, "pass": sampled.any(1)}
     by_kind = {str(kind): round(float(greedy[kinds == kind].mean()), 3) for kind in np.unique(kinds)}

@@ -1,58 +1,130 @@
-"""The cost in accuracy of the lags, the rare weight updates and the larger batches that keep GPUs busy.
+"""Learning under the conditions of GPUs: responses with irrelevant entropy, bfloat16, and the lags that `init` chooses.
 
-python -m benchmarks.quality.long_races.lag > QUEUE
+python -m benchmarks.quality.long_races.lag [PART ...] > QUEUE
 python -m benchmarks.quality.long_races.lag --table KEEP/results.jsonl
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Iterator
+from functools import cache
+from operator import attrgetter
 from pathlib import Path
-from statistics import fmean
+from typing import NamedTuple
 
-from benchmarks.quality.long_races.results import lead, read
+from benchmarks.quality.long_races.results import Runs, interval, lead, mean, read
 from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import UNTUNED, Trial
-from benchmarks.quality.long_races.untuned import SEEDS, TOKENS
+from benchmarks.quality.long_races.untuned import GRPO, SEEDS
+from benchmarks.quality.long_races.untuned import TOKENS as UNTUNED_TOKENS
+from benchmarks.speed.long_responses.schedules import QWEN3_8B
+from benchmarks.speed.long_responses.simulation import PROMPTS
+from gvm_stream.config.recipe_forms import CURRENT_FORM
+from gvm_stream.config.recipes import RECIPES
+from tests.support.described_cards import drafted, machine
 
-TASKS = ("arithmetic", "roles")
+TOKENS, SHORT = 250_000, 150_000
+MAX_TOKENS = {1: 1024, 8: 1024, 64: 16_384}
+"""By the number of H100s, the `sampling.max_tokens` of Qwen3-8B for which rollouts get oldest."""
+KEYS = (
+    *("model.dtype", "learner.lora_rank"),
+    *("allocation.max_lag", "learner.publish_every", "allocation.carry_over", "producer.kv_policy"),
+)
+"""The keys that are taken from `init`. The batch stays that of a CPU."""
+SLOTS = "producer.slots=512"
+"""Room for eight batches, so that rollouts get as old as they may."""
+HIGH_RATE = 'learner.lr=6e-4 learner.schedule="linear" learner.warmup_steps=10'
+LOSSES = "pg", "cispo", "ppo_clip", "gspo", "r2vpo"
+MASKED = 'learner.loss="pg" learner.loss_options.weights="mask"'
+OTHER_RECIPES = [name for name in RECIPES if name not in ("recommended", CURRENT_FORM, "grpo", "distill")]
 
 
-def arm(lag: int, every: int, more: str = "") -> str:
-    keys = f'allocation.carry_over=true producer.kv_policy="keep" allocation.max_lag={lag}'
-    return f"{UNTUNED} {keys} learner.publish_every={every} {more}".strip()
+class Arm(NamedTuple):
+    name: str
+    keys: str
+    seeds: int = 1
+    task: str = "noisy"
+    tokens: int = TOKENS
+    baseline: Arm | None = None
+
+    def trials(self) -> list[Trial]:
+        return [Trial(self.task, seed, self.tokens, self.keys) for seed in SEEDS[: self.seeds]]
 
 
-ARMS = {
-    "lag 1": UNTUNED,
-    "lag 4": arm(4, 1),
-    "lag 8, weights every 6 batches": arm(8, 6),
-    "the same with two steps per batch": arm(8, 6, "learner.mini_batches=2"),
-    "twice the batch, lag 4, weights every 3": arm(4, 3, "allocation.prompts_per_step=64"),
-}
+@cache
+def chosen(gpus: int, names: tuple[str, ...] = KEYS, recipe: str = CURRENT_FORM) -> str:
+    """Return the untuned call with these keys as `init` chooses them for so many GPUs."""
+    with machine("80 GB", gpus, QWEN3_8B) as cards:
+        given = f"sampling.max_tokens={MAX_TOKENS[gpus]}", f"run.recipe={recipe}"
+        config = drafted(cards, "vllm", *given, prompts=PROMPTS).config()
+    keys = [f"{name}={json.dumps(attrgetter(name)(config))}" for name in names]
+    return " ".join([UNTUNED, *keys, SLOTS])
 
 
-def table(results: Path) -> str:
+def default() -> Iterator[Arm]:
+    for gpus in MAX_TOKENS:
+        name, keys = f"{gpus} GPU{'s' * (gpus > 1)}", chosen(gpus)
+        lag_1 = Arm(f"{name}: default at lag 1, in float32", chosen(gpus, ("learner.lora_rank",)), 3)
+        own = Arm(f"{name}: default", keys, 3, baseline=lag_1)
+        yield from (lag_1, own, Arm(f"{name}: grpo", f"{keys} {GRPO}", 3, baseline=own))
+        yield Arm(f"{name}: default, three times as long", keys, tokens=3 * TOKENS)
+
+
+def dead_prompts() -> Iterator[Arm]:
+    yield (own := Arm("default", chosen(1), task="noisy_dead"))
+    yield Arm("grpo", f"{chosen(1)} {GRPO}", task="noisy_dead", baseline=own)
+
+
+def short_answers() -> Iterator[Arm]:
+    tokens = UNTUNED_TOKENS["roles"]
+    yield (lag_1 := Arm("default at lag 1, in float32", UNTUNED, 3, "roles", tokens))
+    yield Arm("8 GPUs: default", chosen(8), 3, "roles", tokens, lag_1)
+
+
+def losses() -> Iterator[Arm]:
+    keys = {name: f'learner.loss="{name}"' for name in LOSSES} | {"pg with the weights mask": MASKED}
+    return (Arm(name, f"{chosen(8)} {HIGH_RATE} {loss}") for name, loss in keys.items())
+
+
+def recipes() -> Iterator[Arm]:
+    return (Arm(name, f'{chosen(8, recipe=name)} run.recipe="{name}"', tokens=SHORT) for name in OTHER_RECIPES)
+
+
+PARTS = {part.__name__: part for part in (default, dead_prompts, short_answers, losses, recipes)}
+
+
+def table(results: Path, part: str) -> str:
     found = read(results)
 
-    def rows(task: str) -> Iterator[list[str]]:
-        usual = found[task, "proof", TOKENS[task], UNTUNED]
-        for name, keys in ARMS.items():
-            if runs := found.get((task, "proof", TOKENS[task], keys)):
-                lag, greedy = (fmean(run[figure] for run in runs.values()) for figure in ("mean_lag", "greedy"))
-                yield [task, name, str(len(runs)), f"{lag:.1f}", f"{greedy:.3f}", lead(runs, usual) * (runs != usual)]
+    def runs_of(arm: Arm | None) -> Runs:
+        return found.get((arm.task, "proof", arm.tokens, arm.keys), {}) if arm else {}
 
-    header = "Task", "Setting", "Seeds", "Mean lag", "Greedy accuracy", "Difference from lag 1"
-    return markdown(header, (row for task in TASKS for row in rows(task)))
+    def row(arm: Arm, runs: Runs) -> list[str]:
+        baseline, greedy = runs_of(arm.baseline), interval([run["greedy"] for run in runs.values()])
+        figures = (
+            f"{mean(runs, key):{form}}" for key, form in (("mean_lag", ".1f"), ("lr", ".1e"), ("seconds", ".0f"))
+        )
+        return [arm.name, str(len(runs)), *figures, greedy, lead(runs, baseline) if baseline else ""]
+
+    header = "Arm", "Seeds", "Mean lag", "Learning rate", "CPU seconds", "Greedy", "Lead over the row above"
+    return markdown(header, (row(arm, runs) for arm in PARTS[part]() if (runs := runs_of(arm))))
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}; by default all")
     arguments.add_argument("--table", type=Path, metavar="RESULTS")
-    results = arguments.parse_args().table
-    trials = [Trial(task, seed, TOKENS[task], keys) for task in TASKS for seed in SEEDS[:3] for keys in ARMS.values()]
-    print(table(results) if results else "\n".join(map(str, trials)))
+    options = arguments.parse_args()
+    if unknown := {*options.parts} - {*PARTS}:
+        arguments.error(f"PART = {min(unknown)}: expected one of {', '.join(PARTS)}")
+    parts = options.parts or PARTS
+    if options.table:
+        print("\n\n".join(table(options.table, part) for part in parts))
+    else:
+        trials = [trial for part in parts for arm in PARTS[part]() for trial in arm.trials()]
+        print("\n".join(map(str, dict.fromkeys([Trial("noisy", SEEDS[0], 0, "start"), *trials]))))
 
 
 if __name__ == "__main__":

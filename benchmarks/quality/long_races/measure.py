@@ -6,7 +6,7 @@ import json
 import os
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 import gvm_stream
@@ -16,6 +16,10 @@ from benchmarks.common.report import free_address
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races.tasks import TASKS
 from benchmarks.quality.long_races.trial import Trial
+from gvm_stream.config.file import load_config
+from gvm_stream.diagnosis import DIVERGED
+from gvm_stream.errors import GvmStreamError
+from gvm_stream.runner.export import export
 
 
 def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
@@ -31,14 +35,20 @@ def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, 
 def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
     config, run = trial.config(str(model), str(own)) | {"stream.address": free_address()}, own / "run"
     reward = TASKS[trial.task].reward
-    result = gvm_stream.train(model, rows[:-1], reward, eval_data=rows[-1:], output_dir=run, config=config)
-    result.save_model(own / "model", "float32" if "learner.lora_rank" in config else None)  # a dtype merges an adapter
+    try:
+        gvm_stream.train(model, rows[:-1], reward, eval_data=rows[-1:], output_dir=run, config=config)
+    except GvmStreamError as error:
+        if DIVERGED not in str(error):  # a run that has diverged counts, with its last weights
+            raise
+    export(load_config(run), run, own / "model", dtype="float32")
     report = json.loads((run / "report.json").read_bytes())
     steps = report["history"]["steps"]
     means = {name: fmean(step["stats"][name] for step in steps) for name in ("groups", "reward_mean", "mean_lag")}
     return {
         "tokens": steps[-1]["generated"],
         "batches": len(steps),
+        "lr": float(f"{max(step['stats']['lr'] for step in steps):.2g}"),
+        "sampler_kl": float(f"{median(step['stats']['sampler_kl'] for step in steps):.2g}"),
         "gain": (report["allocation"]["gain_over_uniform"] or {}).get("gain"),
         **{name: round(value, 2) for name, value in (means | {"epochs": report["epochs"]}).items()},
     }

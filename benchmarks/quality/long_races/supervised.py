@@ -12,10 +12,17 @@ from tokenizers import Tokenizer
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast, get_linear_schedule_with_warmup
 
-from benchmarks.common.sources import Row
-from benchmarks.quality.long_races.tasks import as_chat
+from benchmarks.common.sources import Row, as_chat
 
-ROWS_PER_STEP = 16
+ROWS_PER_STEP, VOCABULARY_ROWS, WARM_UP_RATE = 16, 1500, 5e-4
+
+
+def cut_and_warmed_up(name: str, rows: Sequence[Row], steps: int) -> tuple[torch.nn.Module, PreTrainedTokenizerFast]:
+    """Return a pretrained model with the vocabulary of the rows, after some steps on their solutions."""
+    texts = [row[key] for row in rows[:VOCABULARY_ROWS] for key in ("prompt", "solution")]
+    parts = with_small_vocabulary(name, texts)
+    fine_tune(*parts, rows, steps, WARM_UP_RATE)
+    return parts
 
 
 def with_small_vocabulary(name: str, texts: Iterable[str]) -> tuple[torch.nn.Module, PreTrainedTokenizerFast]:

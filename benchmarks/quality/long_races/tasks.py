@@ -5,12 +5,17 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
+from benchmarks.quality.long_races.noisy import warm_up as with_words
+from benchmarks.quality.long_races.noisy import with_dead_prompts
+from benchmarks.quality.long_races.rewards import same_result, same_text
+from benchmarks.quality.long_races.supervised import cut_and_warmed_up
 from examples.arithmetic import chains
 
 
@@ -30,14 +35,16 @@ class Task(NamedTuple):
     keys: dict[str, object]
     """Keys of all its runs."""
     model: str = "EleutherAI/pythia-14m"
-    warm_up: tuple[int, float] | None = None
-    """Steps and learning rate."""
-    pool: int | None = None
-    """Number of training prompts; None for all."""
+    warm_up: Callable[[str, list[Row]], tuple[Any, Any]] | None = None
+    """Returns the model and the tokenizer with which RL begins, given `model` and the rows of the warm-up."""
+    pool: Callable[[list[Row]], list[Row]] = list
+    """Chooses the training prompts."""
+    sampled_prompts: int = 400
+    """Number of held-out prompts on which sampled accuracy and pass@8 are measured."""
 
     def splits(self, folder: Path) -> Splits:
         whole = self.read(folder)
-        return whole._replace(train=whole.train[: self.pool])
+        return whole._replace(train=self.pool(whole.train))
 
 
 def slots(folder: Path) -> Splits:
@@ -82,32 +89,38 @@ def arithmetic(folder: Path) -> Splits:
 
     def rows(split: chains.Split, count: int) -> list[Row]:
         drawn = chains.draw_unique(split, count, random.Random(0))
-        return [one.row | {"kind": str(one.level), "solution": chains.correct_demonstration(one)} for one in drawn]
+        return [one.row | _described(one) for one in drawn]
 
     heldout = rows("heldout", 1600)
     return Splits(rows("train", 3072), heldout[:800], heldout[800:], [])
 
 
-def as_chat(row: Row) -> object:
-    return [{"role": "user", "content": row["prompt"]}] if isinstance(row["prompt"], str) else row["prompt"]
+def noisy(folder: Path) -> Splits:
+    """Return the chains of `arithmetic`, for a model that writes random words between the steps."""
+    return arithmetic(folder)
 
 
-def same_text(response: str, answer: str) -> float:
-    return float(response.strip() == answer)
+def _described(chain: chains.Chain) -> Row:
+    hard_steps = sum(map(chains.Step.is_hard, chain.steps, chain.totals))
+    return {"kind": str(chain.level), "solution": chains.correct_demonstration(chain), "hard_steps": hard_steps}
 
 
-def same_result(response: str, answer: str) -> float:
-    return float(chains.is_right(response, answer))
+def first(count: int) -> Callable[[list[Row]], list[Row]]:
+    return lambda rows: rows[:count]
 
 
 SLOTS, CALLS = real.TASKS["slots"], real.TASKS["calls"]
 SMALL = {"producer.slots": 128, "producer.kv_policy": "keep", "allocation.max_lag": 1}
-SPANS = Task(spans, same_text, 14, SMALL, warm_up=(200, 5e-4), pool=12_000)
+ARITHMETIC_MODEL = str(Path(chains.__file__).with_name("model"))
+SPANS = Task(spans, same_text, 14, SMALL, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000))
+NOISY = Task(noisy, same_result, 110, SMALL, ARITHMETIC_MODEL, with_words, sampled_prompts=32)
 TASKS = {
     "spans": SPANS,
-    "few_spans": SPANS._replace(pool=800),
-    "roles": Task(roles, same_text, 6, SMALL, warm_up=(55, 5e-4), pool=12_000),
-    "arithmetic": Task(arithmetic, same_result, 80, SMALL, str(Path(chains.__file__).with_name("model"))),
-    "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, {}, real.MODEL),
-    "calls": Task(calls, CALLS.reward, CALLS.max_tokens, {}, real.MODEL),
+    "few_spans": SPANS._replace(pool=first(800)),
+    "roles": Task(roles, same_text, 6, SMALL, warm_up=partial(cut_and_warmed_up, steps=55), pool=first(12_000)),
+    "arithmetic": Task(arithmetic, same_result, 80, SMALL, ARITHMETIC_MODEL),
+    "noisy": NOISY,
+    "noisy_dead": NOISY._replace(pool=with_dead_prompts),
+    "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, {}, real.MODEL, sampled_prompts=64),
+    "calls": Task(calls, CALLS.reward, CALLS.max_tokens, {}, real.MODEL, sampled_prompts=64),
 }
