@@ -1,18 +1,23 @@
 """The statistics by which long races are compared, and the keys of their arms."""
 
 import json
+import random
+import re
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import lag, trl_race, untuned
+from benchmarks.quality.long_races import lag, noisy, trl_race, untuned
 from benchmarks.quality.long_races.results import lead, read, saving
 from benchmarks.quality.long_races.table import ratio
+from benchmarks.quality.long_races.tasks import TASKS
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks/results/untuned.jsonl"
 FULL_CURRICULUM = RESULTS.with_stem("full_curriculum")
+LAG = RESULTS.with_stem("lag")
 
 
 def runs(tokens, *accuracies):
@@ -52,8 +57,25 @@ def test_trl_gets_further_seeds_at_its_best_learning_rate_once_all_three_are_tri
     assert further() == [(202, arms[1]), (203, arms[1])]
 
 
-def test_the_manual_has_the_recorded_cost_of_lag():
-    assert lag.table(FULL_CURRICULUM) in (ROOT / "docs/results.md").read_text()
+@pytest.mark.parametrize("part", lag.PARTS)
+def test_the_manual_has_recorded_runs_with_the_settings_that_init_chooses_today(part):
+    recorded = {json.loads(line)["trial"] for line in LAG.read_text().splitlines()}
+    assert {str(trial) for arm in lag.PARTS[part]() for trial in arm.trials()} <= recorded
+    assert f"\n{lag.table(LAG, part)}\n" in (ROOT / "docs/results.md").read_text()
+
+
+def test_random_words_stand_before_every_step_and_leave_the_answer_alone():
+    rng = random.Random(0)
+    for prompt, response in (noisy.demonstration(rng) for _ in range(50)):
+        steps = len(re.findall(r"[-+*]", prompt))
+        assert re.fullmatch(rf"([a-zA-Z]{{6}} -?\d+[-+*]\d=-?\d+\n){{{steps}}}####-?\d+", response)
+
+
+def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
+    whole, dead = (TASKS[name].splits(tmp_path) for name in ("noisy", "noisy_dead"))
+    kinds = Counter("hopeless" if row["answer"] == "none" else bool(row["hard_steps"]) for row in dead.train)
+    assert kinds == {False: 525, "hopeless": 375, True: 600}
+    assert dead.proof == whole.proof
 
 
 def test_the_manual_has_the_recorded_runs_of_the_untuned_call():

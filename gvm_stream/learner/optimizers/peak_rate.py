@@ -106,7 +106,7 @@ class PeakRate:
     def __init__(self, learner: LearnerSection) -> None:
         self._learner, self._measured, self._state = learner, learner.lr == "auto", _RateState(learner.lr)
         self._lowered = ""
-        """Sentence on a stored rate that was too high for its lag. It lasts until the next resume."""
+        """Sentence on the last cut of a stored rate that was too high for its lag. It lasts until the next resume."""
         self._braked = ""
         """Sentence on the last cut for the KL to the sampler."""
 
@@ -270,14 +270,16 @@ class PeakRate:
         if self._measured:
             self._state.limit = peak / 2
             self._braked = self._cut_for_lag(peak)
+            self._lowered = self._lowered and self._braked
         else:
             self._warn(peak * math.sqrt(self._lag.kl / sampler_kl), for_lag=self._lag.max_lag > 1)
 
     def _cut_for_lag(self, before: float) -> str:
-        unclipped = '; learner.loss = "ppo_clip" has a trust region, which "pg" lacks' * (self._learner.loss == "pg")
+        unclipped = '; resume with learner.loss = "ppo_clip" for a trust region' * (self._learner.loss == "pg")
         sentence = (
-            f"the measured learning rate falls from {before:.2g} to {self._peak:.2g}: with allocation.max_lag = "
-            f"{self._lag.max_lag}, it took the policy too far from the one that sampled its rollouts{unclipped}"
+            f"the measured learning rate falls from {before:.2g} to {self._peak:.2g}, before its schedule: with "
+            f"allocation.max_lag = {self._lag.max_lag}, it took the policy too far from the one that sampled its "
+            f"rollouts{unclipped}"
         )
         log.warning("%s", sentence)
         return sentence

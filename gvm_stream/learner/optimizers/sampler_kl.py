@@ -16,7 +16,7 @@ from gvm_stream.config import LearnerSection
 TOKEN_KL, RESPONSE_KL = 0.02, 1.0
 """KL to the sampler that is allowed, in nats: per token, or per response if that is more. The first is half the square
 of PPO's clip range."""
-PREDICTED_TOO_FAR, TOO_FAR = 3.0, 5.0
+PREDICTED_TOO_FAR, TOO_FAR = 2.5, 5.0
 """Multiples of the allowed KL from which the rate is too high: for the KL that typical updates predict, and for that of
 a batch, which has heavy tails."""
 TESTED_LAG = 2

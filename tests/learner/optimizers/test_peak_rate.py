@@ -275,6 +275,7 @@ def test_a_stored_rate_that_ignored_the_lag_is_lowered_at_once_with_a_warning_an
     assert run.rates[-1] == pytest.approx(Run(1e-4, lag=8, **LONG).train(61).rates[-1])
     assert "allocation.max_lag = 8" in run.peak.warning
     assert 'learner.loss = "ppo_clip"' in run.peak.warning
+    assert f"to {run.rates[-1] / 2:.2g}," in run.train(3, sampler_kl=0.2).train(20).peak.warning
     assert not resumed(run, lag=8).peak.warning
     clipped = resumed(stored, of_0c76aed3=True, loss="ppo_clip")
     assert (clipped.rates[-1], clipped.peak.warning) == (pytest.approx(1e-4, rel=0.01), "")
