@@ -27,7 +27,7 @@ ALIGNED_MARGIN = 4.0
 
 def drift(steps: float, momentum: float) -> float:
     """Return the KL after so many optimiser steps over that of one, if gradients are mostly noise."""
-    return (steps * (1 - momentum**2) - 2 * momentum * (1 - momentum**steps)) / (1 - momentum) ** 2
+    return (steps * (1 - momentum**2) - 2 * momentum * (1 - math.pow(momentum, steps))) / (1 - momentum) ** 2
 
 
 class LagLimit(NamedTuple):
