@@ -23,11 +23,10 @@ from gvm_stream.models.loading import compute_device, decoder_layers
 Arguments = tuple[tuple[object, ...], dict[str, Any]]
 
 
-def runs_in_float32(config: Config, model: PreTrainedModel) -> bool:
+def runs_in_float32(config: Config) -> bool:
     """Return whether `full_precision` works. 4-bit layers and flash attention are bound to bfloat16, and so are the
-    cached features of a vision encoder with bfloat16 weights."""
-    low_encoder = config.data.images and (config.learner.lora_rank or isinstance(model, FSDPModule))
-    bound = config.model.quantized or config.learner.attention.startswith("flash") or low_encoder
+    features of images, which are cached for training."""
+    bound = config.model.quantized or config.learner.attention.startswith("flash") or config.data.images
     return config.model.dtype == "float32" or not bound
 
 

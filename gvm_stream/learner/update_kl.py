@@ -55,7 +55,7 @@ class UpdateKl:
         self, config: Config, model: PreTrainedModel, ranks: Ranks, probe: PackedStep, on_progress: Callable[[], None]
     ) -> None:
         self._config, self._model, self._ranks, self._probe = config, model, ranks, probe
-        self._exact, self._on_progress = runs_in_float32(config, model), on_progress
+        self._exact, self._on_progress = runs_in_float32(config), on_progress
         if self._exact:
             keep_attention_fused(model, torch.float32, compute_device(model))
         self._tokens = sum(row.num_loss_tokens for part in probe.parts for row in part.rows)
