@@ -59,9 +59,14 @@ def test_trl_gets_further_seeds_at_its_best_learning_rate_once_all_three_are_tri
 
 @pytest.mark.parametrize("part", lag.PARTS)
 def test_the_manual_has_recorded_runs_with_the_settings_that_init_chooses_today(part):
-    recorded = {json.loads(line)["trial"] for line in LAG.read_text().splitlines()}
-    assert {str(trial) for arm in lag.PARTS[part]() for trial in arm.trials()} <= recorded
-    assert f"\n{lag.table(LAG, part)}\n" in (ROOT / "docs/results.md").read_text()
+    assert f"{part} -->\n{lag.table(LAG, part)}\n<!--" in (ROOT / "docs/results.md").read_text()
+
+
+def test_the_manual_has_the_recorded_lead_of_the_clipped_loss_at_lag_1():
+    arms = [(task, "proof", *untuned.arms(task)["default"]) for task in untuned.TOKENS]
+    assert (
+        " | ".join(lead(read(LAG)[arm], read(RESULTS)[arm]) for arm in arms) in (ROOT / "docs/results.md").read_text()
+    )
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():

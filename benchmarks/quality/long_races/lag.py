@@ -18,7 +18,6 @@ from benchmarks.quality.long_races.results import Runs, interval, lead, mean, re
 from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import UNTUNED, Trial
 from benchmarks.quality.long_races.untuned import GRPO, SEEDS
-from benchmarks.quality.long_races.untuned import TOKENS as UNTUNED_TOKENS
 from benchmarks.speed.long_responses.schedules import QWEN3_8B
 from benchmarks.speed.long_responses.simulation import PROMPTS
 from gvm_stream.config.recipe_forms import CURRENT_FORM
@@ -77,12 +76,6 @@ def dead_prompts() -> Iterator[Arm]:
     yield Arm("grpo", f"{chosen(1)} {GRPO}", task="noisy_dead", baseline=own)
 
 
-def short_answers() -> Iterator[Arm]:
-    tokens = UNTUNED_TOKENS["roles"]
-    yield (lag_1 := Arm("default at lag 1, in float32", UNTUNED, 3, "roles", tokens))
-    yield Arm("8 GPUs: default", chosen(8), 3, "roles", tokens, lag_1)
-
-
 def losses() -> Iterator[Arm]:
     keys = {name: f'learner.loss="{name}"' for name in LOSSES} | {"pg with the weights mask": MASKED}
     return (Arm(name, f"{chosen(8)} {HIGH_RATE} {loss}") for name, loss in keys.items())
@@ -92,7 +85,7 @@ def recipes() -> Iterator[Arm]:
     return (Arm(name, f'{chosen(8, recipe=name)} run.recipe="{name}"', tokens=SHORT) for name in OTHER_RECIPES)
 
 
-PARTS = {part.__name__: part for part in (default, dead_prompts, short_answers, losses, recipes)}
+PARTS = {part.__name__: part for part in (default, dead_prompts, losses, recipes)}
 
 
 def table(results: Path, part: str) -> str:
@@ -109,7 +102,9 @@ def table(results: Path, part: str) -> str:
         return [arm.name, str(len(runs)), *figures, greedy, lead(runs, baseline) if baseline else ""]
 
     header = "Arm", "Seeds", "Mean lag", "Learning rate", "CPU seconds", "Greedy", "Lead over the row above"
-    return markdown(header, (row(arm, runs) for arm in PARTS[part]() if (runs := runs_of(arm))))
+    arms = [*PARTS[part]()]
+    columns = len(header) - (not any(arm.baseline for arm in arms))
+    return markdown(header[:columns], (row(arm, runs)[:columns] for arm in arms if (runs := runs_of(arm))))
 
 
 def main() -> None:
