@@ -67,7 +67,7 @@ def waits(broker: Broker) -> list[Waiting]:
         return found
     if outage := outage_of(broker):
         run("reward", f"the reward to work again: {outage.reason}")
-    committed, published = state.allocator.committed_steps, broker.weights is not None
+    committed, published = state.allocator.committed_steps, broker.producers.weights is not None
     if not learners:
         run("learner", "a learner to join")
     elif not published:
@@ -86,9 +86,13 @@ def waits(broker: Broker) -> list[Waiting]:
     if current is not None and published:
         planned = current.planned + (current.greedy.planned if current.greedy else 0)
         run("evaluation", f"evaluation after batch {current.step}: {current.left} of {planned} rollouts left")
-    if broker.wanted is not None and published:
-        if current is None or state.allocator.batch(broker.wanted) is None:
-            run("rollouts", f"rollouts of batch {broker.wanted}: {state.num_running} are running", str(broker.wanted))
+    if broker.learner.wanted is not None and published:
+        if current is None or state.allocator.batch(broker.learner.wanted) is None:
+            run(
+                "rollouts",
+                f"rollouts of batch {broker.learner.wanted}: {state.num_running} are running",
+                str(broker.learner.wanted),
+            )
     elif learners and published and committed < state.steps:
         run("training", f"the learner to train on batch {committed}", str(committed))
     elif learners and published and current is None:
@@ -109,7 +113,7 @@ def phase(broker: Broker) -> str:
         return "stopping"
     if outage_of(broker):
         return "waiting for the reward"
-    if broker.weights is None or not broker.peers.of("learner"):
+    if broker.producers.weights is None or not broker.peers.of("learner"):
         return "waiting for the learner"
     return "training" if broker.dispatcher.state.evaluation.current is None else "evaluating"
 
@@ -120,7 +124,7 @@ def status(broker: Broker, now: float) -> Status:
     allocator, record = state.allocator, state.record
     ledgers = allocator.ledger, state.evaluation.ledger
     gain = comparable_gain(allocator)
-    recent = [row for row in record.steps[-PACE_BATCHES:] if row.seconds > round(broker.seconds_before, 3)]
+    recent = [row for row in record.steps[-PACE_BATCHES:] if row.seconds > round(broker.context.seconds_before, 3)]
     return Status(
         run=broker.run,
         phase=phase(broker),
@@ -134,7 +138,7 @@ def status(broker: Broker, now: float) -> Status:
         scored=allocator.account.rollouts[Disposition.PENDING],
         max_lag=broker.config.allocation.max_lag,
         conserved=state.conserved,
-        refused=broker.refused + sum(ledger.unknown for ledger in ledgers),
+        refused=broker.context.refused + sum(ledger.unknown for ledger in ledgers),
         duplicates=sum(ledger.duplicates for ledger in ledgers),
         expired=sum(ledger.ended["expired"] for ledger in ledgers),
         spool_bytes=broker.spool_bytes,
@@ -148,7 +152,7 @@ def status(broker: Broker, now: float) -> Status:
         peers=broker.peers.status(now, broker.version),
         waits=broker.waits(now),
         without_verdict=record.without_verdict,
-        lost_batches=broker.lost_batches,
+        lost_batches=state.lost_batches,
         biased=allocator.planner.capabilities.design == "reference",
         diagnosis=record.diagnosis,
         superseded=record.change_notice,
@@ -198,7 +202,7 @@ def report(broker: Broker, now: float) -> RunReport:
         seconds=broker.seconds(now),
         tokens=account.table(),
         rollouts={disposition.value: n for disposition, n in account.rollouts.items() if n},
-        engine_tokens_unaccounted=broker.unaccounted_tokens,
+        engine_tokens_unaccounted=broker.roster.unaccounted_tokens,
         attempts={
             "issued": ledger.issued,
             "running": ledger.num_running,
@@ -213,15 +217,19 @@ def report(broker: Broker, now: float) -> RunReport:
             "categories": state.categories.table(superseded=state.record.superseded >= 0),
         },
         costs=msgspec.to_builtins(state.costs),
-        producer_shares={"verifier": broker.verifying_s / broker.connected_s if broker.connected_s else None},
+        producer_shares={
+            "verifier": broker.producers.verifying_s / broker.producers.connected_s
+            if broker.producers.connected_s
+            else None
+        },
         quarantined=allocator.quarantined,
         flaky=[msgspec.to_builtins(prompt) for prompt in state.flaky.report()],
         faults={
             "allocator_restarts": state.record.restarts,
-            "learners_lost": broker.lost["learner"],
-            "producers_lost": broker.lost["producer"],
-            "messages_refused": broker.refused,
-            "lost_batches": broker.lost_batches,
+            "learners_lost": broker.roster.lost["learner"],
+            "producers_lost": broker.roster.lost["producer"],
+            "messages_refused": broker.context.refused,
+            "lost_batches": state.lost_batches,
         },
         environment=environment(),
         config=msgspec.to_builtins(broker.config),
@@ -256,7 +264,7 @@ def allocation(allocator: OnlineAllocator) -> AllocationReport:
 def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None:
     """Update the metrics from the state of the run. Sums are copied from the state, because counting them separately
     would take time for every rollout. `elapsed` is the time in seconds since the last call."""
-    metrics.progress(now - broker.progress_at)
+    metrics.progress(now - broker.context.progress_at)
     for reason in {wait.reason for wait in waits(broker) if wait.reason}:
         metrics.count("gvm_run_wait_seconds", elapsed, label=reason)
     state = broker.dispatcher.state
@@ -275,7 +283,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     metrics.set("gvm_ledger_conserved", float(state.conserved))
     metrics.set("gvm_heldout_fallen", float(bool(state.harm)))
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
-    metrics.set("gvm_producers_missing", broker.expected_producers - len(broker.peers.of("producer")))
+    metrics.set("gvm_producers_missing", broker.roster.expected_producers - len(broker.peers.of("producer")))
     metrics.set("gvm_batches_settled", allocator.committed_steps)
     metrics.set("gvm_batches_planned", expected_steps(broker, now))
     metrics.set("gvm_policy_version", broker.version)

@@ -180,13 +180,13 @@ class Faults(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 2))
     def talk_nonsense(self, number: int) -> None:
-        peer, before = self.live[number], self.stage.broker.refused
+        peer, before = self.live[number], self.stage.broker.context.refused
         known = self.stage.broker.peers.get(peer.identity)
         said: list[m.ToAllocator] = [m.BatchRequest(step=0), m.Ask(slots=9, version=9)]
         self.stage.broker.receive(peer.identity, said[peer is self.learner], self.stage.now)
         self.stage.broker.receive(b"producer/stranger/1", m.Ask(slots=9, version=9), self.stage.now)
         if known is not None and known.joined_at is not None:
-            assert self.stage.broker.refused == before + 1
+            assert self.stage.broker.context.refused == before + 1
 
     def _gone(self, peer: Peer) -> None:
         peer.gone = True

@@ -36,7 +36,7 @@ def test_messages_of_the_wrong_role_are_counted_and_change_nothing() -> None:
     producer.to_allocator.extend([m.BatchRequest(step=0), stats, m.Checkpointed(steps=(0,)), published])
     learner.to_allocator.extend([m.Ask(slots=5, version=0), m.Loaded(version=0), m.RolloutReport(seq=1, rollouts=())])
     stage.deliver()
-    assert stage.broker.refused == 7
+    assert stage.broker.context.refused == 7
     assert stage.metrics.registry.get_sample_value("gvm_messages_refused_total") == 7
     assert state_of(stage) == before
 
@@ -48,7 +48,7 @@ def test_a_checkpoint_of_batches_that_are_not_settled_is_refused(steps: tuple[in
     before = state_of(stage)
     learner.say(m.Checkpointed(steps=steps))
     stage.deliver()
-    assert (stage.broker.refused, stage.broker.checkpoints) == (1, (0,))
+    assert (stage.broker.context.refused, stage.broker.learner.checkpoints) == (1, (0,))
     assert state_of(stage) == before
 
 
@@ -74,7 +74,7 @@ def test_numbers_of_tokens_beyond_reason_are_refused() -> None:
     producer.finish("failed", tokens=2**63)
     stage.deliver()
     stage.commit(snapshot=True)
-    assert (stage.broker.refused, stage.broker.dispatcher.state.allocator.account.generated) == (1, most)
+    assert (stage.broker.context.refused, stage.broker.dispatcher.state.allocator.account.generated) == (1, most)
     producer.silent = producer.gone = True
     stage.wait(11)
     stage.commit(snapshot=True)
@@ -103,7 +103,7 @@ def test_a_batch_that_is_in_every_checkpoint_is_not_handed_out_again() -> None:
     for step in (1, -1):
         learner.say(m.BatchRequest(step=step))
     stage.deliver()
-    assert (stage.broker.refused, len(learner.last_seq)) == (2, heard)
+    assert (stage.broker.context.refused, len(learner.last_seq)) == (2, heard)
 
 
 def test_an_empty_report_counts_too() -> None:

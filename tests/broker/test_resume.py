@@ -286,7 +286,9 @@ def test_batches_that_only_a_checkpoint_knows_of_count_as_lost_once() -> None:
     for epoch in (2, 3):
         resume(stage, stage.config, epoch)
         stage.deliver()
-        assert stage.broker.lost_batches == 5  # the sixth may have been trained on without being settled
+        assert (
+            stage.broker.dispatcher.state.lost_batches == 5
+        )  # the sixth may have been trained on without being settled
     stage.wait(11)
     stage.play()
     assert stage.report()["outcome"] == "finished"

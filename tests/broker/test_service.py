@@ -191,7 +191,7 @@ async def test_a_peer_that_vanishes_does_not_end_the_service(tmp_path: Path) -> 
 async def test_what_was_answered_is_written_down_and_a_stop_ends_the_service_after_the_goodbyes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gvm_stream.broker.broker.STOP_GRACE_S", 600.0)
+    monkeypatch.setattr("gvm_stream.broker.ending.STOP_GRACE_S", 600.0)
     with trio.fail_after(60):
         async with service(tmp_path) as running, running.peer("learner") as learner:
             await learner.say(m.Published(weights=WEIGHTS, step=0))

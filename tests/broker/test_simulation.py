@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from gvm_stream.broker import broker
-from gvm_stream.broker.broker import Broker
 from gvm_stream.broker.history.record import EvalRow, Record
+from gvm_stream.broker.producer_side import ProducerSide
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.wire.messages import RolloutReport
 from tests.support.effort import effort
@@ -47,7 +47,7 @@ def test_many_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the
         (RunState, "_outdates_evaluation", lambda self, new: False, "kill_learner", "of other weights|not evaluated"),
         (Record, "supersede", lambda self: None, "change_settings", "best is of another batch"),
         (EvalRow, "valid", property(lambda self: self.samples > 0), "kill_producer", "best is of another batch"),
-        (Broker, "_repeat", lambda self, now: None, "lose_messages", "no progress|left behind|best"),
+        (ProducerSide, "_repeat", lambda self, now: None, "lose_messages", "no progress|left behind|best"),
         (broker, "LastWords", RolloutReport, "fail_learner", "a goodbye is discarded"),
         (broker, "check_same_run", lambda hello, ours: "", "other_run", "of another run has joined|is refused"),
     ],

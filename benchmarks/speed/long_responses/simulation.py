@@ -161,8 +161,8 @@ class TimedWorld(World):
         super().__init__(scenario, folder, prompt_set(PROMPTS, HELD_OUT))
         if not run.exact_evaluations:
             broker = self.allocator.broker
-            announce = broker._announce_weights
-            broker._announce_weights = lambda newest: announce(msgspec.structs.replace(newest, pinned=()))
+            announce = broker.producers.announce_weights
+            broker.producers.announce_weights = lambda newest: announce(msgspec.structs.replace(newest, pinned=()))
 
 
 def simulate(run: Run) -> Figures:
