@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from statistics import fmean
 
 from gvm_stream.reward_signal import RewardScale
 from gvm_stream.wire.messages import StepStats
@@ -18,6 +19,12 @@ COLLAPSED_RATE = 0.1
 """Share of its earlier value below which a success rate has collapsed."""
 SIGNIFICANT = 3.0
 """Number of standard errors by which two rates must differ, since a batch may have a single prompt."""
+GRADED_FALL = 0.5
+"""Share of its earlier value below which a reward must fall, too, where success is only guessed from it."""
+COMPARED, CHANGED = 5, 1.4
+"""Number of batches that show how responses were, and factor by which their entropy or length has clearly changed."""
+STILL_RATES, STILL_KL = 1e-6, 1e-6
+"""Sum of the learning rates of all batches, and KL of one update in nats per token, that leave a policy as it is."""
 NONE_ACCEPTED = (
     "no response is accepted: change verifier.kind if `gvm-stream rollouts` shows right answers, or else take easier "
     "prompts (data.train)"
@@ -35,12 +42,18 @@ DIVERGED = (
     "rate (learner.lr, or learner.muon_lr), and begin again from the first model, or from checkpoints/best if that is "
     "better"
 )
+REWARD_FAILED = (
+    "the reward may have stopped working: the model solved prompts earlier in this run and now solves hardly any, "
+    "although its responses have the same entropy and length as before; see with `gvm-stream rollouts` whether right "
+    "answers get their reward, and check any service or schedule that the reward depends on"
+)
 
 
-def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wrong") -> str:
+def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wrong", *, guessed: bool = False) -> str:
     """Return what is likely wrong, and which key to change, as a sentence without its full stop; an empty string if
     nothing is. `batches` are all of the run so far, and `overlong` is `verifier.overlong.mode`: where truncated
-    responses are scored, and some are accepted, they are no fault."""
+    responses are scored, and some are accepted, they are no fault. `guessed` says that the reward defines no
+    success."""
     last = batches[-SEVERAL:]
     if len(last) < SEVERAL or not all(stats.groups and stats.response_tokens for stats in last):
         return ""
@@ -48,8 +61,12 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wr
         return COPIES
     unsolved = all(stats.unsolved_groups == stats.groups for stats in last)
     truncated = (overlong != "score" or unsolved) and all(stats.cut_share >= TRUNCATED_SHARE for stats in last)
-    if has_diverged(batches) or (truncated and last[-1].lr_warning and batches[0].cut_share < TRUNCATED_SHARE):
+    fallen = has_fallen(batches, guessed=guessed)
+    grown = truncated and batches[0].cut_share < TRUNCATED_SHARE
+    if (fallen and _moved_with_the_fall(batches)) or (grown and (fallen or last[-1].lr_warning)):
         return DIVERGED + (f"; {_grown(max_tokens)}" if truncated else "")
+    if fallen:
+        return REWARD_FAILED
     if truncated:
         return _all_truncated(max_tokens, overlong)
     if not all(stats.reward_mean in (0, 1) or stats.zero_signal_groups == stats.groups for stats in last):
@@ -62,14 +79,58 @@ def diagnosis(batches: Sequence[StepStats], max_tokens: int, overlong: str = "wr
 
 
 def has_diverged(batches: Sequence[StepStats]) -> bool:
+    """Return whether successes have collapsed, and the policy has moved at the same time."""
+    return has_fallen(batches) and _moved_with_the_fall(batches)
+
+
+def has_fallen(batches: Sequence[StepStats], *, guessed: bool = False) -> bool:
     """Return whether the share of groups with a success has collapsed, from the earlier batches to the last ones,
     and the reward has fallen with it. Under a penalty for wrong answers, a model may rightly stop trying."""
     if len(batches) <= SEVERAL or _rate(batches[-SEVERAL:]) > COLLAPSED_RATE:
         return False
     worked = [number for number, stats in enumerate(batches[:-SEVERAL], 1) if _rate([stats]) > COLLAPSED_RATE]
     ends = {*worked[:1], *worked[-1:]}
-    fallen = [end for end in ends if _reward(batches[-SEVERAL:]) <= _reward(batches[:end])]
+    fallen = [end for end in ends if _reward(batches[-SEVERAL:]) <= fallen_reward(_reward(batches[:end]), guessed)]
     return any(has_collapsed(*_solved(batches[:end]), *_solved(batches[end:])) for end in fallen)
+
+
+def fallen_reward(before: float, guessed: bool) -> float:
+    """Return the highest mean reward that confirms a collapse of the successes. A graded reward that slips just below
+    the `guessed` threshold of success does not."""
+    return min(before, GRADED_FALL * before) if guessed else before
+
+
+def is_still(batches: Sequence[StepStats]) -> bool:
+    """Return whether the updates of these batches are known to be too small to change a score."""
+    known = bool(batches) and all(stats.lr or not stats.grad_norm for stats in batches)  # old records lack the rate
+    small = all((stats.update_kl or 0.0) < STILL_KL for stats in batches)
+    return known and small and sum(stats.lr for stats in batches) < STILL_RATES
+
+
+def has_moved(before: Sequence[StepStats], after: Sequence[StepStats]) -> bool:
+    """Return whether later batches show another policy: their responses have clearly another entropy or length, or
+    their learning rate is newly warned of."""
+    if not (before and after):
+        return False
+    warned = any(stats.lr_warning for stats in after) and not before[0].lr_warning
+    figures = ([getattr(stats, name) for stats in (*before, *after)] for name in ("entropy", "response_tokens"))
+    return warned or any(_differ(values[: len(before)], fmean(values[len(before) :])) for values in figures)
+
+
+def _differ(before: Sequence[float], after: float) -> bool:
+    """Small batches differ by their prompts, so the later mean must also lie beyond all earlier batches."""
+    mean = fmean(before)
+    return not min(mean / CHANGED, *before) <= after <= max(mean * CHANGED, *before)
+
+
+def _moved_with_the_fall(batches: Sequence[StepStats]) -> bool:
+    """Compare the last batches that were as good as usual with the first ones of the collapse. Whatever the policy
+    has learned before, or has made of wrong rewards afterwards, says nothing about the cause."""
+    rates = [_rate([stats]) for stats in batches]
+    worked = [number for number, rate in enumerate(rates[:-SEVERAL]) if rate > COLLAPSED_RATE]
+    usual = min(fmean(rates[number] for number in worked), max(rates[number] for number in worked))
+    before = [batches[number] for number in worked if rates[number] >= usual][-COMPARED:]
+    return not is_still(batches) and has_moved(before, batches[worked[-1] + 1 :][:COMPARED])
 
 
 def has_collapsed(before: float, trials_before: int, after: float, trials_after: int) -> bool:

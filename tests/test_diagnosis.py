@@ -7,15 +7,16 @@ from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import Record
 from gvm_stream.config import EvalSection
-from gvm_stream.diagnosis import DIVERGED, MIN_RESPONSES, SEVERAL, diagnosis, evaluation_diagnosis
+from gvm_stream.diagnosis import DIVERGED, MIN_RESPONSES, REWARD_FAILED, SEVERAL, diagnosis, evaluation_diagnosis
 from gvm_stream.wire.messages import StepDone
 from tests.support.report_samples import report, step_row
 from tests.support.scripted_peers import config, done, ready
 from tests.support.status_samples import STATS
 
-HEALTHY = msgspec.structs.replace(STATS, response_tokens=40.0, cut_share=0.2, unsolved_groups=9)
+HEALTHY = msgspec.structs.replace(STATS, entropy=0.5, lr=1e-4, response_tokens=40.0, cut_share=0.2, unsolved_groups=9)
 CUT = msgspec.structs.replace(HEALTHY, cut_share=0.95)
-WRONG = msgspec.structs.replace(HEALTHY, reward_mean=0.0, unsolved_groups=32)
+UNPAID = msgspec.structs.replace(HEALTHY, reward_mean=0.0, unsolved_groups=32)
+WRONG = msgspec.structs.replace(UNPAID, entropy=2.0)
 RIGHT = msgspec.structs.replace(HEALTHY, reward_mean=1.0, unsolved_groups=0)
 
 
@@ -74,6 +75,33 @@ def test_a_model_that_breaks_down_is_told_from_a_wrong_set_up(healthy, broken, c
     advice = diagnosis([HEALTHY] * healthy + [msgspec.structs.replace(WRONG, cut_share=cut_share)] * broken, 512)
     assert advice.startswith(DIVERGED)
     assert "data.format" not in advice
+
+
+@pytest.mark.parametrize("after", [SEVERAL, 50])
+def test_a_reward_that_falls_silent_is_no_divergence_whatever_the_policy_does_before_and_afterwards(after):
+    def entropies(stats, *values):
+        return [msgspec.structs.replace(stats, entropy=value) for value in values]
+
+    learning = entropies(HEALTHY, *(0.5 + 0.9**batch for batch in range(40)))
+    drifting = entropies(UNPAID, *(0.5 * 0.95**batch for batch in range(after)))
+    assert diagnosis(learning + drifting, 512) == REWARD_FAILED
+    assert diagnosis(entropies(HEALTHY, 0.2, 0.9, 0.3) + entropies(UNPAID, 0.8, 0.9, 0.7), 512) == REWARD_FAILED
+
+
+@pytest.mark.parametrize("sign", [{"entropy": 0.1}, {"response_tokens": 4.0}, {"lr_warning": "too high"}])
+@pytest.mark.parametrize(("lr", "said"), [(1e-4, DIVERGED), (1e-9, REWARD_FAILED)])
+def test_divergence_needs_updates_that_can_move_the_policy_and_a_sign_that_they_have(sign, lr, said):
+    batches = [HEALTHY] * 5 + [msgspec.structs.replace(UNPAID, **sign)] * SEVERAL
+    assert diagnosis([msgspec.structs.replace(stats, lr=lr) for stats in batches], 512) == said
+
+
+@pytest.mark.parametrize(("reward", "said"), [(0.45, ""), (0.1, DIVERGED)])
+def test_a_graded_reward_that_slips_below_the_guessed_threshold_has_not_collapsed(reward, said):
+    before, after = (
+        msgspec.structs.replace(HEALTHY, reward_mean=0.55),
+        msgspec.structs.replace(WRONG, reward_mean=reward),
+    )
+    assert diagnosis([before] * 5 + [after] * 5, 512, guessed=True) == said
 
 
 def test_a_model_that_has_learned_its_prompts_is_no_fault():
@@ -143,11 +171,12 @@ def test_few_or_mixed_responses_and_later_evaluations_show_none():
     assert not Record().diagnose_evaluation(evaluation(0.0, step=10), 80)
 
 
-def test_a_collapse_of_the_held_out_accuracy_shows_that_training_has_diverged():
-    record = Record()
+@pytest.mark.parametrize(("last", "said"), [(WRONG, DIVERGED), (HEALTHY, REWARD_FAILED)])
+def test_a_collapse_of_the_held_out_accuracy_is_a_divergence_if_the_policy_has_moved(last, said):
+    record = Record(steps=[msgspec.structs.replace(step_row(0), stats=stats) for stats in (HEALTHY, last)])
     record.evaluated(EvalRound(0, 0, 64, 0, [], rewards=[0.0, 1.0] * 32), 1.0, TokenAccount())
     assert not record.diagnose_evaluation(EvalRound(2, 2, 64, 0, [], rewards=[0.0, 0.0, 0.0, 1.0] * 16), 80)
-    assert record.diagnose_evaluation(evaluation(0.0, n=64, step=2), 80) == DIVERGED
+    assert record.diagnose_evaluation(evaluation(0.0, n=64, step=2), 80) == said
 
 
 def test_the_log_and_the_status_of_a_run_name_a_fault_of_the_first_evaluation(caplog):

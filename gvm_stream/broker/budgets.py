@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gvm_stream.config import BUDGETS, RunSection
-from gvm_stream.wire.measure import valid_evaluations
+from gvm_stream.wire.measure import success_guessed, target_score, valid_evaluations
 
 ALL_DONE = "all batches are done"
 """Why a run has ended after `run.steps`."""
@@ -20,14 +20,16 @@ class Spent(NamedTuple):
     seconds: float
     epochs: float
     accuracy: float
-    """Highest held-out accuracy so far."""
+    """Highest held-out score so far, as `wire.measure.target_score` gives it."""
     judge_calls: int = 0
     judge_tokens: int = 0
 
     @classmethod
     def of_report(cls, report: Mapping[str, Any]) -> Spent:
         tokens, evaluations = report["tokens"], valid_evaluations(report)
-        accuracy = max((row["accuracy"] or 0.0 for row in evaluations), default=0.0)
+        accuracy = target_score(
+            [(row["accuracy"], row.get("reward")) for row in evaluations], guessed=success_guessed(report)
+        )
         judge = [report.get("judge", {}).get(name, 0) for name in ("calls", "tokens")]
         generated = tokens["generated"] - tokens["evaluation"]
         return cls(generated, report["seconds"], report.get("epochs", 0.0), accuracy, *judge)

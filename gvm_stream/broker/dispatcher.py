@@ -368,7 +368,7 @@ class Dispatcher:
             if not group.members and not group.unused:
                 log.warning("prompt %s: none of its %d rollouts has a verdict", group.prompt, group.planned)
         for row in effects.evaluated:
-            show_evaluation(self._metrics, row)
+            show_evaluation(self._metrics, row, self.state.record.measure)
         if effects.evaluated and (harm := self.state.harm):
             log.warning("%s", harm)
         if effects.problem:

@@ -40,6 +40,7 @@ class OutgoingMessages:
         prompt = self._prompts[item.prompt]
         training = not is_evaluation(item.rollout_id)
         prepared = self._state.methods.prompts and training
+        step, epoch = (item.step, self._state.epochs_before(item.step)) if training else self._state.scored_at
         return m.WorkOrder(
             work=item.rollout_id,
             attempt=item.attempt,
@@ -49,11 +50,11 @@ class OutgoingMessages:
             verifier=prompt.verifier,
             question=prompt.text if prompt.columns else "",
             columns=prompt.columns,
-            step=item.step,
-            steps=max(self._state.expected_steps, item.step + training),
+            step=step,
+            steps=max(self._state.expected_steps, step + 1) if training else step,
             rounds=training and self._state.allocator.planner.capabilities.design != "planned",
             group=self._state.group_of(item.rollout_id) if self._state.comparing else "",
-            epoch=self._state.epochs_before(item.step),
+            epoch=epoch,
             greedy=item.group == GREEDY,
         )
 

@@ -284,7 +284,7 @@ class RunState:
             log.warning("the policy's entropy has collapsed, %s. %s %s", fall, MEANING, ADVICE)
         config = self._config
         problem = self.record.diagnose(
-            config.sampling.max_tokens, self.record.rewards.problem(config), config.verifier.overlong.mode
+            config.sampling.max_tokens, self.record.reward_problem(config), config.verifier.overlong.mode
         )
         if problem and not again:
             log.warning("likely wrong: %s", problem)
@@ -309,6 +309,14 @@ class RunState:
     def expected_steps(self) -> int:
         """Number of batches of the run, which is an estimate while a budget is not used up."""
         return self.length.steps if self.length and not self.last else self.steps
+
+    @property
+    def scored_at(self) -> tuple[int, float]:
+        """Step and epoch that rewards are told in evaluations (`Record.scored_at`)."""
+        if self.record.scored_at:
+            return self.record.scored_at
+        steps = max(1, min(self.steps, self.estimate_length(self.seconds).steps))
+        return steps, steps * self._config.allocation.prompts_per_step / max(1, len(self.allocator.prompts.ids))
 
     @property
     def pinned_version(self) -> int | None:
@@ -343,10 +351,11 @@ class RunState:
     def spent(self, seconds: float, more_groups: int = 0) -> Spent:
         """Return how far the run has come, with `more_groups` that are not committed yet."""
         account, groups = self.allocator.account, more_groups + self.record.groups
-        accuracy = max((row.accuracy for row in self.record.valid), default=0.0)
         tokens = account.generated - account.tokens[Disposition.EVALUATION]
         epochs = groups / max(1, len(self.allocator.prompts.ids))
-        return Spent(tokens, seconds, epochs, accuracy, self.record.judge_calls, self.record.judge_tokens)
+        return Spent(
+            tokens, seconds, epochs, self.record.target_score, self.record.judge_calls, self.record.judge_tokens
+        )
 
     def spent_with(self, step: int, seconds: float) -> Spent:
         """Return how far the run has come with the next batch. With `carry_over`, finished rollouts of later batches do
@@ -555,7 +564,7 @@ class RunState:
                 effects.problem = self.record.diagnose_evaluation(
                     finished,
                     self._config.eval_sampling.max_tokens,
-                    self.record.rewards.problem(self._config),
+                    self.record.reward_problem(self._config),
                     self._config.verifier.overlong.mode,
                 )
         else:
@@ -615,6 +624,7 @@ class RunState:
     def _evaluate_if_due(self, step: int, version: int) -> None:
         if not self.evaluation.prompts:
             return
+        self.record.scored_at = self.scored_at
         evaluate, least = self._config.eval, MIN_GROUP if self.comparing else 1
         if step in (0, self.steps):
             samples = max(least, self._config.eval_samples())

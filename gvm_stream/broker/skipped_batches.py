@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gvm_stream.broker.history.record import Record
-from gvm_stream.diagnosis import has_diverged
+from gvm_stream.diagnosis import has_fallen
 
 LEARNED = "nothing is left to learn: no group of the last {} batches gave a gradient"
 
@@ -18,7 +18,11 @@ def skipped_problem(record: Record, skipped: int, missing: str) -> str:
     last = [one for one in stats[-skipped:] if one.groups]
     succeeds = any(one.unsolved_groups < one.groups for one in last)
     improved = sum(one.reward_mean - stats[0].reward_mean for one in last) > 0
-    if any(row.trained for row in rows) and (succeeds or improved) and not has_diverged(stats):
+    if (
+        any(row.trained for row in rows)
+        and (succeeds or improved)
+        and not has_fallen(stats, guessed=record.success_guessed)
+    ):
         return ""
     likely = record.diagnosis or "the responses to each prompt have equal rewards"
     return (

@@ -86,13 +86,9 @@ def waits(broker: Broker) -> list[Waiting]:
     if current is not None and published:
         planned = current.planned + (current.greedy.planned if current.greedy else 0)
         run("evaluation", f"evaluation after batch {current.step}: {current.left} of {planned} rollouts left")
-    if broker.learner.wanted is not None and published:
-        if current is None or state.allocator.batch(broker.learner.wanted) is None:
-            run(
-                "rollouts",
-                f"rollouts of batch {broker.learner.wanted}: {state.num_running} are running",
-                str(broker.learner.wanted),
-            )
+    if (wanted := broker.learner.wanted) is not None and published:
+        if current is None or state.allocator.batch(wanted) is None:
+            run("rollouts", f"rollouts of batch {wanted}: {state.num_running} are running", str(wanted))
     elif learners and published and committed < state.steps:
         run("training", f"the learner to train on batch {committed}", str(committed))
     elif learners and published and current is None:
@@ -186,7 +182,7 @@ def comparable_gain(allocator: OnlineAllocator, *, in_seconds: bool = False) -> 
 def report(broker: Broker, now: float) -> RunReport:
     """Return the content of report.json. Call this once the run is done. If the run is finished, rollouts that are
     still pending count as cancelled; an interrupted run may still use them."""
-    state, stop = broker.dispatcher.state, broker.stopping
+    state, stop, producers = broker.dispatcher.state, broker.stopping, broker.producers
     allocator = state.allocator
     account, ledger = allocator.account, allocator.ledger
     finished = stop is not None and stop.final
@@ -217,11 +213,7 @@ def report(broker: Broker, now: float) -> RunReport:
             "categories": state.categories.table(superseded=state.record.superseded >= 0),
         },
         costs=msgspec.to_builtins(state.costs),
-        producer_shares={
-            "verifier": broker.producers.verifying_s / broker.producers.connected_s
-            if broker.producers.connected_s
-            else None
-        },
+        producer_shares={"verifier": producers.verifying_s / producers.connected_s if producers.connected_s else None},
         quarantined=allocator.quarantined,
         flaky=[msgspec.to_builtins(prompt) for prompt in state.flaky.report()],
         faults={
@@ -281,6 +273,8 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
         metrics.total("gvm_rollouts", sum(ledger.ended[outcome] for ledger in ledgers), label=outcome)
     metrics.set("gvm_rollouts_running", state.num_running)
     metrics.set("gvm_ledger_conserved", float(state.conserved))
+    for evaluated in state.record.valid[-1:]:
+        metrics.set("gvm_heldout_score", evaluated.score(state.record.measure))
     metrics.set("gvm_heldout_fallen", float(bool(state.harm)))
     metrics.set("gvm_producers", len(broker.peers.of("producer")))
     metrics.set("gvm_producers_missing", broker.roster.expected_producers - len(broker.peers.of("producer")))

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from gvm_stream.allocator.types import ClosedGroup
 from gvm_stream.broker.history.record import EvalRow
 from gvm_stream.metrics import Metrics
+from gvm_stream.wire.measure import Measure
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ class Tally:
             metrics.count("gvm_exits", number, label=exit)
 
 
-def show_evaluation(metrics: Metrics, row: EvalRow) -> None:
+def show_evaluation(metrics: Metrics, row: EvalRow, measure: Measure) -> None:
     """Put a finished evaluation into the metrics and the log."""
     if not row.valid:
         verdicts = f"only {row.samples} of its {row.planned} responses have a verdict"
@@ -47,8 +48,8 @@ def show_evaluation(metrics: Metrics, row: EvalRow) -> None:
     metrics.set("gvm_heldout_reward", math.nan if row.reward is None else row.reward)
     for name, part in row.sets.items():
         metrics.set("gvm_heldout_set_accuracy", part.accuracy, name)
-    parts = ", ".join(f"{name} {part.accuracy:.3f}" for name, part in row.sets.items())
-    log.info("held-out accuracy after %d batches: %.3f%s", row.step, row.accuracy, f" ({parts})" * bool(parts))
+    parts = ", ".join(f"{name} {part.score(measure):.3f}" for name, part in row.sets.items())
+    log.info("held-out %s after %d batches: %.3f%s", measure, row.step, row.score(measure), f" ({parts})" * bool(parts))
 
 
 def count_stale(metrics: Metrics, groups: Sequence[ClosedGroup], stale: set[int]) -> None:

@@ -11,6 +11,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -35,7 +36,7 @@ from gvm_stream.data.groups import grouped_parts
 from gvm_stream.data.prompts import Prompt, measured
 from gvm_stream.data.store import left_out, samples_heldout
 from gvm_stream.diagnosis import lost_rewards
-from gvm_stream.display.report.file import report_file
+from gvm_stream.display.report.file import load_report, report_file
 from gvm_stream.environments.tools.check import check_tools
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.errors import DataError, ModelError, StreamError, plain
@@ -57,6 +58,7 @@ from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable,
 from gvm_stream.wire.images import with_local_images
 
 NOT_ENDED = VerdictUnscorable("the rollout did not end", "environment")
+BLANK = VerifyItem(answer="", response="")
 NEARLY_ALL = 0.9
 """Share of truncated responses above which there is a warning."""
 
@@ -117,7 +119,7 @@ def _evaluate(
     make = partial(with_weights, make, config, required=checkpoint is not None or is_adapter(run.model.source))
     comparing = () if config.environment.id else grouped_parts(config, heldout)
     asked = [prompt for prompt in heldout for _ in range(max(config.eval_samples(), MIN_GROUP * bool(comparing)))]
-    completions, verdicts = _scored(config, run, make, decode, asked, comparing)
+    completions, verdicts = _scored(config, run, make, decode, asked, comparing, _end_of_run(run, folder))
     found = EvalRound(0, 0, planned=len(asked), left=0, queue=[])
     for prompt, completion, verdict in zip(asked, completions, verdicts, strict=True):
         if isinstance(verdict, VerdictScored):
@@ -155,6 +157,14 @@ def _evaluate(
     return msgspec.json.encode(result).decode() if as_json else _in_words(found, result)
 
 
+def _end_of_run(config: Config, folder: Path | None) -> VerifyItem:
+    """Return an empty item with the progress that rewards are told, which is that of the run's own evaluations."""
+    steps, epoch = float(config.run.steps), config.run.epochs or 1.0
+    with suppress(DataError):
+        steps, epoch = (folder and load_report(folder).get("heldout_scored_at")) or (steps, epoch)
+    return replace(BLANK, step=int(steps), max_steps=int(steps), epoch=epoch)
+
+
 def _scored(
     config: Config,
     run: Config,
@@ -162,15 +172,16 @@ def _scored(
     decode: Callable[[Sequence[int]], str],
     asked: Sequence[Prompt],
     comparing: Sequence[str],
+    blank: VerifyItem,
 ) -> tuple[list[Completion], list[Verdict]]:
     """Return a rollout and its verdict for each of the prompts `asked`."""
     if config.environment.id:
-        completions = run_process(partial(play, run, make, asked))
+        completions = run_process(partial(play, run, make, asked, blank))
         verdicts = [completion.verdict or NOT_ENDED for completion in completions]
     elif config.environment.multi_turn:
-        completions = run_process(partial(play, run, make, asked))
+        completions = run_process(partial(play, run, make, asked, blank))
         ended = [n for n, completion in enumerate(completions) if completion.messages]
-        judged = judge(config, [asked[n] for n in ended], [completions[n] for n in ended], decode, comparing)
+        judged = judge(config, [asked[n] for n in ended], [completions[n] for n in ended], decode, comparing, blank)
         by_number = dict(zip(ended, judged, strict=True))
         verdicts = [by_number.get(n, one.verdict or NOT_ENDED) for n, one in enumerate(completions)]
     else:
@@ -179,7 +190,7 @@ def _scored(
         engine.close()
         if failed := [one for one in completions if one.finish == "error"]:
             raise ModelError(f"the engine has failed at {len(failed)} of {len(asked)} responses: {failed[0].error}")
-        verdicts = judge(config, asked, completions, decode, comparing)
+        verdicts = judge(config, asked, completions, decode, comparing, blank)
     return completions, verdicts
 
 
@@ -205,12 +216,13 @@ def judge(
     completions: Sequence[Completion],
     decode: Callable[[Sequence[int]], str],
     comparing: Sequence[str] = (),
+    blank: VerifyItem = BLANK,
 ) -> list[Verdict]:
     items = [
         completion.item(
-            VerifyItem(
+            replace(
+                blank,
                 answer=prompt.answer,
-                response="",
                 question=prompt.text,
                 columns=prompt.columns,
                 kind=prompt.verifier,
@@ -225,7 +237,9 @@ def judge(
     return run_process(partial(scoring.evaluate, config.verifier, groups, comparing))
 
 
-async def play(config: Config, make: Callable[[], Engine], prompts: Sequence[Prompt]) -> list[Completion]:
+async def play(
+    config: Config, make: Callable[[], Engine], prompts: Sequence[Prompt], blank: VerifyItem = BLANK
+) -> list[Completion]:
     """Return one rollout in the environment for each prompt, in the order of the prompts."""
     send, events = trio.open_memory_channel[Event](math.inf)
     done: dict[int, Completion] = {}
@@ -244,7 +258,7 @@ async def play(config: Config, make: Callable[[], Engine], prompts: Sequence[Pro
         while len(done) < len(prompts):
             while waiting and len(episodes.progress) < config.producer.slots:
                 number, prompt = waiting.popleft()
-                episodes.submit([request(config, number, prompt)])
+                episodes.submit([request(config, number, prompt, blank)])
             event = await episodes.events.receive()
             if isinstance(event, EngineDied):
                 raise event.error
@@ -254,7 +268,7 @@ async def play(config: Config, make: Callable[[], Engine], prompts: Sequence[Pro
     return [done[i] for i in range(len(prompts))]
 
 
-def request(config: Config, number: int, prompt: Prompt) -> Request:
+def request(config: Config, number: int, prompt: Prompt, blank: VerifyItem = BLANK) -> Request:
     return Request(
         id=number,
         prompt_tokens=np.frombuffer(prompt.tokens, "<i4"),
@@ -265,7 +279,7 @@ def request(config: Config, number: int, prompt: Prompt) -> Request:
         min_p=config.eval_sampling.min_p,
         stop=config.sampling.stops,
         kind=SampleKind.EVALUATION,
-        judged=VerifyItem(answer="", response="", columns=prompt.columns, kind=prompt.verifier, prompt=prompt.id),
+        judged=replace(blank, columns=prompt.columns, kind=prompt.verifier, prompt=prompt.id),
     )
 
 

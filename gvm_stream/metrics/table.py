@@ -183,6 +183,13 @@ TABLE: tuple[Spec, ...] = (
     Spec(
         "allocator",
         "gauge",
+        "gvm_heldout_score",
+        "Score of the last held-out evaluation by which the run is judged: its accuracy, or else its mean reward.",
+        start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "gauge",
         "gvm_heldout_fallen",
         "1 if the last held-out evaluation is worse than the first, beyond its 95 % interval.",
     ),

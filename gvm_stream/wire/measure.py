@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any, Literal
 
@@ -35,9 +35,18 @@ def choose_measure(evaluations: Iterable[tuple[float | None, float | None]], *, 
     return "reward" if guessed or not any(accuracy for accuracy, _ in scored) else "accuracy"
 
 
-def success_guessed(report: RunReport) -> bool:
+def target_score(evaluations: Sequence[tuple[float | None, float | None]], *, guessed: bool) -> float:
+    """Return the highest score of the evaluations that `run.target_accuracy` is compared with, or 0. The target is a
+    share, so mean rewards above 1 do not reach it. Nor do partial rewards, if the reward defines a success."""
+    if not (guessed and choose_measure(evaluations, guessed=True) == "reward"):
+        return max((accuracy or 0.0 for accuracy, _ in evaluations), default=0.0)
+    highest = max(reward for _, reward in evaluations if reward is not None)
+    return highest if round(highest, 9) <= 1 else 0.0
+
+
+def success_guessed(report: Mapping[str, Any]) -> bool:
     """Older reports say it only in their diagnosis."""
-    return report.get("success_guessed", GUESSED.partition(",")[0] in str(report.get("diagnosis")))
+    return bool(report.get("success_guessed", GUESSED.partition(",")[0] in str(report.get("diagnosis"))))
 
 
 def measure_of(report: RunReport) -> Measure:

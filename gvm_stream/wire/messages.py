@@ -503,7 +503,8 @@ class WorkOrder(Message, HasRolloutId, frozen=True, kw_only=True):
     columns: str = ""
     """The other columns of the prompt's row as a JSON object, for verifiers that need them."""
     step: int = 0
-    """Number of batches before the one of this rollout."""
+    """Number of batches before the one of this rollout. In evaluations, this and the next two are those of the run's
+    end."""
     steps: int = 0
     """Expected number of batches of the run; 0 if the allocator does not say."""
     epoch: float = 0.0

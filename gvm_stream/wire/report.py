@@ -265,6 +265,12 @@ class CategoryReport(TypedDict):
     """Standard error of `accuracy`, clustered by prompt."""
     accuracy_before: NotRequired[float | None]
     """Its held-out accuracy before training; null if that is unknown, or was measured with other settings."""
+    reward: NotRequired[float | None]
+    """Its mean held-out reward in the last complete evaluation."""
+    reward_standard_error: NotRequired[float | None]
+    """Standard error of `reward`, clustered by prompt."""
+    reward_before: NotRequired[float | None]
+    """Its mean held-out reward before training."""
 
 
 class AllocationReport(TypedDict):
@@ -341,6 +347,8 @@ class RunReport(TypedDict):
     """Held-out accuracy after the last batch; null if the run did not get there."""
     heldout_greedy: NotRequired[list[float | None]]
     """Pair of held-out accuracies with greedy decoding, if `eval.greedy` has asked for them."""
+    heldout_scored_at: NotRequired[list[float] | None]
+    """`global_step` and `epoch` of the `trainer_state` that reward functions got in all evaluations."""
     heldout_reward: NotRequired[list[float | None]]
     """Pair of mean held-out rewards."""
     heldout_reward_standard_error: NotRequired[list[float | None]]

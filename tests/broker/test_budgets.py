@@ -5,12 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.budgets import Spent
 from gvm_stream.broker.dispatcher import Dispatcher
+from gvm_stream.broker.evaluation import EvalRound
+from gvm_stream.broker.history.record import Record
 from gvm_stream.broker.peers import Peer
 from gvm_stream.config import EvalSection, RunSection
 from gvm_stream.metrics import Metrics
+from gvm_stream.verify.reward.history import RewardHistory
 from gvm_stream.wire import messages as m
+from tests.support.report_samples import report as report_of
 from tests.support.scripted_peers import Learner, config, done, prompt_set, ready, rollout_of
 
 
@@ -110,10 +115,45 @@ def test_learner_policy_and_reward_functions_are_told_the_length_of_the_run(run,
 
     stage.play(until=note)
     assert len(learner.model) == pytest.approx(steps, abs=1)
-    orders = [order for work in producer.all(m.Work) for order in work.orders if order.step >= 3]
+    orders = [order for work in producer.all(m.Work) for order in work.orders if order.step >= 3 and order.work >= 0]
     assert {order.step for order in orders} >= set(range(3, steps - 1))
     for found in (told[len(told) // 2 :], [one.steps for one in (*orders, *learner.model[3:])]):
         assert found == pytest.approx([len(learner.model)] * len(found), abs=1)
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.parametrize("run", [{"steps": 10}, {"epochs": 0.5}, {"max_generated_tokens": 180}])
+def test_a_reward_that_reads_the_step_scores_all_evaluations_as_at_the_end(run, snapshot):
+    stage, learner, (producer,) = ready(with_budget(every=2, **run), p=30)
+    stage.play(until=lambda: len(learner.model) == 3)
+    stage.turn()
+    stage.commit(snapshot=snapshot)
+    stage.restart()
+    stage.wait(2.0)
+    stage.play()
+    orders = [order for work in producer.all(m.Work) for order in work.orders if order.work < 0]
+    ((step, steps, epoch),) = {(order.step, order.steps, order.epoch) for order in orders}
+    assert len(stage.report()["history"]["evaluations"]) == 6
+    assert stage.report()["heldout_scored_at"] == [step, epoch] == [steps, steps * 2 / 40]
+    assert steps == 10 or "max_generated_tokens" in run  # whose end can only be guessed
+
+
+@pytest.mark.parametrize(
+    ("rewards", "guessed", "score"),
+    [
+        ([0.6, 1.0], True, 0.8),  # and not the guessed accuracy of 1
+        ([0.0, 0.4], True, 0.2),
+        ([0.0, 1.0], True, 0.5),
+        ([0.3, 1.0], False, 0.5),
+        ([0.3, 0.4], False, 0.0),  # partial rewards without any success
+        ([6.0, 9.0], True, 0.0),  # no share
+    ],
+)
+def test_a_target_is_compared_with_the_same_score_in_a_run_and_in_its_report(rewards, guessed, score):
+    record = Record(rewards=RewardHistory(guessed=guessed))
+    record.evaluated(EvalRound(0, 0, 2, 0, [], rewards=rewards), 1.0, TokenAccount())
+    assert record.target_score == Spent.of_report(report_of(record)).accuracy == pytest.approx(score)
+    assert ("cannot end this run" in record.reward_problem(with_budget(1, target_accuracy=0.9))) == (rewards[0] > 1)
 
 
 def skipping(monkeypatch, *, trained: int, unsolved: int):
@@ -141,7 +181,8 @@ def test_a_run_that_has_learned_all_it_can_is_finished_and_evaluated(monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("trained", "unsolved", "words"), [(0, 32, "no response is"), (0, 0, "every response is"), (3, 32, "learner.lr")]
+    ("trained", "unsolved", "words"),
+    [(0, 32, "no response is"), (0, 0, "every response is"), (3, 32, "the reward may have")],
 )
 def test_a_run_that_never_had_a_signal_or_has_lost_it_fails_with_the_cause(monkeypatch, trained, unsolved, words):
     report = skipping(monkeypatch, trained=trained, unsolved=unsolved)

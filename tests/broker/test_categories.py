@@ -3,11 +3,15 @@
 import msgspec
 import pytest
 
+from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.categories import MAX_SHOWN, CategoryShares
+from gvm_stream.broker.history.record import Record
 from gvm_stream.config import DataSection
 from gvm_stream.data.prompts import Prompt, PromptSet
+from gvm_stream.display.report.census import category_rows
 from gvm_stream.display.report.page import render
+from gvm_stream.verify.reward.history import RewardHistory
 from tests.support.report_samples import ALLOCATION, report
 
 TRAIN = {"train-a-0": "easy", "train-a-1": "easy", "train-a-2": "<hard>", "train-b-0": None}
@@ -80,3 +84,14 @@ def test_of_many_labels_only_the_largest_are_followed():
 def test_the_page_shows_labels_as_text(shares):
     page = render(report(allocation=ALLOCATION | {"categories": shares.table(), "effective_prompts": 1234.0}), "run")
     assert all(text in page for text in ("level: &lt;hard&gt;", "80.0 %", "0.750", "<dd>1,234</dd>"))
+
+
+def test_a_run_that_is_judged_by_its_reward_shows_that_for_each_category():
+    shares, graded = shares_of(), Record(rewards=RewardHistory(guessed=True))
+    for step, reward in enumerate((0.625, 0.875)):
+        result = EvalRound(step, step, 1, 0, [])
+        result.add("heldout-a-0", reward, success=True)
+        shares.evaluated(result)
+        graded.evaluated(result, 1.0, TokenAccount())
+    content = report(graded, allocation=ALLOCATION | {"categories": shares.table()})
+    assert category_rows(content)[1] == ("level: easy", "50.0 %", "-", "0.625", "0.875")

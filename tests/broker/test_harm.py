@@ -7,7 +7,10 @@ from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.harm import harm
 from gvm_stream.broker.history.record import Record, StepRow
+from gvm_stream.diagnosis import REWARD_FAILED
+from gvm_stream.display.report.verdicts import learned
 from gvm_stream.wire.messages import StepStats
+from tests.support.report_samples import report
 
 PROMPTS, BATCHES = 100, 10
 USUAL = StepStats(
@@ -65,3 +68,21 @@ def test_a_recovery_or_another_reward_ends_the_notice():
     assert not harm(record_of(50, 20, 50))
     (record := record_of(50, 20)).forget_rewards()
     assert not harm(record)
+
+
+def test_a_fall_is_not_put_down_to_a_policy_that_has_not_moved_or_whose_reward_is_suspected():
+    still, silent = record_of(50, 20), record_of(50, 0)
+    still.steps = [replace(row, stats=replace(row.stats, lr=1e-9)) for row in still.steps]
+    silent.diagnosis = REWARD_FAILED
+    for record, doubt in ((still, "The policy has hardly moved"), (silent, "The reward may have stopped working")):
+        assert harm(record).startswith("The held-out accuracy fell from 0.500")
+        assert doubt in harm(record)
+        assert "learner.lr" not in harm(record)
+
+
+@pytest.mark.parametrize("solved", [20, 80])
+def test_the_report_neither_praises_nor_blames_a_policy_that_has_not_moved(solved):
+    record = record_of(50, solved)
+    assert learned(report(record)).answer in ("Yes", "It got worse")
+    record.steps = [replace(row, stats=replace(row.stats, lr=1e-9)) for row in record.steps]
+    assert learned(report(record)).answer == "Cannot be told"

@@ -57,7 +57,7 @@ def test_a_stricter_reward_is_no_divergence(code, diagnosis):
 
     def batches(solved):
         stats = replace(row.stats, groups=32, unsolved_groups=32 - solved, reward_mean=solved / 64, response_tokens=5)
-        return [replace(row, stats=stats)] * 3
+        return [replace(row, stats=replace(stats, entropy=1 / (1 + solved), lr=1e-4))] * 3
 
     record.steps = batches(30) + batches(0)
     assert record.diagnose(16) == diagnosis

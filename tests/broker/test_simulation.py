@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gvm_stream.broker import broker
+from gvm_stream.broker import broker, roster
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.broker.producer_side import ProducerSide
 from gvm_stream.broker.run_state import RunState
@@ -49,7 +49,7 @@ def test_many_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the
         (EvalRow, "valid", property(lambda self: self.samples > 0), "kill_producer", "best is of another batch"),
         (ProducerSide, "_repeat", lambda self, now: None, "lose_messages", "no progress|left behind|best"),
         (broker, "LastWords", RolloutReport, "fail_learner", "a goodbye is discarded"),
-        (broker, "check_same_run", lambda hello, ours: "", "other_run", "of another run has joined|is refused"),
+        (roster, "check_same_run", lambda hello, ours: "", "other_run", "of another run has joined|is refused"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, owner, name, planted, fault, found):

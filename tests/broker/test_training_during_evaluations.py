@@ -45,12 +45,5 @@ def test_an_evaluation_whose_weights_are_damaged_is_left_out(tmp_path, caplog):
     assert "cannot be evaluated any more" in caplog.text
 
 
-def test_rewards_are_told_the_step_and_epoch_of_the_evaluated_weights(tmp_path):
-    evaluation = overtaken(world := make(tmp_path))
-    order = world.allocator.broker.dispatcher._outgoing.order(world.allocator.state.evaluation.ledger.running()[0])
-    groups = evaluation.step * world.config.allocation.prompts_per_step
-    assert (order.step, order.epoch) == (evaluation.step, groups / len(world.prompts.train))
-
-
 def test_the_learner_waits_for_a_score_that_may_end_the_run(tmp_path):
     assert overtaken(make(tmp_path, **{"run.target_accuracy": 1.0})) is None

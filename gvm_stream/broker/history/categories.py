@@ -1,4 +1,4 @@
-"""Each category's share of the rollouts, beside its share of the prompts and its held-out accuracy."""
+"""Each category's share of the rollouts, beside its share of the prompts and its held-out score."""
 
 from __future__ import annotations
 
@@ -27,6 +27,8 @@ class CategoryShares:
         self._heldout: dict[str, tuple[float, float]] = {}
         """Accuracy and its standard error in the last complete evaluation."""
         self._before: dict[str, float] = {}
+        self._rewards: dict[str, tuple[float | None, float, float | None]] = {}
+        """Mean reward before training, and that of the last complete evaluation with its standard error."""
 
     def sampled(self, position: int) -> None:
         """Count a scored rollout of the training prompt at this position."""
@@ -43,6 +45,12 @@ class CategoryShares:
             for name in self._names(prompt, self._prompts.heldout_labels.get(prompt, ())):
                 parts[name].add(prompt, reward, success=success)
         self._heldout = {name: (one.accuracy, one.standard_error) for name, one in parts.items() if name in self._sizes}
+        before = {name: one[0] for name, one in self._rewards.items()}
+        self._rewards = {
+            name: (before.get(name) if result.step else one.reward, one.reward, one.reward_standard_error)
+            for name, one in parts.items()
+            if name in self._sizes
+        }
         if result.step == 0:
             self._before = {name: accuracy for name, (accuracy, _) in self._heldout.items()}
 
@@ -51,12 +59,16 @@ class CategoryShares:
         rows: dict[str, CategoryReport] = {}
         for name, size in self._sizes.items():
             accuracy, error = self._heldout.get(name, (None, None))
+            reward_before, reward, reward_error = self._rewards.get(name, (None, None, None))
             rows[name] = {
                 "prompt_share": size / len(self._prompts.train),
                 "rollout_share": self._rollouts[name] / self._total if self._total else None,
                 "accuracy": accuracy,
                 "standard_error": error,
                 "accuracy_before": None if superseded else self._before.get(name),
+                "reward": reward,
+                "reward_standard_error": reward_error,
+                "reward_before": None if superseded else reward_before,
             }
         return rows
 
@@ -67,12 +79,14 @@ class CategoryShares:
             "rollouts": dict(self._rollouts),
             "heldout": heldout,
             "before": dict(self._before),
+            "rewards": {name: list(one) for name, one in self._rewards.items()},
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._total, self._rollouts = state.get("total", 0), Counter(state.get("rollouts", {}))
         self._heldout = {name: tuple(pair) for name, pair in state.get("heldout", {}).items()}
         self._before = dict(state.get("before", {}))
+        self._rewards = {name: tuple(one) for name, one in state.get("rewards", {}).items()}
 
     @cached_property
     def _sizes(self) -> dict[str, int]:

@@ -7,10 +7,11 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from gvm_stream.broker.history.entropy import entropy_trend
+from gvm_stream.diagnosis import REWARD_FAILED, is_still
 from gvm_stream.wire.measure import Measure, change_in_words
 
 if TYPE_CHECKING:
-    from gvm_stream.broker.history.record import EvalRow, Record, SetRow
+    from gvm_stream.broker.history.record import EvalRow, Record
     from gvm_stream.wire.messages import StepStats
 
 WINDOW = 5
@@ -35,7 +36,15 @@ def harm(record: Record, *, judged_in_groups: bool = False) -> str:
         return ""
 
     def score(row: EvalRow) -> float:
-        return _score((row.greedy if by_greedy else None) or row, measure)
+        return ((row.greedy if by_greedy else None) or row).score(measure)
+
+    fall = (
+        f"{'greedy ' * by_greedy}held-out {measure} fell from {score(first):.3f} to {score(last):.3f} by batch "
+        f"{last.step}, a change of {change_in_words(change)}"
+    )
+    batches = [row.stats for row in record.steps[first.step : last.step]]
+    if doubt := reward_doubt(batches, record.diagnosis):
+        return f"The {fall}. {doubt}"
 
     evaluated = record.best()
     best = record.accuracy_at(evaluated.best) if evaluated and evaluated.best else None
@@ -45,16 +54,18 @@ def harm(record: Record, *, judged_in_groups: bool = False) -> str:
         where = f"that of batch {first.step}, if you have kept its checkpoint"
     else:
         where = FIRST_IS_BEST
-    cause = _cause([row.stats for row in record.steps[first.step : last.step]], last, measure)
     return (
-        f"The model got worse: its {'greedy ' * by_greedy}held-out {measure} fell from {score(first):.3f} to "
-        f"{score(last):.3f} by batch {last.step}, a change of {change_in_words(change)}. Likely cause: {cause}. The "
-        f"best model is {where}."
+        f"The model got worse: its {fall}. Likely cause: {_cause(batches, last, measure)}. The best model is {where}."
     )
 
 
-def _score(row: EvalRow | SetRow, measure: Measure) -> float:
-    return row.reward if measure == "reward" and row.reward is not None else row.accuracy
+def reward_doubt(batches: Sequence[StepStats], diagnosis: str) -> str:
+    """Return why a change of the held-out score over these batches may not be one of the model, or an empty string."""
+    if REWARD_FAILED in diagnosis:
+        return "The reward may have stopped working, so this says nothing about the model."
+    if is_still(batches):
+        return "The policy has hardly moved, so this is chance or a change of the reward; `gvm-stream rollouts` tells."
+    return ""
 
 
 def _cause(batches: Sequence[StepStats], last: EvalRow, measure: Measure) -> str:

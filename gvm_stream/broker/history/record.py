@@ -21,20 +21,27 @@ from gvm_stream.allocator.types import Disposition
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.entropy import EntropyTrend, entropy_trend
 from gvm_stream.broker.history.variance import VarianceHistory
+from gvm_stream.config import Config
 from gvm_stream.data.store import LeftOut
 from gvm_stream.diagnosis import (
     ALL_ACCEPTED,
+    COMPARED,
     DIVERGED,
     MIN_RESPONSES,
     NONE_ACCEPTED,
+    REWARD_FAILED,
     SEVERAL,
+    TRUNCATED_SHARE,
     diagnosis,
     evaluation_diagnosis,
+    fallen_reward,
     has_collapsed,
+    has_moved,
+    is_still,
 )
 from gvm_stream.verify.reward.history import PartMeans, RewardHistory
 from gvm_stream.verify.verdict import TIMEOUT
-from gvm_stream.wire.measure import Measure, choose_measure, is_complete, paired_change
+from gvm_stream.wire.measure import Measure, choose_measure, is_complete, paired_change, target_score
 from gvm_stream.wire.messages import Evaluated, RelativeVariance, StepDone, StepStats
 from gvm_stream.wire.report import AllocationReport, CostsReport, HeldoutChange, RunReport
 
@@ -50,6 +57,10 @@ SUPERSEDED = (
 )
 NEW_REWARD = (
     "the reward has changed after batch {}, so pass rates, stored successes and the diagnosis start afresh there"
+)
+NO_SHARE = (
+    "run.target_accuracy = {:g} cannot end this run, because its reward defines no success, and the mean reward is no "
+    "share: set verifier.success_threshold"
 )
 DIAGNOSED = 200
 """Number of first batches, and of last ones, that a diagnosis looks at."""
@@ -84,6 +95,9 @@ class SetRow(msgspec.Struct, frozen=True):
     pass_at_k_errors: dict[str, float]
     reward: float | None = None
     reward_standard_error: float | None = None
+
+    def score(self, measure: Measure) -> float:
+        return self.reward if measure == "reward" and self.reward is not None else self.accuracy
 
 
 def set_row(part: EvalRound) -> SetRow:
@@ -139,6 +153,9 @@ class EvalRow(msgspec.Struct, frozen=True):
     def mean_reward(self) -> float:
         return self.accuracy if self.reward is None else self.reward
 
+    def score(self, measure: Measure) -> float:
+        return self.mean_reward if measure == "reward" else self.accuracy
+
 
 class Record(msgspec.Struct):
     """History of a run, as plain data that is part of the saved state."""
@@ -172,6 +189,9 @@ class Record(msgspec.Struct):
     variance: VarianceHistory = msgspec.field(default_factory=VarianceHistory)
     reward_since: int = 0
     """Number of batches that had an earlier reward."""
+    scored_at: tuple[int, float] | None = None
+    """Step and epoch that rewards are told in all valid evaluations: those of the run's end, as it was expected at the
+    first one. So a reward that changes with the step scores all of them alike."""
 
     def __post_init__(self) -> None:
         self.groups = sum(row.stats.groups for row in self.steps)
@@ -183,7 +203,7 @@ class Record(msgspec.Struct):
     def supersede(self) -> None:
         """Note that the evaluations so far cannot be compared with later ones."""
         self.evaluations = [msgspec.structs.replace(row, superseded=True) for row in self.evaluations]
-        self.first_scores, self.heldout_floor = {}, RewardFloor()
+        self.first_scores, self.heldout_floor, self.scored_at = {}, RewardFloor(), None
 
     def forget_rewards(self) -> None:
         """Note that later batches and evaluations have another reward."""
@@ -260,11 +280,18 @@ class Record(msgspec.Struct):
         self.collapsed = trend is not None and trend.collapsed
         return trend if self.collapsed else None
 
+    def reward_problem(self, config: Config) -> str:
+        """Return what the user should know about the rewards, as a sentence without its full stop, if anything."""
+        target = config.run.target_accuracy
+        no_share = target and self.success_guessed and any(round(row.mean_reward, 9) > 1 for row in self.valid)
+        return _both(self.rewards.problem(config), NO_SHARE.format(target) if no_share else "")
+
     def diagnose(self, max_tokens: int, of_rewards: str = "", overlong: str = "wrong") -> str:
         """Look for faults that the last batches share. Return what is likely wrong if that is new in this run, and an
         empty text otherwise. `of_rewards` is a problem with the rewards; the others are those of `diagnosis`."""
         batches, first = self._first_and_last(self.reward_since), self.accuracy_at(0)
-        found, few = diagnosis(batches, max_tokens, overlong), sum(one.groups for one in batches) < MIN_RESPONSES
+        found = diagnosis(batches, max_tokens, overlong, guessed=self.success_guessed)
+        few = sum(one.groups for one in batches) < MIN_RESPONSES
         if found in (NONE_ACCEPTED, ALL_ACCEPTED) and few and (self.reward_since or (first and 0 < first.accuracy < 1)):
             found = ""  # a few small batches may be alike by chance
         found = _both(of_rewards, found)
@@ -287,13 +314,24 @@ class Record(msgspec.Struct):
             self.diagnosis = of_rewards
         elif (
             (first := self.accuracy_at(0))
-            and DIVERGED not in self.diagnosis
+            and not (DIVERGED in self.diagnosis or REWARD_FAILED in self.diagnosis)
             and result.reward < first.mean_reward - (first.reward_standard_error or 0)
+            and result.reward <= fallen_reward(first.mean_reward, self.success_guessed)
         ):
             prompts = result.num_prompts
             if has_collapsed(first.accuracy * prompts, prompts, result.accuracy * prompts, prompts):
-                self.diagnosis = _both(of_rewards, DIVERGED)
+                self.diagnosis = _both(of_rewards, DIVERGED if self._has_moved(result) else REWARD_FAILED)
         return self._new_diagnosis()
+
+    def _has_moved(self, result: EvalRound) -> bool:
+        """Return whether anything but its rewards shows that an evaluation has another policy than the first."""
+        batches = [row.stats for row in self.steps[: result.step]]
+        if is_still(batches):
+            return False
+        compared = min(COMPARED, len(batches) // 2)
+        warned = any(stats.lr_warning for stats in batches[-1:])
+        truncated = result.truncated >= TRUNCATED_SHARE * len(result.rewards)
+        return warned or truncated or has_moved(batches[:compared], batches[len(batches) - compared :])
 
     def _first_and_last(self, start: int = 0) -> list[StepStats]:
         end = start + DIAGNOSED
@@ -341,14 +379,19 @@ class Record(msgspec.Struct):
         scored = [(row.accuracy, row.reward) for row in self.valid]
         return choose_measure(scored, guessed=self.success_guessed)
 
+    @property
+    def target_score(self) -> float:
+        """Highest held-out score that counts for `run.target_accuracy`."""
+        return target_score([(row.accuracy, row.reward) for row in self.valid], guessed=self.success_guessed)
+
     def best(self) -> Evaluated | None:
         """Return which trained weights were evaluated last, and which were the best."""
         if not self.evaluations or not (newest := self.evaluations[-1]).step:
             return None
-        by_reward = self.measure == "reward"
+        measure = self.measure
 
         def rank(row: EvalRow) -> tuple[float, float, int]:
-            return row.mean_reward if by_reward else row.accuracy, row.mean_reward, row.step
+            return row.score(measure), row.mean_reward, row.step
 
         best = max((row for row in reversed(self.valid) if row.step > self.best_after), key=rank, default=None)
         return Evaluated(
@@ -409,6 +452,7 @@ def build_report(
         "heldout_pass_at_k": [row.pass_at_k if row else None for row in (before, after)],
         "reward_code": reward_code,
         "reward_since": record.reward_since,
+        "heldout_scored_at": list(record.scored_at) if record.scored_at else None,
         "heldout_sampled": heldout_sampled,
         "left_out": list(left_out),
         "steps": len(record.steps),

@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.config.dotted_keys import defaults, dotted
+from gvm_stream.display.report.doubt import change_doubt
 from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
 from gvm_stream.display.report.greedy import greedy_note
 from gvm_stream.errors import DataError
@@ -77,7 +78,7 @@ class ComparedRun(msgspec.Struct, frozen=True):
     success_guessed: bool = False
     reward_code: str = ""
     greedy_notes: dict[str, str] = {}
-    """Note on the greedy evaluations, by measure."""
+    """Note on what the change of the score means, by measure."""
 
     def by_reward(self) -> ComparedRun:
         """Return the run with its held-out rewards in the place of its accuracies."""
@@ -145,7 +146,7 @@ def _read(path: Path, name: str) -> ComparedRun:
     rows = [msgspec.structs.replace(row, changes=bounded(row.changes)) for row in valid if row.accuracy is not None]
     notes = {}
     with suppress(TypeError, KeyError, AttributeError):  # a damaged entry only loses a note
-        notes = {measure: greedy_note(report, measure) for measure in get_args(Measure)}
+        notes = {measure: change_doubt(report) or greedy_note(report, measure) for measure in get_args(Measure)}
     return msgspec.structs.replace(run, evaluations=rows, greedy_notes=notes)
 
 

@@ -9,6 +9,7 @@ from gvm_stream.allocator.published.elimination import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
 from gvm_stream.display.report.verdicts import Z95, selects_prompts
 from gvm_stream.display.terminal import share, with_margin
+from gvm_stream.wire.measure import measure_of
 from gvm_stream.wire.report import RunReport
 
 
@@ -50,14 +51,18 @@ def census_charts(report: RunReport) -> list[Chart]:
 
 
 def category_rows(report: RunReport) -> list[tuple[str, ...]]:
-    """Return each category with its shares of prompts and rollouts, and its first and last held-out accuracy."""
+    """Return each category with its shares of prompts and rollouts, and its first and last held-out score."""
+    measure = measure_of(report)
+    first: Literal["reward_before", "accuracy_before"] = "reward_before" if measure == "reward" else "accuracy_before"
     return [
         (
             name,
             f"{100 * row['prompt_share']:.1f} %",
             "-" if row["rollout_share"] is None else f"{100 * row['rollout_share']:.1f} %",
-            "-" if (before := row.get("accuracy_before")) is None else share(before),
-            _accuracy(row["accuracy"], row["standard_error"]),
+            "-" if (before := row.get(first)) is None else share(before),
+            _score(row.get("reward"), row.get("reward_standard_error"))
+            if measure == "reward"
+            else _score(row["accuracy"], row["standard_error"]),
         )
         for name, row in report["allocation"].get("categories", {}).items()
     ]
@@ -73,6 +78,6 @@ def _calibration(rows: list[dict[str, float]]) -> Chart:
     )
 
 
-def _accuracy(value: float | None, error: float | None) -> str:
-    """Return an accuracy with its interval. Equal outcomes, as of a single prompt, give none."""
+def _score(value: float | None, error: float | None) -> str:
+    """Return a score with its interval. Equal outcomes, as of a single prompt, give none."""
     return "-" if value is None else with_margin(value, Z95 * error) if error else share(value)

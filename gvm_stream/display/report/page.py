@@ -75,6 +75,7 @@ def render(report: RunReport, name: str, run: Path | None = None) -> str:
             tokens=_tokens(report),
             census=sampling_charts(report) + census_charts(report),
             categories=category_rows(report),
+            measure=measure_of(report),
             difficulty=_difficulty(report),
             objective=_objective(report, config),
             **_samples(run or Path(config.run.dir), config),

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from gvm_stream.broker.history.entropy import ADVICE, COLLAPSED_SHARE, MEANING, WINDOW, entropy_trend
 from gvm_stream.display.learning_rate import rate_warning
+from gvm_stream.display.report.doubt import change_doubt
 from gvm_stream.display.report.greedy import deciding_changes, greedy_note
 from gvm_stream.display.terminal import count, share, without_verdict
 from gvm_stream.display.training_reward import training_reward
@@ -104,6 +105,8 @@ def learned(report: RunReport) -> Conclusion:
     changes, note = deciding_changes(report, measure), greedy_note(report, measure)
     if greedy := changes.get(f"greedy_{measure}"):
         low, high = greedy["low"], min(high, greedy["high"])
+    if any(not one["low"] <= 0 <= one["high"] for one in changes.values()) and (doubt := change_doubt(report)):
+        return Conclusion(question, "Cannot be told", "unclear", text, doubt)
     tone: Tone = "bad" if high < 0 else "unclear"
     if only_sampled_rose(changes, measure):
         return Conclusion(question, "Only when sampled", tone, text, note)
