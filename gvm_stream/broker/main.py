@@ -44,7 +44,6 @@ from gvm_stream.wire.membership import open_run, record_ending
 from gvm_stream.wire.messages import Status
 from gvm_stream.wire.shared_config import shared_config_of
 from gvm_stream.wire.zap import listening
-from gvm_stream.wire.zmq_trio import ZmqSocket
 
 log = logging.getLogger(__name__)
 
@@ -90,6 +89,7 @@ async def allocate(
             count=lambda reason: metrics.count("gvm_connections_refused", label=reason),
         ) as socket,
         health.turning(),
+        trio.open_nursery() as signals,
     ):
         with metrics.serve(config.metrics, health):
             identity, lobby = open_run(config), Lobby(socket)
@@ -137,7 +137,11 @@ async def allocate(
                         nursery.start_soon(keep_samples, broker, folder)
                         if display:
                             nursery.start_soon(show_progress, broker, display)
-                        await serve_until_done(broker, socket, spool, supervised=supervised)
+                        stop = trio.Event()
+                        await signals.start(set_on_signal, stop)  # to the end, or a late signal would cost the report
+                        if supervised:
+                            nursery.start_soon(stop_with_stdin, stop)
+                        await serve(broker, socket, spool, stop)
                         nursery.cancel_scope.cancel()
             finally:
                 spool.close()
@@ -155,6 +159,7 @@ async def allocate(
                 log.info("to continue the run, start all processes again, the allocator and the learner with --resume")
             if broker.failure:
                 raise StreamError(broker.failure)
+        signals.cancel_scope.cancel()
 
 
 def open_spool(config: Config, folder: Path) -> Spool:
@@ -163,17 +168,6 @@ def open_spool(config: Config, folder: Path) -> Spool:
         return MemorySpool()
     (folder / SPOOL).parent.mkdir(parents=True, exist_ok=True)
     return SqliteSpool(folder / SPOOL)
-
-
-async def serve_until_done(broker: Broker, socket: ZmqSocket, spool: Spool, *, supervised: bool) -> None:
-    """Run the broker until its run is done, or until a signal or the supervisor stops it."""
-    stop = trio.Event()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(set_on_signal, stop)
-        if supervised:
-            nursery.start_soon(stop_with_stdin, stop)
-        await serve(broker, socket, spool, stop)
-        nursery.cancel_scope.cancel()
 
 
 async def show_progress(broker: Broker, display: RunDisplay) -> None:
