@@ -15,6 +15,7 @@ resources:
 labels:
   - pairs:
       app.kubernetes.io/part-of: gvm-stream
+      run: run # dashboards and alerts tell runs apart by it, if Prometheus copies the labels of pods
     includeTemplates: true
 # Built from ops/compose/Dockerfile; newName is where you have pushed it.
 images:

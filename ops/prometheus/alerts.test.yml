@@ -103,6 +103,54 @@ tests:
               summary: The process at producer-1:9400 does not answer
               runbook_url: docs/operating.md#gvmprocessdown
 
+  - name: the container of an allocator vanishes with its target, in a job of another name, and is replaced later
+    interval: 1m
+    input_series:
+      - series: up{job="pods", instance="10.0.0.2:9400", run="a"}
+        values: 1x5 stale
+      - series: gvm_process_ended{job="pods", instance="10.0.0.2:9400", run="a", role="allocator"}
+        values: 0x5 stale
+      - series: up{job="pods", instance="10.0.0.3:9400", run="b"}
+        values: _x8 1x60
+      - series: gvm_process_ended{job="pods", instance="10.0.0.3:9400", run="b", role="allocator"}
+        values: _x8 0x60
+      - series: up{job="pods", instance="10.0.0.4:9400", run="a"}
+        values: _x20 1x10 stale
+      - series: gvm_process_ended{job="pods", instance="10.0.0.4:9400", run="a", role="allocator"}
+        values: _x20 0x9 1 stale
+      - series: up{job="pods", instance="foreign:80"}
+        values: 1x5 0x60
+    alert_rule_test:
+      - alertname: GvmProcessDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: pods, instance: "10.0.0.2:9400", run: a, role: allocator}
+            exp_annotations:
+              summary: The process at 10.0.0.2:9400 does not answer
+              runbook_url: docs/operating.md#gvmprocessdown
+      - {alertname: GvmProcessDown, eval_time: 23m}
+      - {alertname: GvmProcessDown, eval_time: 50m} # after the end of the run
+
+  - name: the container of a producer vanishes beside one that has joined after it
+    interval: 1m
+    input_series:
+      - series: up{job="gvm-stream", instance="p0", run="a"}
+        values: 1x10 stale
+      - series: gvm_process_ended{job="gvm-stream", instance="p0", run="a", role="producer"}
+        values: 0x10 stale
+      - series: up{job="gvm-stream", instance="p1", run="a"}
+        values: _x3 1x30
+      - series: gvm_process_ended{job="gvm-stream", instance="p1", run="a", role="producer"}
+        values: _x3 0x30
+    alert_rule_test:
+      - alertname: GvmProcessDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: gvm-stream, instance: p0, run: a, role: producer}
+            exp_annotations:
+              summary: The process at p0 does not answer
+              runbook_url: docs/operating.md#gvmprocessdown
+
   - name: one of four producers is lost
     interval: 1m
     input_series:

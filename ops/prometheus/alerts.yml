@@ -11,11 +11,21 @@ groups:
           runbook_url: docs/operating.md#gvmnoprogress
 
       - alert: GvmProcessDown
-        # It was last seen at work, or it is a new target that has not come up in a quarter of an hour.
+        # It was last seen at work, and its target is down. Or its target has vanished, as that of a container does,
+        # and no process of its role has appeared since. Or it is a new target that has not come up in 15 minutes.
         expr: |
-          up{job="gvm-stream"} == 0 and on (job, instance) (
-            last_over_time(gvm_process_ended[1d]) == 0
-            or (up offset 15m unless up offset 1d unless on (job, instance) last_over_time(gvm_process_ended[1d]))
+          last_over_time(gvm_process_ended[1d]) == 0 and on (job, instance) up == 0
+          or (
+            last_over_time(gvm_process_ended[1d]) == 0 unless on (job, instance) up
+            unless on (job, instance) (
+              max_over_time(timestamp(gvm_process_ended)[1d:1m])
+                < on (job, run, role) group_left ()
+              max by (job, run, role) (min_over_time(timestamp(gvm_process_ended)[1d:1m]))
+            )
+          )
+          or (
+            up{job="gvm-stream"} == 0 and up offset 15m
+            unless up offset 1d unless on (job, instance) last_over_time(gvm_process_ended[1d])
           )
         for: 1m
         labels: {severity: critical}

@@ -87,3 +87,7 @@ def test_legends_name_producers_and_show_a_category_once() -> None:
         legends = "".join(target["legendFormat"] for target in panel["targets"])
         assert "{{instance}}" not in legends
         assert legends.count("{{category}}") <= 1
+
+
+def test_every_series_of_every_panel_is_restricted_to_the_run() -> None:
+    assert [one.text for query in QUERIES for one in selectors(query.expr) if "run=~" not in one.text] == []

@@ -99,6 +99,7 @@ def _offline(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
         yield
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("name", get_args(TrackerName))
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 def test_metrics_are_there_under_their_names_afterwards(

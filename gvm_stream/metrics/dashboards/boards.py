@@ -40,6 +40,9 @@ AGAINST_TARGET = graph(
     Curve("gvm_relative_variance", "{{of}}"),
 )
 
+OWN_TARGETS = 'up{job="gvm-stream"} or (up and on (job, instance) last_over_time(gvm_process_ended[1d]))'
+"""A Prometheus may have foreign targets, and ours in a job of another name."""
+
 OVERVIEW = dashboard(
     "overview",
     "overview",
@@ -59,7 +62,7 @@ OVERVIEW = dashboard(
         ),
         "Is it learning?": [
             number("Progress", "Training batches done.", SHARE, "gvm_batches_settled / gvm_batches_planned"),
-            number("Held-out accuracy", "Of the last evaluation.", SHARE, "gvm_heldout_accuracy"),
+            number("Held-out score", "Last accuracy, or mean reward if that judges.", "none", "gvm_heldout_score"),
             number("Policy version", "Newest one published.", "none", "gvm_policy_version"),
             health("Producers", "Connected.", "none", "gvm_producers", good_from=1),
             health("Ledger", "1: every attempt is accounted for.", "none", "gvm_ledger_conserved", good_from=1),
@@ -99,7 +102,7 @@ OVERVIEW = dashboard(
                 "Processes",
                 "1: its metrics can be read. Missing producers are gone without a goodbye.",
                 "none",
-                Curve("up", "{{job}} {{instance}}"),
+                Curve(OWN_TARGETS, "{{job}} {{instance}}"),
                 Curve("sum(gvm_process_ended)", "ending cleanly"),
                 Curve("gvm_producers_missing", "missing producers"),
             ),

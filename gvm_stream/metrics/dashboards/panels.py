@@ -41,7 +41,7 @@ from grafana_foundation_sdk.models.dashboard import (
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
-_SELECTOR = re.compile(r"\b(gvm_[a-z_]+)(?:\{([^}]*)\})?")
+_SELECTOR = re.compile(r"\b(gvm_[a-z_]+|up\b)(?:\{([^}]*)\})?")
 WINDOWS = (60, "1h"), (5, "10m"), (0, "1m")
 """Seconds per batch above which `recent` takes each window."""
 SIZE = {"stat": 4, "graph": 8}
