@@ -88,5 +88,9 @@ class WeightsError(GvmStreamError):
     pass
 
 
+class WeightsGone(WeightsError):
+    """Announced weights have been deleted."""
+
+
 class TrainingError(GvmStreamError):
     pass

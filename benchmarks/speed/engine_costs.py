@@ -40,7 +40,7 @@ def time_updates(config: Config, engine: Engine, folder: Path) -> dict[str, floa
     model, posted, passes, rows = load_and_shard(config.model.source, config, Ranks()), [], [], []
     for register in (model.register_forward_pre_hook, model.register_forward_hook):
         register(lambda *_: passes.append(time.process_time()))
-    feed = SimpleNamespace(busy=nullcontext, post=posted.append, interrupt=lambda: None)
+    feed = SimpleNamespace(busy=nullcontext, post=posted.append, interrupt=lambda: None, wake=lambda: None)
     with closing(Publisher(config, folder, model, feed, Ranks())) as publisher:
         for version in range(1 + REPEATS):  # the first allocates memory
             for name, factor in model.named_parameters():

@@ -87,6 +87,7 @@ def measure(folder: Path, model_path: Path, layers: int, engine: str) -> dict[st
     for register in (model.register_forward_pre_hook, model.register_forward_hook):
         register(lambda *_: passes.append(time.monotonic()))
     feed = SimpleNamespace(busy=nullcontext, post=pipe.send, interrupt=lambda: pipe.send(None))
+    feed.wake = feed.interrupt
     with closing(Publisher(config, folder, model, feed, Ranks())) as publisher, closing(pipe):
         for version in range(WARM_UP + UPDATES):
             torch._foreach_mul_(list(model.parameters()), 1.01)

@@ -30,7 +30,7 @@ from gvm_stream.wording import PYTHON_CALL
 
 CALL = Path(INPUTS) / "call.json"
 LENGTH = tuple(f"run.{key}" for key in ("steps", *BUDGETS))
-INCIDENTAL = (*LENGTH, "stream.", "metrics.", "run.restarts", "run.log_format")
+INCIDENTAL = (*LENGTH, "stream.", "metrics.", "run.restarts", "run.log_format", "learner.keep_")
 """Prefixes of the keys that may differ between two calls of the same run."""
 OWN = ("run.recipe", *FIXED)
 """Prefixes of the keys that identify a run: a call that changes one belongs to another run."""

@@ -41,6 +41,8 @@ ON_ANYWAY = (
     *("do_train", "do_eval", "eval_on_start", "save_safetensors", "tf32", "vllm_enable_prefix_caching"),
 )
 """Ignored fields for which False asks for something that a run does not do. For the others it needs no note."""
+LOGGING_STEPS = 10
+"""TRL's default of `logging_steps`, which stands for an `eval_steps` of None."""
 NO_CLIPPING = 1e30
 STD_EPSILON = 1e-4
 """Epsilon that TRL adds to the standard deviation of a group's rewards."""
@@ -104,6 +106,8 @@ class GrpoTranslation:
         self._former_group = former_group
         self._given = dict(self._usable({RENAMED.get(name, name): value for name, value in given.items()}))
         self.arguments = GrpoArguments(**self._given)
+        logging_steps = given.get("logging_steps")
+        self._logging_steps = logging_steps if isinstance(logging_steps, int | float) else LOGGING_STEPS
         name = own.get("run.recipe")
         self._recipe = RECIPES[name].keys if isinstance(name, str) and name in RECIPES else {}
         self._keys: dict[str, object] = {}
@@ -360,6 +364,8 @@ class GrpoTranslation:
                 self._findings.notes.append(f"Completions have up to {fits} tokens, half of the model's context.")
         elif length == 0:
             self._findings.refuse("max_completion_length = 0 in the call: expected 1 or more")
+        elif "sampling.max_tokens" not in self._own:
+            self._findings.ignore("max_completion_length = None", "completions need a limit, so the run chooses one")
         for key, name in (
             ("data.max_prompt_tokens", "max_prompt_length"),
             ("data.chat_template_kwargs", "chat_template_kwargs"),
@@ -392,8 +398,9 @@ class GrpoTranslation:
 
     def _intervals(self) -> None:
         a = self.arguments
+        eval_steps = a.eval_steps or (self._logging_steps if a.eval_strategy == "steps" else None)
         for key, name, strategy, interval in (
-            ("eval.every_steps", "eval", a.eval_strategy, a.eval_steps),
+            ("eval.every_steps", "eval", a.eval_strategy, eval_steps),
             ("learner.checkpoint_every", "save", a.save_strategy, a.save_steps if self._any("save_steps") else None),
         ):
             fields = (f"{name}_steps", f"{name}_strategy")
@@ -404,8 +411,21 @@ class GrpoTranslation:
                 self._put(key, 0, *fields)
             elif interval or strategy not in ("steps", "no") or (name, strategy) == ("save", "no"):
                 self._findings.ignore(next(filter(self._any, fields)), f"{key} is set as if it were not given")
-        if a.save_total_limit:
-            self._put("learner.keep_checkpoints", max(2, a.save_total_limit), "save_total_limit")
+        self._retention()
+
+    def _retention(self) -> None:
+        """Keep the checkpoints that TRL would keep: without a limit, all that it saves."""
+        a, fields = self.arguments, ("save_total_limit", "save_steps", "save_strategy")
+        limit = max(a.save_total_limit or 0, 0)
+        if limit:
+            self._put("learner.keep_checkpoints", max(2, limit), "save_total_limit")
+        if limit == 1 or a.save_strategy not in ("steps", "epoch") or "learner.keep_checkpoints" in self._own:
+            return
+        steps = self._epoch if a.save_strategy == "epoch" else self._steps(a.save_steps)
+        if not limit:
+            self._put("learner.keep_checkpoints", 0, *fields)
+        if steps:
+            self._put("learner.keep_every", math.ceil(steps / self._mini_batches), *fields)
 
     def _steps(self, interval: float) -> int | None:
         """Return the number of optimiser steps in an `Interval`, or None if it is a share of an unknown number."""

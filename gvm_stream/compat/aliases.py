@@ -362,6 +362,7 @@ member, for which the new one is in the same class."""
 SPLIT = {
     "verify.pool": ("verify.scheduler", "verify.stats", "verify.verdict", "config.verifier"),
     "broker.broker": ("broker.ending", "broker.learner_side"),
+    "learner.main": ("learner.served_folder",),
     "config": ("config.validation", "config.model", "config.producer", "config.sampling"),
     "config.file": tuple(
         f"config.{name}"

@@ -400,11 +400,20 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
     keep_checkpoints: Annotated[
         int,
         Meta(
-            ge=2,
-            description="Number of newest checkpoints that are kept, in case the last one is damaged. With 2, the "
-            "older one is deleted when the run has finished. The best model is kept beside them.",
+            ge=0,
+            description="Number of newest checkpoints that are kept: at least 2, in case the last one is damaged, or 0 "
+            "for all. With 2 and no keep_every, the older one is deleted when the run has finished. The best model is "
+            "kept beside them.",
         ),
     ] = 2
+    keep_every: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="Batches between the checkpoints that keep_checkpoints counts, beside the last one of the run. "
+            "Others are deleted once there are two newer ones. 0: all count.",
+        ),
+    ] = 0
     max_skipped: Annotated[
         int,
         Meta(

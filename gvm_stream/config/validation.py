@@ -170,6 +170,8 @@ def _check_learner(config: Config) -> None:
     learner = config.learner
     if not all(0 <= beta < 1 for beta in learner.betas):
         raise ValueError(f"learner.betas = {list(learner.betas)} must hold two numbers from 0 to below 1")
+    if learner.keep_checkpoints == 1:
+        raise ValueError("learner.keep_checkpoints = 1 must be at least 2, in case the last is damaged, or 0 for all")
     if learner.publish_every > config.allocation.max_lag + 1:
         raise ValueError(
             f"learner.publish_every = {learner.publish_every} must be at most allocation.max_lag + 1 = "

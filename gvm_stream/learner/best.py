@@ -155,6 +155,9 @@ class BestModel:
                 stale.unlink()  # `producer.weights` has changed since the last best model
             shutil.rmtree(partial)  # a link is not moved onto the same file
         except (OSError, SafetensorError) as error:
+            if not weights.exists():
+                log.warning("the best weights, of step %d, have been deleted before they were saved: %s", step, error)
+                return
             raise ModelError(
                 f"the best checkpoint, of step {step}, cannot be saved in {self._folder}: {error}"
             ) from error

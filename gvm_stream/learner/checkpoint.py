@@ -39,6 +39,7 @@ from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
 from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
+from gvm_stream.learner.retention import MIN_KEPT, CheckpointState, Retention
 from gvm_stream.models.description import Files, for_adapter, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of
 from gvm_stream.weights.adapter_file import is_adapter_file
@@ -46,9 +47,6 @@ from gvm_stream.weights.files import checksum, checksum_like, let_read
 from gvm_stream.weights.tensor_file import TensorStream
 
 log = logging.getLogger(__name__)
-
-MIN_KEPT = 2
-"""Smallest value of `learner.keep_checkpoints`, with which the older checkpoint is a reserve."""
 
 _PARTIAL = ".partial-"
 _MANIFEST = "manifest.json"
@@ -66,11 +64,6 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     """Number of training batches that the model was trained on."""
     version: int
     """Newest policy version when the checkpoint was saved."""
-
-
-class _State(msgspec.Struct, frozen=True):
-    step: int
-    version: int
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -101,13 +94,15 @@ class Saver:
         announce: Callable[[tuple[int, ...]], None],
         failed: Callable[[], None] = lambda: None,
         description: Callable[[], Files] = dict,
+        every: int = 0,
     ) -> None:
         """`source` is the model that the run began with. `complete` are the steps of the checkpoints that the run
-        continues from. `announce` is called in the thread, on rank 0, with the steps of all checkpoints that are kept,
-        and with 0 as well while there are fewer than `keep`. `failed` is called there when a save has failed.
-        `description` returns all files but the weights."""
+        continues from. `announce` is called in the thread, on rank 0, with the steps of the checkpoints for a resume,
+        and with 0 as well while there are too few. `keep` and `every` are those of `Retention`. `failed` is called
+        there when a save has failed. `description` returns all files but the weights."""
         self._root, self._model, self._failed = root, model, failed
-        self._keep, self._ranks, self._announce = keep, ranks, announce
+        self.retention, self._ranks, self._announce = Retention(keep, every), ranks, announce
+        self._keep = self.retention.for_resume
         self._description = cache(description)  # so that no later save depends on the hub or on the folder of `source`
         self._adapter_description = cache(lambda: for_adapter(self._description()))
         self._base = base_of(source) if has_adapter(model) else ""
@@ -115,8 +110,6 @@ class Saver:
         tokens = ("bos_token_id", "eos_token_id")
         model.generation_config = GenerationConfig(**{key: getattr(model.generation_config, key) for key in tokens})
         self._complete = set(complete)
-        self._timed: set[int] = set()
-        """Steps of the checkpoints that were saved because of the time."""
         self.size = 0
         """Bytes of a checkpoint; known on rank 0 after `check_saving`."""
         self._thread = ThreadPoolExecutor(1, "checkpoint")
@@ -173,17 +166,23 @@ class Saver:
         return free >= self.size * (1 + (len(self._complete) < self._keep)) + other_bytes
 
     def save(
-        self, step: int, version: int, trainer_state: dict[str, Any], *, copy: bool = True, timed: bool = False
+        self,
+        step: int,
+        version: int,
+        trainer_state: dict[str, Any],
+        *,
+        copy: bool = True,
+        timed: bool = False,
+        last: bool = False,
     ) -> Path:
-        """Begin to write `root/step-STEP`, which appears only when it is complete. After that, only the newest `keep`
-        complete checkpoints are kept. Without `copy`, it is written a tensor at a time, before this returns.
-        A `timed` one gives way to the others, unless it is among the newest two.
+        """Begin to write `root/step-STEP`, which appears only when it is complete. After that, the checkpoints that
+        `retention` does not keep are deleted. Without `copy`, it is written a tensor at a time, before this returns.
 
         Wait for the previous save first. Raise `ModelError` if it failed; the older checkpoints are still there in that
         case.
         """
         self.wait()
-        self._timed |= {step} if timed else set()
+        state = self.retention.state(step, version, timed=timed, last=last)
         final = self._root / f"step-{step:06d}"
         if self._ranks.first:
             for left in [*self._root.glob(f"{_PARTIAL}*"), final]:  # left by a killed save, damaged, or abandoned
@@ -198,10 +197,10 @@ class Saver:
         if copy:
             # An executor holds a call's arguments beyond its result, when the next save may be copying already.
             copies = [(weights, trainer_state)]
-            self._writing = self._thread.submit(lambda: self._write(final, _State(step, version), *copies.pop()))
+            self._writing = self._thread.submit(lambda: self._write(final, state, *copies.pop()))
         else:
             self._ranks.gather(None)  # rank 0 has cleared the folder
-            self._write(final, _State(step, version), weights, trainer_state)
+            self._write(final, state, weights, trainer_state)
         return final
 
     def wait(self) -> None:
@@ -223,8 +222,7 @@ class Saver:
     def finish(self) -> None:
         """Delete the reserve checkpoint. Call this when the run has ended and the last save is complete."""
         if self._ranks.first and self._keep == MIN_KEPT:
-            for _, path in checkpoint_folders(self._root)[:-1]:
-                shutil.rmtree(path, ignore_errors=True)
+            self._delete_all_but({step for step, _ in checkpoint_folders(self._root)[-1:]})
 
     def close(self) -> None:
         self._thread.shutdown()
@@ -239,7 +237,9 @@ class Saver:
         for file in folder.glob("*.safetensors"):
             let_read(file)
 
-    def _write(self, final: Path, state: _State, weights: dict[str, Tensor] | None, trainer: dict[str, Any]) -> None:
+    def _write(
+        self, final: Path, state: CheckpointState, weights: dict[str, Tensor] | None, trainer: dict[str, Any]
+    ) -> None:
         """Without `weights`, those of the model are written as they are gathered."""
         partial = self._root / f"{_PARTIAL}{final.name}"
         try:
@@ -265,28 +265,44 @@ class Saver:
             raise ModelError(f"checkpoint of step {state.step} cannot be saved in {self._root}: {cause}") from error
         if self._ranks.first:
             log.info("checkpoint %s", final)
-            steps = sorted({*self._complete, state.step})
-            outdated = self._timed.intersection(steps[:-MIN_KEPT])
-            self._complete = set([step for step in steps if step not in outdated][-self._keep :])
-            for step, path in checkpoint_folders(self._root):
-                if step not in self._complete:
-                    shutil.rmtree(path, ignore_errors=True)
+            self._complete = self.retention.resumable({*self._complete, state.step}, _states(self._root))
+            self._delete_all_but(self._complete)
             # While there are fewer, the run may also have to start again from the base model, which is step 0.
             base = {0} if len(self._complete) < self._keep else set()
             self._announce(tuple(sorted({*self._complete, *base})))
 
+    def _delete_all_but(self, steps: set[int]) -> None:
+        """Archived checkpoints stay, too, even if they are damaged: their user may have removed the optimiser."""
+        states = {step: state for step, state in _states(self._root).items() if step <= max(steps, default=0)}
+        kept = steps | self.retention.archived(states)
+        for step, path in checkpoint_folders(self._root):
+            if step not in kept:
+                shutil.rmtree(path, ignore_errors=True)
 
-def complete_checkpoints(root: Path) -> list[Checkpoint]:
-    """Return the checkpoints whose files all match the manifest, newest first. Every byte of them is read.
+
+def _states(root: Path) -> dict[int, CheckpointState]:
+    found = {}
+    for step, path in checkpoint_folders(root):
+        try:
+            found[step] = msgspec.json.decode((path / "state.json").read_bytes(), type=CheckpointState)
+        except (OSError, msgspec.DecodeError):
+            found[step] = CheckpointState(step, 0)
+    return found
+
+
+def complete_checkpoints(root: Path, limit: int | None = None) -> list[Checkpoint]:
+    """Return up to `limit` checkpoints whose files all match the manifest, newest first. Every byte of them is read.
 
     Damaged checkpoints are skipped with a warning.
     """
-    found = []
+    found: list[Checkpoint] = []
     for step, path in reversed(checkpoint_folders(root)):
+        if len(found) == limit:
+            break
         if damage := damage_of(path):
             log.warning("checkpoint %s is passed over: %s", path, damage)
         else:
-            state = msgspec.json.decode((path / "state.json").read_bytes(), type=_State)
+            state = msgspec.json.decode((path / "state.json").read_bytes(), type=CheckpointState)
             found.append(Checkpoint(path=path, step=step, version=state.version))
     return found
 
@@ -299,7 +315,7 @@ def naming_damage(root: Path, complete: Iterable[Checkpoint]) -> Iterator[None]:
         yield
     except StreamError as error:
         intact = {checkpoint.path for checkpoint in complete}
-        damaged = [path for _, path in reversed(checkpoint_folders(root)) if path not in intact]
+        damaged = [path for _, path in reversed(checkpoint_folders(root)) if path not in intact and damage_of(path)]
         if not damaged or "none of the checkpoints" not in str(error):
             raise
         causes = "; ".join(f"in {path}, {damage_of(path)}" for path in damaged)

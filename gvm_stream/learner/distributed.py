@@ -4,6 +4,7 @@ allocator."""
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -164,6 +165,16 @@ class SharedFeed:
     def wait_for_acks(self, timeout_s: float) -> None:
         if self._feed:
             self._feed.wait_for_acks(timeout_s)
+
+    def watch(self, alarm: Callable[[], object]) -> None:
+        """Set `Feed.alarm`."""
+        if self._feed:
+            self._feed.alarm = alarm
+
+    def wake(self) -> None:
+        """Have the alarm asked now. This may be called from any thread."""
+        if self._feed:
+            self._feed.wake()
 
     def interrupt(self) -> None:
         """End a wait of the main thread. This may be called from any thread."""

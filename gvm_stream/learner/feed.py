@@ -40,7 +40,7 @@ LINGER_S = 1.0
 
 class Feed:
     """Hands out the allocator's batches and sends it messages. It belongs to one thread; others may only call `post`
-    and set `interrupted`."""
+    and `wake`, and set `interrupted`."""
 
     def __init__(
         self,
@@ -77,6 +77,9 @@ class Feed:
         self._interrupted = False
         self._left = False
         """True after the goodbye. The allocator would answer any further message by asking for a new hello."""
+        self.alarm: Callable[[], object] = lambda: False
+        """Ends the waits for a batch and for the end of the run while it returns something true. It is asked after
+        news, after `wake`, and at least every `stream.silence_s`."""
         self.stop: Stop | None = None
         """Set once the allocator has ended the run. May be read in any thread."""
 
@@ -90,6 +93,9 @@ class Feed:
         self._interrupted = interrupted
         self._token.run_sync_soon(self._interrupt)
 
+    def wake(self) -> None:
+        self._token.run_sync_soon(lambda: self._news.set())
+
     def join(self) -> Welcome:
         """Say hello and wait up to `stream.progress_s` for the allocator. Raise StreamError if it does not answer or
         refuses this learner."""
@@ -98,7 +104,7 @@ class Feed:
         return self._open.enter_context(self._portal.wrap_async_context_manager(self._connection()))
 
     def batch(self, step: int) -> Batch | None:
-        """Ask for batch `step` and wait for it. Return None if the run ends instead, or on `interrupted`.
+        """Ask for batch `step` and wait for it. Return None if the run ends instead, on `interrupted` or `alarm`.
 
         Raise StreamError if the allocator refuses this learner or is silent for `stream.progress_s`.
         """
@@ -231,7 +237,7 @@ class Feed:
         should not wait any longer."""
         if self._problem is not None:
             raise self._problem
-        if self.stop is not None or self._interrupted:
+        if self.stop is not None or self._interrupted or self.alarm():
             return False
         self._waiting_for = waiting_for
         with trio.move_on_after(self._stream.silence_s) as timeout:

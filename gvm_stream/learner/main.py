@@ -20,7 +20,7 @@ from cachetools.func import ttl_cache
 from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
-from gvm_stream.config import Config, EvalSection
+from gvm_stream.config import UNLIMITED_STEPS, Config, EvalSection
 from gvm_stream.diagnosis import DIVERGED, has_diverged
 from gvm_stream.errors import (
     INTERRUPTED,
@@ -50,6 +50,8 @@ from gvm_stream.learner.model_card import trained_files
 from gvm_stream.learner.monitoring import export_batch, export_pace
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
+from gvm_stream.learner.retention import Retention
+from gvm_stream.learner.served_folder import ServedFolder
 from gvm_stream.learner.trainer import StepResult, Trainer
 from gvm_stream.methods import load_methods
 from gvm_stream.metrics import Metrics
@@ -62,9 +64,7 @@ from gvm_stream.processes.logs import Throttle, set_version
 from gvm_stream.processes.system import available_memory, keep_freed_memory, return_freed_memory
 from gvm_stream.sizing.disk_needs import bytes_to_come, checkpoint_bytes, checkpoints_at_once
 from gvm_stream.sizing.memory_needs import copy_bytes
-from gvm_stream.sizing.weights_folder import WeightsFolder
-from gvm_stream.weights.publish import delete_old_versions, delete_partial_files, published_versions
-from gvm_stream.weights.sidecar import sidecar
+from gvm_stream.weights.publish import delete_old_versions, published_versions
 from gvm_stream.wire.images import fetching_images, stop_fetching
 from gvm_stream.wire.membership import Membership
 from gvm_stream.wire.messages import Batch, Checkpointed, Goodbye, StepDone, StepStats, TrainGroup
@@ -101,7 +101,7 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
     with join_ranks(config.learner.device, sharded=config.learner.offload_state) as ranks, ExitStack() as stack:
         stack.enter_context(fetching_images(config, "learner"))
         root = Path(config.run.dir)
-        checkpoints = ranks.share(_checkpoints(root, resume=resume) if ranks.first else [])
+        checkpoints = ranks.share(_checkpoints(config, resume=resume) if ranks.first else [])
         metrics, health = Metrics("learner"), Health(config.stream.progress_s)
         health.waiting_for = "the allocator"
         feed: Feed | None = None
@@ -130,16 +130,14 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
         track = stack.enter_context(open_trackers(trackers, Tracked(root, "learner", msgspec.to_builtins(config))))
         try:
             behind = history(checkpoints, start, committed)
+            folder = None
             if ranks.first:  # only now, since a refused learner must not touch the files of a living one
-                folder = stack.enter_context(closing(WeightsFolder(config, resume=shared.version >= 0)))
-                delete_partial_files(folder.path)
-                serve_weights(config, folder.path, stack)
+                folder = stack.enter_context(closing(ServedFolder(config, resume=shared.version >= 0)))
                 set_aside(c for c in checkpoints if c.step > start)
-            published = ranks.share(folder.path if ranks.first else None)
             with shared.busy():
                 config, warnings = checked or check_fast_paths(config, ranks)
                 learner = Learner(
-                    config, shared, metrics, track, behind, committed, ranks, model, "; ".join(warnings), published
+                    config, shared, metrics, track, behind, committed, ranks, model, "; ".join(warnings), folder
                 )
             health.waiting_for = ""
             with closing(learner):
@@ -148,7 +146,7 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
             if isinstance(error, PERMANENT) or shared.stop:  # the run must not wait for a new learner
                 shared.send(Goodbye(reason=failure_of(error).cause, failed=True))
             raise
-        if ranks.first and not shared.stop:
+        if folder and not shared.stop:
             folder.keep()
             return INTERRUPTED
         return 0
@@ -179,10 +177,11 @@ def on_own_device(config: Config) -> Config:
     return msgspec.structs.replace(config, learner=msgspec.structs.replace(config.learner, device="cuda"))
 
 
-def _checkpoints(root: Path, *, resume: bool) -> list[Checkpoint]:
+def _checkpoints(config: Config, *, resume: bool) -> list[Checkpoint]:
     """Return the checkpoints from which the run may continue. Raise ConfigError if there are some without `resume`."""
-    if resume:
-        return complete_checkpoints(root / "checkpoints")
+    root, retention = Path(config.run.dir), Retention(config.learner.keep_checkpoints, config.learner.keep_every)
+    if resume:  # one more than it keeps, since the allocator may not have heard of the newest
+        return complete_checkpoints(root / "checkpoints", retention.for_resume + 1 if retention.archives else None)
     if (root / "checkpoints").exists():
         raise ConfigError(
             f'run.dir = "{root}" holds checkpoints already: continue that run with --resume, or choose another folder'
@@ -250,17 +249,19 @@ class Learner:
         ranks: Ranks,
         model: PreTrainedModel | None = None,
         warning: str = "",
-        published: Path | None = None,
+        folder: ServedFolder | None = None,
     ) -> None:
         """`checkpoints` are those from which the run continues, newest first. `committed` is the number of batches
         whose results the allocator has saved. Batches between the newest checkpoint and `committed` were trained on by
         a learner that died; training on them again gives the same model. `model` may be loaded already. `warning`
-        is reported with every batch. `published` is the folder of the weights."""
+        is reported with every batch. Rank 0 may have a `folder` for the weights."""
         root = Path(config.run.dir)
-        published = published or root / "weights"
+        self._folder = folder
         self._config, self._feed, self._metrics, self._committed = config, feed, metrics, committed
         self._track, self._ranks, self._warning = track, ranks, warning
         self._steps = feed.steps or config.run.steps
+        self._expected = self._steps if self._steps < UNLIMITED_STEPS else 1
+        """Expected number of batches of the run, whose budgets may end it before `_steps`."""
         checkpoint = checkpoints[0] if checkpoints else None
         model = model or _load(str(checkpoint.path) if checkpoint else config.model.source, config, ranks)
         self._trainer = Trainer(config, model, ranks, root)
@@ -279,17 +280,10 @@ class Learner:
             announce=lambda steps: feed.post(Checkpointed(steps=steps)),
             failed=feed.interrupt,  # the allocator may be waiting for this checkpoint, and the learner for it
             description=lambda: trained_files(config, root),
+            every=config.learner.keep_every,
         )
-        evaluation = config.eval if feed.evaluate_every is None else EvalSection(every_steps=feed.evaluate_every)
-        self._best = BestModel(
-            root,
-            evaluation,
-            self._steps,
-            lambda to: self._saver.describe(to, config.model.dtype),
-            self._saver.write_adapter,
-            published,
-        )
-        self._publisher = Publisher(config, published, model, feed, ranks, self._best.announcement)
+        self._model = model
+        self._open_publisher()
         self._step = self._saved = 0
         self._progress = Throttle()
         self._history: list[StepStats] = []
@@ -297,7 +291,7 @@ class Learner:
         """True if the weights have changed since the newest version was published."""
         # Versions always increase, because producers may have some that were published after the checkpoint,
         # and the allocator may wait for one that was never written.
-        self._version = max([feed.version, *ranks.share(published_versions(published))])
+        self._version = max([feed.version, *ranks.share(published_versions(self._published))])
         if checkpoint:
             state = self._trainer.state_dict()
             read_trainer_state(checkpoint.path, state, ranks)
@@ -307,11 +301,9 @@ class Learner:
             log.info("continuing from %s", checkpoint.path)
         every = config.learner.checkpoint_every
         saves = math.ceil(self._steps / every) - self._step // every if self._step < self._steps else 0
-        self._other_bytes = partial(
-            bytes_to_come, config, *counts, self._steps, elsewhere=published != root / "weights"
-        )
+        self._bytes_to_come = partial(bytes_to_come, config, *counts, self._steps)
         self._saver.check_saving(self._trainer.state_dict(), saves, self._other_bytes())
-        self._saved_at, self._disk_warning = time.monotonic(), ""
+        self._saved_at, self._disk_warning, self._folder_warning = time.monotonic(), "", ""
         self._pace = Pace(self._saved_at)
         metrics.at_scrape(partial(export_pace, metrics, self._pace))
         if ranks.first:
@@ -329,6 +321,8 @@ class Learner:
             with self._metrics.timing("gvm_learner_wait_seconds"):
                 batch = feed.batch(self._step)
             if batch is None:
+                if self._recover():
+                    continue
                 break
             if batch.last:
                 self._steps = self._best.steps = batch.step + 1
@@ -336,13 +330,16 @@ class Learner:
                 with feed.busy():
                     self._best.evaluated(batch.evaluated)
             self._train(batch, time.monotonic() - asked_at)
-            if self._step % self._config.learner.checkpoint_every == 0 or self._step == self._steps:
+            due = self._step % self._config.learner.checkpoint_every == 0 or self._saver.retention.is_due(self._step)
+            if due or self._at_the_end:
                 self._save()
             else:
                 self._save_by_time(time.monotonic() - asked_at)
         self._publisher.wait()
-        if self._step == self._steps and not feed.problem:
+        while self._at_the_end:
             feed.wait_for_stop()
+            if not self._recover():
+                break
         if self._saved < self._step:
             self._save()
         with feed.busy():
@@ -367,13 +364,57 @@ class Learner:
         self._best.close()
         self._saver.close()
 
+    def _open_publisher(self) -> None:
+        config, feed, root = self._config, self._feed, Path(self._config.run.dir)
+        if self._folder and self._folder.is_lost:  # while the model was loaded
+            self._folder.move_to_run_directory()
+        self._published = self._ranks.share(self._folder.path if self._folder else root / "weights")
+        self._elsewhere = self._published != root / "weights"
+        self._best = BestModel(
+            root,
+            config.eval if feed.evaluate_every is None else EvalSection(every_steps=feed.evaluate_every),
+            self._steps,
+            lambda to: self._saver.describe(to, config.model.dtype),
+            self._saver.write_adapter,
+            self._published,
+        )
+        self._publisher = Publisher(config, self._published, self._model, feed, self._ranks, self._best.announcement)
+        feed.watch(self._publisher.trouble)
+
+    def _recover(self) -> bool:
+        """Publish anew, in the run directory, if engines cannot get the newest weights, and return whether. If they
+        could not be written there either, save a checkpoint and raise WeightsError."""
+        self._publisher.wait()
+        trouble, failed = self._ranks.share((self._publisher.trouble(), bool(self._publisher.failure)))
+        if not trouble:
+            return False
+        if failed and not self._elsewhere:
+            if self._saved < self._step:
+                self._save()
+            self._saver.wait()
+            raise WeightsError(trouble)
+        self._folder_warning = f"weights are now published in the run directory, since {trouble}"
+        log.warning("%s", self._folder_warning)
+        with self._feed.busy():
+            self._best.wait()
+            self._best.close()
+            self._publisher.close()
+            if self._folder:
+                self._folder.move_to_run_directory()
+        self._open_publisher()
+        if self._step >= self._committed:
+            self._publish()
+        return True
+
+    def _other_bytes(self) -> int:
+        return self._bytes_to_come(elsewhere=self._elsewhere)
+
     def _train(self, batch: Batch, waited_s: float) -> None:
         if batch.new_reward:
             self._trainer.forget_rewards()
             self._history.clear()
-        result = self._trainer.train(
-            batch.step, batch.groups, self._working, min(self._steps, batch.steps or self._steps)
-        )
+        self._expected = min(self._steps, batch.steps or self._steps)
+        result = self._trainer.train(batch.step, batch.groups, self._working, self._expected)
         report_working()
         self._step += 1
         self._history.append(result.stats)
@@ -429,7 +470,7 @@ class Learner:
 
     def _export_disk(self) -> None:
         batch_s = self._pace.read(time.monotonic())[0]
-        count = checkpoints_at_once(self._config, self._steps, self._steps * batch_s if batch_s > 0 else 0)
+        count = checkpoints_at_once(self._config, self._expected, self._expected * batch_s if batch_s > 0 else 0)
         checkpoints = max(0, count * self._saver.size - checkpoint_bytes(self._config))
         self._metrics.set("gvm_disk_needed_bytes", checkpoints + self._other_bytes())
 
@@ -438,7 +479,8 @@ class Learner:
             self._saver.wait()
             self._plan_copies()
             copy = self._copies and not (self._at_the_end and self._config.learner.device == "cpu")  # nothing waits
-            self._saver.save(self._step, self._version, self._trainer.state_dict(), copy=copy, timed=timed)
+            state = self._trainer.state_dict()
+            self._saver.save(self._step, self._version, state, copy=copy, timed=timed, last=self._at_the_end)
             if self._at_the_end:
                 self._saver.wait()
         self._saved, self._saved_at = self._step, time.monotonic()
@@ -457,7 +499,9 @@ class Learner:
             )
 
     def _report(self, batch: Batch, result: StepResult, waited_s: float) -> None:
-        warning = "; ".join(filter(None, (self._warning, self._publisher.warning, self._disk_warning)))
+        warning = "; ".join(
+            filter(None, (self._warning, self._publisher.warning, self._disk_warning, self._folder_warning))
+        )
         stats = msgspec.structs.replace(result.stats, wait_seconds=waited_s, warning=warning)
         self._feed.send(
             StepDone(
@@ -472,12 +516,3 @@ class Learner:
         )
         export_batch(self._metrics, self._pace, batch, result, self._config.allocation.max_lag)
         self._track(self._step, self._metrics.scalars())
-
-
-def serve_weights(config: Config, folder: Path, stack: ExitStack) -> None:
-    """Start the processes that serve weights to producers that cannot read the files or take them from GPU to GPU."""
-    section = msgspec.json.encode(config.stream).decode()
-    if config.stream.weights_address:
-        stack.enter_context(sidecar("gvm_stream.weights.server", str(folder), section))
-    if config.stream.nccl_address:
-        stack.enter_context(sidecar("gvm_stream.weights.nccl_sender", str(folder), section, config.learner.device))

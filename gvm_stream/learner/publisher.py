@@ -5,9 +5,10 @@ If their folder is in shared memory, the file is the only copy, and every rank w
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from torch.func import functional_call
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config
+from gvm_stream.errors import WeightsError
 from gvm_stream.learner.canary_text import canary_text
 from gvm_stream.learner.distributed import SharedFeed, weights_of
 from gvm_stream.learner.lora import adapter_file, adapter_weights, has_adapter, in_place_of
@@ -33,6 +35,7 @@ from gvm_stream.weights.canary import canary_logprobs, canary_rounding, canary_t
 from gvm_stream.weights.causal_lm import checkpoint_names
 from gvm_stream.weights.files import stamp
 from gvm_stream.weights.publish import publish, reserve
+from gvm_stream.weights.shared_folder import opened
 from gvm_stream.weights.tensor_file import TensorStream
 from gvm_stream.wire.messages import Canary, Published, TrainGroup, WeightsInfo
 
@@ -72,6 +75,10 @@ class Publisher:
         seen = ranks.gather(file_system(folder) == "tmpfs" and stamp(folder))
         self._in_place = all(seen) and len(set(seen)) == 1
         """True if the folder is in shared memory that all ranks see."""
+        self._newest = folder if folder.is_dir() else None
+        """The last file that was announced. Until then it is the folder, if that exists."""
+        self.failure = ""
+        """Why a version could not be written; only on rank 0. Nothing is published after that."""
         self.warning = ""
         """Advice against the run's dtype, once its rounding has been found coarse."""
 
@@ -80,11 +87,13 @@ class Publisher:
 
         Wait for the previous version first. Every version that is reported with a step is therefore published, and
         there is only one copy in memory. Skipping to the newest version would gain nothing when `allocation.max_lag`
-        makes the sampling wait for each of them. Raise `WeightsError` if the previous version could not be written.
+        makes the sampling wait for each of them. Nothing is published while there is `trouble`.
 
         Without `copy`, the weights go to their file a piece at a time, before this returns.
         """
         self.wait()
+        if self._ranks.share(self.trouble()):
+            return
         model, dtype = self._model, self._config.model.dtype
         weights = None if has_adapter(model) else weights_of(model, dtype)
         served = has_adapter(model) and self._config.stream.weights_address
@@ -99,7 +108,8 @@ class Publisher:
             pieces.skip()
             return
         if self._merged and self._in_place:
-            self._fill(version, stream(weights=weights))
+            if not self._fill(version, stream(weights=weights)):
+                return
         elif self._merged:
             merged = iter_weights(model, getattr(torch, dtype), reproducible=bool(adapter))
             self._copy(weights.items() if weights else merged)
@@ -111,10 +121,15 @@ class Publisher:
             self.wait()
 
     def wait(self) -> None:
-        """Wait until the last version has been announced. Raise `WeightsError` if it could not be written."""
+        """Wait until the last version has been announced, or has failed."""
         if self._writing:
             writing, self._writing = self._writing, None
             writing.result()
+
+    def trouble(self) -> str:
+        """Return why engines cannot get the newest weights, or an empty string. Only rank 0 knows."""
+        gone = self._ranks.first and self._newest and not os.path.exists(self._newest)
+        return self.failure or (f"{self._newest} has been deleted" if gone else "")
 
     def release(self) -> None:
         """Free the copy of the weights, once it is written."""
@@ -124,11 +139,25 @@ class Publisher:
     def close(self) -> None:
         self._thread.shutdown()
 
-    def _fill(self, version: int, stream: TensorStream) -> None:
-        ranks = self._ranks
-        path = ranks.share(reserve(self._folder, version, stream.layout()[2], KEEP) if ranks.first else Path())
-        stream.fill(path, first=ranks.first)
-        ranks.gather(None)  # all parts are there
+    def _fill(self, version: int, stream: TensorStream) -> bool:
+        """Return False on all ranks if one of them cannot write to the file."""
+        ranks, path, failure = self._ranks, None, ""
+        try:
+            path = reserve(self._folder, version, stream.layout()[2], KEEP) if ranks.first else None
+        except WeightsError as error:
+            self.failure = str(error)
+        if not (path := ranks.share(path)):
+            return False
+        with ExitStack() as stack:
+            try:
+                descriptor = stack.enter_context(opened(path, os.O_RDWR))
+            except OSError as error:
+                failure = f"weights of version {version} cannot be written to {path}: {error.strerror}"
+            self.failure = max(ranks.gather(failure))
+            if not self.failure:
+                stream.fill(descriptor, first=ranks.first)
+                ranks.gather(None)  # all parts are there
+        return not self.failure
 
     def _copy(self, parts: Iterable[tuple[str, Tensor]]) -> None:
         for name, part in parts:
@@ -163,10 +192,15 @@ class Publisher:
     def _announce(self, step: int, file: Callable[[], WeightsInfo], canary: Canary) -> None:
         try:
             info = replace(file(), canary=canary)
+        except WeightsError as error:
+            self.failure = str(error)
+            self._feed.wake()  # the main thread may be waiting for a batch that needs these weights
         except Exception:
-            self._feed.interrupt()  # the main thread may be waiting for a batch that needs these weights
+            self._feed.interrupt()
             raise
-        self._feed.post(self._written(step, info))
+        else:
+            self._newest = Path(info.path)
+            self._feed.post(self._written(step, info))
 
 
 def canary_of(

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from gvm_stream.config import Config
-from gvm_stream.errors import ModelError, WeightsError
+from gvm_stream.errors import ModelError, WeightsError, WeightsGone
 from gvm_stream.metrics import Metrics
 from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.processes.logs import set_version
@@ -72,6 +72,8 @@ class WeightUpdates:
         self.loading_since = -math.inf
         """Start time of the running update; -inf if there is none."""
         self._taking_work = self._again = False
+        self._gone_since = math.inf
+        """Time since which the announced weights have been missing."""
 
     def want(self, weights: m.WeightsInfo | None) -> None:
         # A run that is resumed with another `producer.weights` first announces the last file of the other kind.
@@ -88,7 +90,7 @@ class WeightUpdates:
 
     async def run(self) -> None:
         """Load new weights whenever there are some. Raise `ModelError` after `LOAD_ATTEMPTS` failures in a row."""
-        failures, counted_at, first = 0, -math.inf, True
+        failures, counted_at, first, reported = 0, -math.inf, True, ""
         while True:
             wanted = self.wanted
             if wanted is None or (wanted.version == self.version and not self._again):
@@ -108,9 +110,13 @@ class WeightUpdates:
                 if self.wanted != wanted:
                     continue
             self._again = True  # also if it is the version in force, which the engine has asked for
-            if trio.current_time() >= counted_at + self._config.stream.heartbeat_s:
-                failures, counted_at = failures + 1, trio.current_time()
-            log.warning("%s", problem)
+            now, stream = trio.current_time(), self._config.stream
+            # The learner replaces deleted weights after its batch. An engine without any may not see its files.
+            patient = self.version >= 0 and self._gone_since <= now < self._gone_since + stream.progress_s
+            if now >= counted_at + stream.heartbeat_s and not patient:
+                failures, counted_at = failures + 1, now
+            if not (patient and problem == reported):
+                log.warning("%s", reported := problem)
             if failures >= LOAD_ATTEMPTS:
                 raise ModelError(f"weights could not be updated {failures} times in a row: {problem}")
             with trio.move_on_after(self._config.stream.heartbeat_s):  # newer weights end the wait before a retry
@@ -153,7 +159,9 @@ class WeightUpdates:
                 self._engine.load_weights(path, info.version, info.canary)
                 outcome = await self._loaded_or_not(info.version)
         except WeightsError as error:
+            self._gone_since = min(self._gone_since, started) if isinstance(error, WeightsGone) else math.inf
             return f"{kept}{error}"
+        self._gone_since = math.inf
         if isinstance(outcome, WeightsFailed):
             return kept + outcome.reason
         self._metrics.observe("gvm_weight_update_seconds", trio.current_time() - started)

@@ -15,14 +15,13 @@ from gvm_stream.display.terminal import size
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.gpu_info import BFLOAT16, Gpu
 from gvm_stream.models.files import small_files, text_settings
-from gvm_stream.processes.system import total_memory
 from gvm_stream.runner.gpus.fitting import LORA_RANK, Keys, changed
 from gvm_stream.runner.gpus.timing import RESPONSE_SHARE, batch_seconds, sampling_seconds, shares_gpus, training_seconds
 from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
 from gvm_stream.runner.setup.workload import CPU_SPEED, LEARNER_PASSES, MIN_BATCH_S
 from gvm_stream.sizing.disk_needs import run_bytes
 from gvm_stream.sizing.memory_needs import Shape, shape_of, trained_parameters
-from gvm_stream.sizing.weights_folder import weights_root
+from gvm_stream.sizing.weights_folder import SharedMemory, weights_root
 
 NO_THINKING = "data.chat_template_kwargs.enable_thinking"
 THINKING_FACTOR = 8
@@ -92,7 +91,7 @@ def _sentences(config: Config, gpus: Sequence[Gpu], prompts: int) -> list[str]:
 def _on_gpus(config: Config, shape: Shape, gpus: Sequence[Gpu]) -> tuple[float, float]:
     """Return the seconds of a batch with its weight update, and those of sampling it."""
     on, shared, every = (config, shape, gpus[0]), shares_gpus(config, len(gpus)), config.learner.publish_every
-    update = UpdateSeconds.of(*on, total_memory(), shared=shared)
+    update = UpdateSeconds.of(*on, SharedMemory.here(), shared=shared)
     sampling = sampling_seconds(*on, config.run.producers, shared=shared) * (
         1 + ADAPTER_SLOWDOWN * config.sends_adapters
     )

@@ -33,7 +33,7 @@ def rollout_bytes(config: Config, steps: int) -> int:
     if sampling.top_p < 1 or sampling.min_p:
         kept = min(kept, KEPT_TOKENS)
     tokens = allocation.prompts_per_step * allocation.usual_group * LENGTH_SHARE * sampling.max_tokens
-    batches = min(steps, learner.keep_checkpoints * learner.checkpoint_every + allocation.max_lag + 1)
+    batches = min(steps, _for_resume(config) * learner.checkpoint_every + allocation.max_lag + 1)
     spool = batches * tokens * 4 * (2 + kept) * config.stream.spool
     return round(spool + min(config.run.rollouts_mib << 20, 4 * steps * tokens))
 
@@ -53,25 +53,35 @@ def checkpoints_at_once(config: Config, steps: int, seconds: float) -> int:
     """Return the greatest number of checkpoints, with the one that is being written."""
     learner = config.learner
     timed = min(3, int(seconds // (learner.checkpoint_s or math.inf)))
-    return min(learner.keep_checkpoints + 1, steps, math.ceil(steps / learner.checkpoint_every) + timed)
+    regular, keep = math.ceil(steps / learner.checkpoint_every), learner.keep_checkpoints or steps
+    if not learner.keep_every:
+        return min(keep + 1, steps, regular + timed)
+    archived = math.ceil(steps / learner.keep_every)
+    others = timed + regular * (learner.checkpoint_every % learner.keep_every > 0)
+    return min(min(keep + 1, archived) + min(2, others), steps)
+
+
+def _for_resume(config: Config) -> int:
+    """Return the number of checkpoints to which the spool goes back."""
+    return 2 if config.learner.keep_every else config.learner.keep_checkpoints or 2
 
 
 def checkpoint_bytes(config: Config) -> int:
     """Return the present size of the checkpoints, with the one that is being written."""
-    return _size(*Path(config.run.dir, "checkpoints").glob("*step-*"))
+    return folder_bytes(*Path(config.run.dir, "checkpoints").glob("*step-*"))
 
 
 def bytes_to_come(config: Config, parameters: int, trained: int, steps: int, *, elsewhere: bool = False) -> int:
     """Return the bytes by which the learner's `run.dir` will grow, apart from checkpoints."""
     root = Path(config.run.dir)
     weights = published_bytes(config, parameters, trained, 1 if elsewhere else steps)
-    weights -= _size(root / "weights", root / "checkpoints/best")
-    rollouts = rollout_bytes(config, steps) - _size(root / "allocator", root / "rollouts")
+    weights -= folder_bytes(root / "weights", root / "checkpoints/best")
+    rollouts = rollout_bytes(config, steps) - folder_bytes(root / "allocator", root / "rollouts")
     has_allocator = (root / "prompts.msgpack").exists()
     return max(weights, 0) + max(rollouts, 0) * has_allocator
 
 
-def _size(*folders: Path) -> int:
+def folder_bytes(*folders: Path) -> int:
     """Return the size of the files in the folders. Hard links count once."""
     sizes = {}
     for file in (Path(at, name) for folder in folders for at, _, names in os.walk(folder) for name in names):

@@ -8,6 +8,7 @@ import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import psutil
@@ -16,9 +17,9 @@ import xxhash
 from gvm_stream.config import Config
 from gvm_stream.errors import ConfigError, ModelError
 from gvm_stream.processes.system import available_memory
-from gvm_stream.sizing.disk_needs import published_bytes
+from gvm_stream.sizing.disk_needs import folder_bytes, published_bytes
 from gvm_stream.sizing.memory_needs import Shape, shape_of, trained_parameters
-from gvm_stream.weights.shared_folder import SharedFolder, delete_unless_held, shared_path
+from gvm_stream.weights.shared_folder import SharedFolder, delete_unless_held, folders_like, is_held, shared_path
 from gvm_stream.wire.sockets import is_loopback
 
 log = logging.getLogger(__name__)
@@ -26,7 +27,40 @@ log = logging.getLogger(__name__)
 SHARED_MEMORY, KIND = "/dev/shm", "published"
 MEMORY_SHARE = 1 / 4
 """Largest share of the available main memory that `auto` gives to published weights."""
+ROOM_SHARE = 1 / 2
+"""Largest share of the free space that it gives them. NCCL, vLLM and other runs need some, too."""
 LOCAL_DISKS = ("ext4", "xfs", "btrfs", "zfs", "overlay", "apfs")
+
+
+class SharedMemory(NamedTuple):
+    """What a host has for files in shared memory, in bytes."""
+
+    free: float
+    """Free space in /dev/shm."""
+    available: float
+    """Available main memory, which such files take, too."""
+
+    @classmethod
+    def here(cls) -> SharedMemory:
+        """What killed runs have left counts as free, since the next learner deletes it."""
+        others = folders_like(shared_path(SHARED_MEMORY, KIND, ""))
+        left = folder_bytes(*(folder for folder in others if not is_held(folder)))
+        return cls(_free(SHARED_MEMORY) + left, available_memory() + left)
+
+    @classmethod
+    def of_idle_host(cls, memory: float) -> SharedMemory:
+        """Linux gives /dev/shm half of the main memory."""
+        return cls(memory / 2, memory)
+
+    def shortage(self, size: float) -> str:
+        """Return why `auto` would not publish `size` bytes here, or an empty string."""
+        needs = (
+            (size / ROOM_SHARE, self.free, f"free in {SHARED_MEMORY}"),
+            (size / MEMORY_SHARE, self.available, "of available memory"),
+        )
+        return " and ".join(
+            f"{need / 2**30:.3g} GiB {what} (there are {have / 2**30:.3g})" for need, have, what in needs if need > have
+        )
 
 
 class WeightsFolder:
@@ -34,29 +68,54 @@ class WeightsFolder:
 
     def __init__(self, config: Config, *, resume: bool) -> None:
         """Raise ConfigError if the folder cannot be made."""
-        self._root, self._shared = weights_root(config), None
-        self.path = Path(config.run.dir, "weights")
-        if not self._root:
-            return
+        self.path = self._in_run = Path(config.run.dir, "weights")
+        auto = config.learner.weights_dir == "auto"
         if not resume:  # a killed run may have had the same directory
             delete_published(config)
-            if config.learner.weights_dir != "auto":
+            if config.learner.weights_dir and not auto:
                 shutil.rmtree(_given_folder(config), ignore_errors=True)
+        for root in (SHARED_MEMORY, tempfile.gettempdir()) if auto else ():
+            for other in folders_like(shared_path(root, KIND, _key(config))):
+                delete_unless_held(other)
+        self._root, self._shared = "" if resume and _evaluated(self.path) else weights_root(config), None
+        if auto and self._root != SHARED_MEMORY:
+            with suppress(ModelError):
+                if shortage := SharedMemory.here().shortage(_size(config, shape_of(config.model.source))):
+                    log.info("to publish weights in shared memory, the run would need %s", shortage)
         try:
-            if config.learner.weights_dir == "auto":
-                self._shared = SharedFolder(self._root, KIND, _key(config))
-            self.path = self._shared.folder if self._shared else _given_folder(config)
-            self.path.mkdir(parents=True, exist_ok=True)
+            if self._root:
+                self._shared = SharedFolder(self._root, KIND, _key(config)) if auto else None
+                self.path = self._shared.folder if self._shared else _given_folder(config)
+                self.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             given = f'learner.weights_dir = "{config.learner.weights_dir}"'
             raise ConfigError(f"{given}: expected a folder that can be written; {error}") from error
         log.info("weights are published in %s", self.path)
+
+    @property
+    def is_lost(self) -> bool:
+        return bool(self._root) and not self.path.is_dir()
+
+    def move_to_run_directory(self) -> None:
+        """Delete a folder outside the run directory, after copying what evaluations and the best model need."""
+        for file in _evaluated(self.path) if self._root else ():
+            try:
+                self._in_run.mkdir(exist_ok=True)
+                shutil.copyfile(file, partial := self._in_run / "v.partial")
+                partial.replace(self._in_run / file.name)
+            except OSError as error:
+                log.warning("%s cannot be copied to the run directory: %s", file, error)
+        self._delete()
+        self._root, self.path = "", self._in_run
 
     def keep(self) -> None:
         """Leave the files to the next learner of the run."""
         self._root = ""
 
     def close(self) -> None:
+        self._delete()
+
+    def _delete(self) -> None:
         if self._root and self._shared:
             self._shared.close()
         elif self._root:
@@ -75,13 +134,19 @@ def weights_root(config: Config, shape: Shape | None = None) -> str:
             return root
     with suppress(ModelError):  # loading the model reports it
         shape = shape or shape_of(config.model.source)
-        size = published_bytes(config, shape.parameters, trained_parameters(config, shape), config.run.steps)
-        if size <= min(_room(SHARED_MEMORY), MEMORY_SHARE * available_memory()):
+        if in_shared_memory(config, shape, SharedMemory.here()):
             return SHARED_MEMORY
-        mounted = file_system(Path(config.run.dir)) not in LOCAL_DISKS
-        if mounted and file_system(Path(temporary)) in LOCAL_DISKS and size <= _room(temporary):
+        mounted, size = file_system(Path(config.run.dir)) not in LOCAL_DISKS, _size(config, shape)
+        if mounted and file_system(Path(temporary)) in LOCAL_DISKS and size <= ROOM_SHARE * _free(temporary):
             return temporary
     return ""
+
+
+def in_shared_memory(config: Config, shape: Shape, host: SharedMemory) -> bool:
+    """Return whether a new run on this host publishes its weights in shared memory."""
+    if (given := config.learner.weights_dir) != "auto":
+        return bool(given) and file_system(Path(given).expanduser()) == "tmpfs"
+    return engines_reach_host(config) and not host.shortage(_size(config, shape))
 
 
 def engines_reach_host(config: Config) -> bool:
@@ -103,9 +168,18 @@ def file_system(path: Path) -> str:
     return next((mounts[folder] for folder in (path, *path.parents) if folder in mounts), "")
 
 
-def _room(root: str) -> float:
-    """Return half of the free bytes. NCCL, vLLM and other runs need some, too."""
-    return shutil.disk_usage(root).free / 2 if os.access(root, os.W_OK) else 0
+def _free(root: str) -> int:
+    return shutil.disk_usage(root).free if os.access(root, os.W_OK) else 0
+
+
+def _size(config: Config, shape: Shape) -> int:
+    return published_bytes(config, shape.parameters, trained_parameters(config, shape), config.run.steps)
+
+
+def _evaluated(folder: Path) -> list[Path]:
+    """Return the files of weights that are being evaluated, or that may turn out to be the best."""
+    pinned = (file for pin in folder.glob("*.pinned") for file in sorted(folder.glob(f"{pin.stem}.*"), reverse=True))
+    return [*pinned, *folder.glob("evaluated-*")]
 
 
 def _key(config: Config) -> str:

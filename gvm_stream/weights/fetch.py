@@ -11,7 +11,7 @@ from typing import NamedTuple
 import trio
 
 from gvm_stream.config import StreamSection
-from gvm_stream.errors import StreamError, WeightsError, WireError
+from gvm_stream.errors import StreamError, WeightsError, WeightsGone, WireError
 from gvm_stream.weights.delta import CHUNK_BYTES, patch
 from gvm_stream.wire.codec import decode_from_weight_server, encode
 from gvm_stream.wire.link import identity_of, new_epoch
@@ -91,7 +91,7 @@ class Fetch:
             while True:
                 answer = decode_from_weight_server(await socket.recv())
                 if isinstance(answer, ChunkRefused):
-                    raise WeightsError(f"{self._label} cannot be fetched: {answer.reason}")
+                    raise WeightsGone(f"{self._label} cannot be fetched: {answer.reason}")
                 if (answer.version, answer.offset) == (version, offset):
                     return answer
         raise WeightsError(

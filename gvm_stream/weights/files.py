@@ -9,7 +9,7 @@ from typing import Any
 
 import xxhash
 
-from gvm_stream.errors import WeightsError
+from gvm_stream.errors import WeightsError, WeightsGone
 from gvm_stream.weights.delta import CHUNK_BYTES
 from gvm_stream.wire.messages import WeightsInfo
 
@@ -73,7 +73,8 @@ def verify_weights(info: WeightsInfo, path: Path) -> None:
         # The size is checked first, so that a file that is still being copied is detected without reading it.
         found = checksum_like(info.checksum, path) if size == info.size else ""
     except OSError as error:
-        raise WeightsError(f"weights of version {info.version} at {path} cannot be read: {error.strerror}") from error
+        kind = WeightsGone if isinstance(error, FileNotFoundError) else WeightsError
+        raise kind(f"weights of version {info.version} at {path} cannot be read: {error.strerror}") from error
     if size != info.size:
         raise WeightsError(f"weights of version {info.version} at {path} have {size} bytes, expected {info.size}")
     if found != info.checksum:

@@ -25,7 +25,7 @@ class SharedFolder:
         self._stack = ExitStack()
         while not self._join():
             self._stack.close()
-        for other in self.folder.parent.glob(self.folder.name.rpartition("-")[0] + "-*"):
+        for other in folders_like(self.folder):
             delete_unless_held(other)
 
     def close(self) -> None:
@@ -54,6 +54,18 @@ class SharedFolder:
 def shared_path(root: str, kind: str, key: str) -> Path:
     name = f"gvm-{kind}-{os.getuid()}-{xxhash.xxh3_64_hexdigest(key.encode())}"
     return Path(root or tempfile.gettempdir(), name).expanduser()
+
+
+def folders_like(path: Path) -> list[Path]:
+    """Return this user's other folders of the same kind, beside a `shared_path`."""
+    return [other for other in path.parent.glob(path.name.rpartition("-")[0] + "-*") if other != path]
+
+
+def is_held(path: Path) -> bool:
+    with suppress(OSError), opened(path) as descriptor:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return False
+    return True
 
 
 @contextmanager

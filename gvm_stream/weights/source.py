@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from gvm_stream.config import Config, StreamSection
-from gvm_stream.errors import WeightsError
+from gvm_stream.errors import WeightsError, WeightsGone
 from gvm_stream.weights.fetch import Base, Fetch
 from gvm_stream.weights.files import published_path, stamp, verify_weights
 from gvm_stream.weights.host_cache import HostCache, run_of
@@ -36,7 +36,7 @@ class WeightsSource:
         path = Path(info.path)
         visible = await trio.to_thread.run_sync(os.path.exists, path)
         if not visible and not info.address and not await trio.to_thread.run_sync(os.access, path.parent, os.X_OK):
-            raise WeightsError(
+            raise WeightsGone(
                 f"weights of version {info.version} at {path} cannot be read: No such file or directory; if this host "
                 "does not see the learner's files, give the learner a stream.weights_address, or a "
                 "learner.weights_dir that all producers can read"

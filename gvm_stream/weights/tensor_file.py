@@ -79,12 +79,11 @@ class TensorStream(NamedTuple):
                     file.write(piece.cpu().numpy().data)
         assert not starts, starts
 
-    def fill(self, path: Path, *, first: bool) -> None:
-        """Write the same bytes to a file of the right size in shared memory, without gathering them. Every rank copies
-        its own rows, and the `first` also the header and what is not sharded."""
+    def fill(self, descriptor: int, *, first: bool) -> None:
+        """Write the same bytes to an open file of the right size in shared memory, without gathering them. Every rank
+        copies its own rows, and the `first` also the header and what is not sharded."""
         header, starts, size = self.layout()
-        with path.open("r+b") as file:
-            memory = mmap.mmap(file.fileno(), size)
+        memory = mmap.mmap(descriptor, size)
         if first:
             memory[: len(header)] = header
         for name, tensor in self._checked():

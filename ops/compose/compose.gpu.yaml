@@ -18,6 +18,7 @@ services:
       - --resume
       - --run.dir=/runs/${RUN:?name of the run}
       - --stream.address=tcp://allocator:5710
+      - --learner.weights_dir=
       - --metrics.host=0.0.0.0
     deploy:
       resources:

@@ -12,7 +12,7 @@ x-process: &process
   environment:
     GVM_STREAM_DEADLINE_FILE: /tmp/deadline # all restarts share one wait for the allocator
   stop_grace_period: 10m # the learner saves a checkpoint
-  shm_size: 8gb
+  shm_size: 8gb # for NCCL and vLLM. Containers do not share it, so weights are published in the volume `runs`.
   ulimits:
     nofile: 65536
   volumes:
@@ -46,6 +46,7 @@ services:
       - --config=${RUN_FILE:-examples/arithmetic.toml}
       - --run.dir=/runs/${RUN:-arithmetic}
       - --stream.address=tcp://allocator:5710
+      - --learner.weights_dir=
       - --metrics.host=0.0.0.0
 
   producer:

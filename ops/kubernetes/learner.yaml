@@ -59,6 +59,7 @@ spec:
             - --run.dir=/runs/run
             - --stream.address=tcp://gvm-allocator:5710
             - --stream.weights_address=tcp://$(POD_IP):5711 # no other pod sees the files here
+            - --learner.weights_dir=/dev/shm
             - --stream.keys=/keys/run
             - --metrics.host=0.0.0.0
           ports:
@@ -70,7 +71,7 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
           securityContext: *security
           resources:
-            requests: {cpu: "16", memory: 200Gi, nvidia.com/gpu: "5"}
+            requests: {cpu: "16", memory: 312Gi, nvidia.com/gpu: "5"} # with the shared memory
             limits: {memory: 400Gi, nvidia.com/gpu: "5"}
           volumeMounts:
             - {name: run-file, mountPath: /etc/gvm-stream, readOnly: true}
@@ -94,7 +95,7 @@ spec:
         - name: tmp
           emptyDir: {}
         - name: shared-memory
-          emptyDir: {medium: Memory, sizeLimit: 16Gi}
+          emptyDir: {medium: Memory, sizeLimit: 112Gi} # six versions of 8B in bfloat16 (92 GiB), and NCCL's buffers
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -62,6 +62,49 @@ def test_every_field_of_trl_is_translated_ignored_or_refused_and_in_the_table():
     assert (IGNORED.keys() | UNSUPPORTED.keys()) & {key.split(".")[1] for key in defaults()} == set()
 
 
+def test_every_default_of_none_has_been_read_for_its_meaning():
+    """None is no value in TRL's other fields that are translated. For ignored ones, a run has its own ways."""
+    means_something = {
+        *("save_total_limit", "eval_steps", "num_generations_eval", "epsilon_high", "steps_per_generation"),
+        *("generation_batch_size", "max_tool_calling_iterations", "reward_weights", "num_completions_to_print"),
+        *("bf16", "gradient_checkpointing", "output_dir", "router_aux_loss_coef"),
+    }
+    means_off = {
+        *("resume_from_checkpoint", "min_p", "delta", "generation_kwargs", "chat_template_kwargs", "optim_args"),
+        *("lr_scheduler_kwargs", "model_init_kwargs", "neftune_noise_alpha", "optim_target_modules"),
+        *("off_policy_mask_threshold", "vllm_structured_outputs_regex"),
+    }
+    open_ones = {field.name for field in dataclasses.fields(trl.GRPOConfig) if field.default is None} - IGNORED.keys()
+    assert open_ones <= means_something | means_off
+    page = (ROOT / "docs" / "trl.md").read_text().partition("### Fields that are None")[2].partition("\n#")[0]
+    assert [name for name in means_something if f"`{name}`" not in page] == []
+
+
+@pytest.mark.parametrize(
+    ("given", "keep", "every"),
+    [
+        ({}, 0, 500),
+        ({"save_steps": 3}, 0, 3),
+        ({"save_steps": 0.25, "max_steps": 40, "steps_per_generation": 2}, 0, 5),
+        ({"save_strategy": "epoch"}, 0, len(ROWS)),
+        ({"save_steps": 3, "save_total_limit": 0}, 0, 3),
+        ({"save_steps": 3, "save_total_limit": 1}, 2, 0),
+        ({"save_steps": 3, "save_total_limit": 2}, 2, 3),
+        ({"save_total_limit": 4}, 4, 500),
+        ({"save_strategy": "no"}, 2, 0),
+    ],
+)
+def test_the_checkpoints_that_trl_would_keep_are_kept(translated, given, keep, every):
+    for args in (given, trl.GRPOConfig(**ON_CPU, **given)):
+        learner = translated(args=args)[0].learner
+        assert (learner.keep_checkpoints, learner.keep_every) == (keep, every)
+
+
+def test_without_eval_steps_a_run_evaluates_every_logging_steps(translated):
+    for given in ({"eval_strategy": "steps"}, {"eval_strategy": "steps", "logging_steps": 3}):
+        assert translated(args=given)[0].eval.every_steps == trl.GRPOConfig(**ON_CPU, **given).eval_steps
+
+
 def test_each_field_that_is_not_translated_is_named_in_one_message(translated):
     notes = translated(**dict.fromkeys(IGNORED, "x"))[1]
     assert [name for name in IGNORED if name not in notes] == []
@@ -344,6 +387,7 @@ def test_a_model_object_is_copied_only_if_the_script_has_changed_it(tmp_path):
     assert origin_of(adapted, None, tmp_path, resume=False) == (MODEL, adapted.peft_config["default"])
 
 
+@pytest.mark.essential
 @pytest.mark.stream
 @forks.quick_start()
 def test_the_arguments_of_a_trainer_train_the_model_object_and_continue_with_it(tmp_path):

@@ -21,9 +21,11 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore:The .grad attribute of a Tensor that is not a leaf",
 )
 LIVING, REFUSED = table()
-SHORT = [row for row in LIVING if (row.extra, row.dtype) != ("auto_lr", "bfloat16") and row.extra != "pace"]
-"""In the four updates of a short run, a measured rate trains less than bfloat16 rounds. The rows of `pace` need
-a full run: their checkpoints go by the clock, and their weights end with the learner."""
+SHORT = [
+    row for row in LIVING if (row.extra, row.dtype) != ("auto_lr", "bfloat16") and row.extra not in ("pace", "keep")
+]
+"""In the four updates of a short run, a measured rate trains less than bfloat16 rounds. The rows of `pace` and `keep`
+need a full run: they save other checkpoints, and the weights of the first end with the learner."""
 AT_ONCE = 2
 
 

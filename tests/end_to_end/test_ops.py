@@ -18,8 +18,11 @@ import yaml
 from gvm_stream import cli
 from gvm_stream.config import Config, MetricsSection, derived
 from gvm_stream.config.file import load_config
+from gvm_stream.sizing.disk_needs import published_bytes
+from gvm_stream.sizing.memory_needs import copy_bytes, main_memory_bytes
 from gvm_stream.wire.keys import create_keys, load_entries, load_pair
 from tests.support import ROOT, forks
+from tests.support.described_cards import QWEN
 from tests.support.gate import VARIABLE as GATE
 from tests.support.gate import Gate
 from tests.support.stream_processes import TIMEOUT_S, free_address, wait_for_status
@@ -328,3 +331,18 @@ def test_the_commands_of_compose_make_a_run_with_progress_logs_and_a_report(tmp_
     assert "batch 2: reward" in learner
     assert len(producers) == 2
     assert "tokens sampled" in "".join(producers)
+
+
+def test_containers_publish_weights_where_their_manifest_has_room() -> None:
+    learners = {name: words for name, words in commands() if words[0] == "learner"}
+    for name in ("compose.yaml", "compose.gpu.yaml"):
+        assert "--learner.weights_dir=" in learners[name]
+    assert "--learner.weights_dir=/dev/shm" in learners["gvm-learner"]
+    spec, config = dict(pods())["gvm-learner"]["spec"], load_config(OPS / "kubernetes" / "run.toml")
+    (shared,) = (one["emptyDir"]["sizeLimit"] for one in spec["volumes"] if one["name"] == "shared-memory")
+    room, memory = (
+        int(one.removesuffix("Gi")) << 30 for one in (shared, spec["containers"][0]["resources"]["requests"]["memory"])
+    )
+    shape = QWEN["7B"]
+    assert published_bytes(config, shape.parameters, shape.parameters, config.run.steps) < room
+    assert room + main_memory_bytes(config, shape, 5, 0) + copy_bytes(config, *[shape.parameters] * 2) < memory

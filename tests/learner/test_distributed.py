@@ -354,6 +354,7 @@ def test_a_learner_that_loses_a_rank_ends_with_a_sentence_and_leaves_nothing(tmp
     assert f"error: the learner ends because of rank {victim}, which is gone (killed or crashed)" in output.read_text()
 
 
+@pytest.mark.essential
 def test_a_learner_on_two_ranks_is_interrupted_and_resumed(tmp_path: Path) -> None:
     given = steady(tmp_path, run__steps="7", learner__checkpoint_every="4")
     common = ["--config", str(CONFIG), *given]

@@ -209,11 +209,11 @@ async def test_an_allocator_that_stays_away_ends_the_learner_with_a_sentence() -
 
 
 async def test_heartbeats_of_the_allocator_hold_off_the_silence() -> None:
-    async with staged(local_stream(heartbeat_s=0.05, progress_s=0.4)) as stage, trio.open_nursery() as nursery:
+    async with staged(local_stream(heartbeat_s=0.05, progress_s=2)) as stage, trio.open_nursery() as nursery:
         await stage.join()
         nursery.start_soon(stage.expect, batch(4))
         await stage.next(m.BatchRequest(step=4))
-        for _ in range(12):
+        for _ in range(50):
             await trio.sleep(0.05)
             stage.allocator.say(m.Alive())
         stage.allocator.say(batch(4))

@@ -10,7 +10,6 @@ from safetensors.torch import load_file
 from transformers import PreTrainedModel
 
 from gvm_stream.config import Config, DataSection, ModelSection
-from gvm_stream.errors import WeightsError
 from gvm_stream.learner import publisher
 from gvm_stream.learner.publisher import KEEP, Publisher
 from gvm_stream.learner.ranks import Ranks
@@ -106,15 +105,16 @@ def test_a_mixture_of_experts_is_published_as_its_checkpoints_are_and_loaded_aga
     torch.testing.assert_close(canary_logprobs(other, tokens), canary_logprobs(model, tokens), atol=0, rtol=0)
 
 
-def test_a_write_that_fails_ends_the_wait_for_a_batch_and_is_raised_at_the_next_step(tmp_path: Path) -> None:
+def test_a_write_that_fails_ends_the_wait_for_a_batch_and_nothing_more_is_published(tmp_path: Path) -> None:
     """With `max_lag = 0` nobody could make that batch without the weights."""
     (tmp_path / "v00000001.safetensors").mkdir()
     model, feed = tiny_model("qwen2", seed=0), ScriptedFeed()
     publishing = make_publisher(model, tmp_path, feed)
     publishing.publish(1, step=1)
-    with pytest.raises(WeightsError, match="weights of version 1 cannot be written"):
-        publishing.publish(2, step=2)
-    assert feed.interrupted
+    publishing.publish(2, step=2)
+    publishing.wait()
+    assert "weights of version 1 cannot be written" in publishing.trouble()
+    assert feed.woken
     assert feed.said == []
 
 

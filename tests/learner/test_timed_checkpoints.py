@@ -1,10 +1,12 @@
-"""Checkpoints by time, with a clock that each batch advances."""
+"""Which checkpoints are saved and kept, with a clock that each batch advances."""
 
+import shutil
 from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
+from gvm_stream.files import checkpoint_folders
 from gvm_stream.learner import checkpoint, main
 from tests.support.learner_deaths import batches, learner
 from tests.support.scripted_feed import ScriptedFeed
@@ -16,8 +18,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled, u
 
 @pytest.fixture
 def run(tmp_path, batches, monkeypatch):
-    def at_pace(batch_s, full=False, **keys):
-        feed = ScriptedFeed(batches, final=False)
+    def at_pace(batch_s, full=False, start=0, final=False, **keys):
+        feed = ScriptedFeed(batches, start, start, final=final)
         monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: batch_s * len(feed.done)))
         with closing(learner(tmp_path, feed, **keys)) as one:
             if full:
@@ -49,3 +51,37 @@ def test_without_room_the_run_warns_and_continues(run):
     feed = run(1000, full=True)
     assert [steps[-1] for steps in feed.checkpointed] == [3, 6, 7]
     assert "no room for a checkpoint every learner.checkpoint_s = 1500 s" in feed.done[-1].stats.warning
+
+
+def kept(folder):
+    return [step for step, _ in checkpoint_folders(folder / "checkpoints")]
+
+
+def test_a_resumed_run_knows_which_checkpoints_were_timed(run, tmp_path):
+    run(1000, steps=3, keep_checkpoints=9)
+    assert kept(tmp_path) == [2, 3]
+    run(1, start=3, keep_checkpoints=9)
+    assert kept(tmp_path) == [3, 6, 7]
+
+
+@pytest.mark.parametrize(
+    ("keys", "left"),
+    [
+        ({}, [7]),
+        ({"keep_checkpoints": 0}, [3, 6, 7]),
+        ({"keep_checkpoints": 0, "keep_every": 2}, [2, 4, 6, 7]),
+        ({"keep_checkpoints": 2, "keep_every": 5}, [5, 7]),
+    ],
+)
+def test_a_finished_run_has_the_checkpoints_that_were_asked_for_and_its_spool_only_the_newest(
+    run, tmp_path, keys, left
+):
+    assert run(1000, final=True, **keys).checkpointed[-1] == (6, 7)
+    assert kept(tmp_path) == left
+
+
+def test_kept_checkpoints_outlast_an_extension_another_interval_and_the_loss_of_their_optimiser(run, tmp_path):
+    run(1, final=True, steps=3, keep_checkpoints=0, keep_every=2)
+    shutil.rmtree(tmp_path / "checkpoints" / "step-000002" / "trainer")
+    run(1, final=True, start=3, keep_checkpoints=0, keep_every=5)
+    assert kept(tmp_path) == [2, 3, 5, 7]

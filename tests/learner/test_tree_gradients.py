@@ -55,6 +55,7 @@ def test_every_method_has_the_gradient_of_rows(case, models):
     assert_tree_equals_rows(models("Qwen3-MoE" if options.get("loss") == "rspo" else "Mistral"), **options)
 
 
+@pytest.mark.essential
 @settings(max_examples=effort(5, 20))
 @given(
     family=st.sampled_from([name for name in FAMILIES if name not in RECURRENT]),

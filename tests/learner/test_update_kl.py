@@ -86,6 +86,7 @@ def test_measuring_changes_no_update(monkeypatch):
     assert weights() == ([None, None], expected)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("keys", [{}, {"mini_batches": 4}, {"optimizer": "muon"}, {"optimizer": "torch.optim:RAdam"}])
 def test_a_measured_rate_meets_its_target(keys):
     stats = trained(LearnerSection(lr="auto", **keys))

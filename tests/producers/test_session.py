@@ -15,7 +15,7 @@ from gvm_stream.config import (
     EvalSection,
     VerifierSection,
 )
-from gvm_stream.errors import ModelError
+from gvm_stream.errors import ModelError, WeightsError
 from gvm_stream.producers import engine_thread
 from gvm_stream.producers.engines.base import EngineLoad
 from gvm_stream.producers.weight_updates import LOAD_ATTEMPTS, TOLERANCE
@@ -281,8 +281,11 @@ async def test_weights_that_the_engine_asks_for_are_fetched_again_after_a_fault(
 
 
 @pytest.mark.parametrize("cause", ["file", "engine"])
-async def test_loads_that_keep_failing_end_the_producer_with_the_reason(tmp_path: Path, cause: str) -> None:
+async def test_loads_that_keep_failing_end_the_producer_with_the_reason(
+    tmp_path: Path, cause: str, monkeypatch
+) -> None:
     async with staged(tmp_path, heartbeat_s=0.02) as stage:
+        monkeypatch.setattr("gvm_stream.weights.files.WeightsGone", WeightsError)  # for which it would wait longer
         await stage.join(stage.weights(0))
         await stage.asked(version=0)
         stage.engine.unloadable = {1}

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from gvm_stream.config import StreamSection
-from gvm_stream.errors import ModelError, WeightsError
+from gvm_stream.errors import ModelError, WeightsError, WeightsGone
 from gvm_stream.metrics.health import PATIENCE_S
 from gvm_stream.producers.weight_updates import WeightUpdates
 
@@ -35,3 +35,17 @@ async def test_a_late_producer_warns_of_missing_weights_only_if_they_are_the_new
     with pytest.raises(ModelError):
         await updates.run()
     assert set(caplog.messages) == {f"no version is in force: version {newest} is gone"}
+
+
+@pytest.mark.parametrize(("version", "patient"), [(3, True), (-1, False)])
+async def test_a_working_engine_waits_for_the_learner_to_replace_deleted_weights(version, patient, autojump_clock):
+    def local(info):
+        raise WeightsGone("deleted")
+
+    config = SimpleNamespace(stream=StreamSection(), sends_adapters=False)
+    updates = WeightUpdates(config, None, SimpleNamespace(local=local), None, ready=None, loaded=None, quarantine=None)
+    updates.version = version
+    updates.want(SimpleNamespace(version=4, canary=None))
+    with pytest.raises(ModelError):
+        await updates.run()
+    assert (trio.current_time() > config.stream.progress_s) == patient

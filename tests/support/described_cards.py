@@ -19,6 +19,7 @@ from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.pace import decide_pace
 from gvm_stream.runner.setup.training import decide_training
 from gvm_stream.sizing.memory_needs import Shape
+from gvm_stream.sizing.weights_folder import SharedMemory
 from tests.support import ROOT
 
 CARDS = {
@@ -71,7 +72,7 @@ def drafted(gpus, engine, *given, prompts=8192):
         draft.decide(key, value, "")
     decide_training(draft, range(0, 2**32, 2**32 // prompts), tiny=False, gpu=True, cards=gpus)
     decide_updates(draft, gpu_settings.shape_of(""), gpus)
-    decide_pace(draft, gpu_settings.shape_of(""), gpus, gpu_settings.total_memory(), prompts)
+    decide_pace(draft, gpu_settings.shape_of(""), gpus, SharedMemory.of_idle_host(gpu_settings.total_memory()), prompts)
     return draft
 
 

@@ -25,10 +25,10 @@ def batches() -> list[TrainGroup]:
     return [small.good_and_bad(small.make_model(), number) for number in range(STEPS)]
 
 
-def learner(folder: Path, feed: ScriptedFeed, **more) -> Learner:
+def learner(folder: Path, feed: ScriptedFeed, steps: int = STEPS, **more) -> Learner:
     torch.set_num_threads(1)
     config = Config(
-        run=RunSection(dir=str(folder), steps=STEPS),
+        run=RunSection(dir=str(folder), steps=steps),
         model=ModelSection(path=str(ROOT / "examples" / "arithmetic" / "model")),
         data=DataSection(train="-"),
         learner=LearnerSection(

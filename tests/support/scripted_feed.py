@@ -30,7 +30,8 @@ class ScriptedFeed:
         self._batches, self._next_step, self._committed, self._dies_at = batches, next_step, settled, dies_at
         self._final = final
         self.stop: Stop | None = None
-        self.interrupted = False
+        self.interrupted = self.woken = False
+        self.alarm: Callable[[], object] = lambda: False
         self.said: list[ToAllocator] = []
         self.on_working: Callable[[], None] = lambda: None
 
@@ -41,17 +42,23 @@ class ScriptedFeed:
         return Welcome(run="test", next_step=self._next_step, settled=self._committed, weights=None)
 
     def batch(self, step: int) -> Batch | None:
+        if self.alarm():
+            return None
         assert step == self._next_step, "batches are asked for in order, each once"
         self._next_step += 1
         if step == self._dies_at:
             raise Killed
         return None if self.interrupted else Batch(step=step, groups=(self._batches[step],))
 
+    def wake(self) -> None:
+        self.woken = True
+
     def busy(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def wait_for_stop(self) -> None:
-        self.stop = Stop(reason="all steps are done", final=self._final)
+        if not self.alarm():
+            self.stop = Stop(reason="all steps are done", final=self._final)
 
     def wait_for_acks(self, patience_s: float) -> None:
         pass

@@ -1,6 +1,7 @@
 """Where weights are published, and how files in shared memory are used again."""
 
 import os
+import re
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,12 +15,15 @@ from gvm_stream.config import EvalSection, StreamSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError, WeightsError
 from gvm_stream.learner.best import BestModel
+from gvm_stream.runner.gpus.updates import UpdateSeconds
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.sizing import weights_folder as folder
 from gvm_stream.weights import source
 from gvm_stream.weights.publish import publish, reserve
+from gvm_stream.weights.shared_folder import shared_path
 from gvm_stream.wire.messages import Evaluated
 from tests.support import ROOT
+from tests.support.described_cards import CARDS, QWEN
 
 
 @pytest.fixture
@@ -106,3 +110,44 @@ def test_only_the_best_model_is_copied_to_the_run_directory(memory, tmp_path):
     (kept,) = tmp_path.rglob("*.safetensors")
     assert kept.read_bytes() == save({"w": torch.full((5000,), 2.0)})
     assert os.listdir(memory) == ["v00000004.safetensors"]
+
+
+def test_what_a_killed_run_has_left_counts_as_room_and_is_deleted_whatever_is_chosen(memory, tmp_path, monkeypatch):
+    def leave():
+        (left := shared_path(str(memory), folder.KIND, "killed")).mkdir()
+        (left / "weights").write_bytes(b"")
+        os.truncate(left / "weights", 1 << 30)
+
+    monkeypatch.setattr(folder, "available_memory", lambda: 0)
+    leave()
+    assert folder.weights_root(config(tmp_path)) == str(memory)
+    with closing(folder.WeightsFolder(config(tmp_path), resume=False)):
+        assert not os.listdir(memory)
+
+
+def test_the_forecast_of_an_update_goes_by_the_size_of_shared_memory_and_the_log_names_it(
+    tmp_path, caplog, monkeypatch
+):
+    own, shape, gib = config(tmp_path), QWEN["7B"], 1 << 30
+    roomy, small = folder.SharedMemory(999 * gib, 999 * gib), folder.SharedMemory(8 * gib, 999 * gib)
+    fast, slow = (UpdateSeconds.of(own, shape, CARDS["80 GB"][0], host, shared=False) for host in (roomy, small))
+    assert slow == UpdateSeconds.of(
+        config(tmp_path, "learner.weights_dir="), shape, CARDS["80 GB"][0], roomy, shared=False
+    )
+    assert slow.background > 3 * fast.background
+    monkeypatch.setattr(folder.SharedMemory, "here", lambda: small)
+    monkeypatch.setattr(folder, "shape_of", lambda _: shape)
+    with caplog.at_level("INFO"), closing(folder.WeightsFolder(own, resume=False)):
+        assert re.search(r"would need \d+ GiB free in /dev/shm \(there are 8\)", caplog.text)
+
+
+def test_weights_that_may_be_the_best_move_to_the_run_directory_and_stay_there_after_a_restart(memory, tmp_path):
+    with closing(folder.WeightsFolder(config(tmp_path), resume=False)) as own:
+        BestModel(tmp_path, EvalSection(every_steps=1), 9, id, published=own.path).announcement(1, filled(own.path, 1))
+        own.move_to_run_directory()
+        assert not os.listdir(memory)
+    with closing(folder.WeightsFolder(config(tmp_path), resume=True)) as own:
+        best = BestModel(tmp_path, EvalSection(every_steps=1), 9, id, published=own.path)
+        assert [one.version for one in best.announcement(2, filled(own.path, 2)).pinned] == [1, 2]
+        best.evaluated(Evaluated(newest=1, best=1))
+    assert (tmp_path / "checkpoints/best/model.safetensors").read_bytes() == save({"w": torch.full((5000,), 1.0)})

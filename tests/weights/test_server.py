@@ -23,7 +23,7 @@ from gvm_stream.wire.sockets import bind_router, connect_dealer
 from gvm_stream.wire.weight_messages import Chunk, ChunkRefused, ChunkRequest
 from gvm_stream.wire.zmq_trio import ZmqSocket
 from tests.support.strangers import PickleBomb
-from tests.support.stream_processes import free_address
+from tests.support.stream_processes import TIMEOUT_S, free_address
 from tests.support.weight_servers import CONTENT, SIZE, pipe, served, start
 
 pytestmark = pytest.mark.stream
@@ -134,7 +134,7 @@ async def test_invalid_requests_and_impossible_offsets_do_not_end_the_server(
     bomb = PickleBomb(tmp_path / "marker")
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     raw, watch = connect_dealer(context, address, "k", stream=StreamSection(), role="producer", identity=b"stray")
-    with watch, ZmqSocket(raw) as stray, trio.fail_after(10):
+    with watch, ZmqSocket(raw) as stray, trio.fail_after(TIMEOUT_S):
         for frames in ([b""], [b"\xc1"], [b"a", b"b"], [b"\x91" * 100_000], [bomb.message()]):
             await stray.send(frames)
         bomb.throw_at(address)
@@ -175,13 +175,13 @@ def test_an_interrupt_of_the_terminal_is_for_the_learner(folder: Path) -> None:
         with pytest.raises(subprocess.TimeoutExpired):
             server.wait(0.5)
         pipe(server.stdin).close()
-        assert server.wait(10) == 0
+        assert server.wait(TIMEOUT_S) == 0
 
 
 def test_the_server_ends_with_its_standard_input(folder: Path) -> None:
     with served(folder, free_address()) as server:
         pipe(server.stdin).close()
-        assert server.wait(10) == 0
+        assert server.wait(TIMEOUT_S) == 0
 
 
 @pytest.mark.parametrize(

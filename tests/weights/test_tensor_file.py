@@ -21,7 +21,8 @@ def test_a_file_written_in_pieces_is_that_of_safetensors(family, tmp_path, monke
     expected = save(checkpoint_names(model, weights_of(model, "bfloat16")), {"format": "pt"})
     assert (tmp_path / "file").read_bytes() == expected
     (tmp_path / "file").write_bytes(b"?" * len(expected))
-    tensor_file.TensorStream.of(model, model, torch.bfloat16).fill(tmp_path / "file", first=True)
+    with (tmp_path / "file").open("r+b") as file:
+        tensor_file.TensorStream.of(model, model, torch.bfloat16).fill(file.fileno(), first=True)
     assert (tmp_path / "file").read_bytes() == expected
 
 

@@ -19,6 +19,7 @@ from gvm_stream.runner.gpus.updates import ADAPTER_SLOWDOWN, UpdateSeconds
 from gvm_stream.runner.setup.evaluation import decide_evaluation
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import USABLE, Shape, learner_memory
+from gvm_stream.sizing.weights_folder import SharedMemory
 from tests.support.described_cards import CARDS, drafted, machine
 
 QWEN3_8B = Shape(8_190_735_360, 36, 4096, 12_288, 2048, 151_936, False, 32, quantizable=6_945_767_424)
@@ -36,7 +37,7 @@ def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
     decide_evaluation(draft, work, [HELD_OUT])
     config = draft.config()
     on, shared = (config, QWEN3_8B, cards[0]), shares_gpus(config, gpus)
-    update = UpdateSeconds.of(*on, gpus * CARDS["80 GB"][1] << 30, shared=shared)
+    update = UpdateSeconds.of(*on, SharedMemory.of_idle_host(gpus * CARDS["80 GB"][1] << 30), shared=shared)
     engine = [seconds * (1 + ADAPTER_SLOWDOWN * config.sends_adapters) for seconds in EngineRates.of(*on)]
     times = {"publish_s": update.background, "load_s": update.engine, "blocking_s": update.learner}
     hardware = Hardware(*engine, *LearnerRates.of(*on), cache_tokens(*on, shared=shared), **times)

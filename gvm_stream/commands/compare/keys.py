@@ -11,7 +11,7 @@ Values = Mapping[str, Any]
 INCIDENTAL = (
     *("run.seed", "run.dir", "run.log_format", "run.restarts", "run.rollouts_mib", "stream.", "metrics."),
     *("producer.servers", "learner.checkpoint_every", "learner.keep_checkpoints"),
-    *("learner.checkpoint_s", "learner.weights_dir"),
+    *("learner.checkpoint_s", "learner.weights_dir", "learner.keep_every"),
 )
 """Keys, and key prefixes, in which the runs of one arm may differ."""
 DEVICES = ("learner.device", "producer.device")

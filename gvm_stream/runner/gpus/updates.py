@@ -10,7 +10,7 @@ from gvm_stream.runner.gpus.rates import EngineRates, Speeds
 from gvm_stream.runner.gpus.timing import PASS_S, cached_by_running
 from gvm_stream.sizing.disk_needs import published_bytes
 from gvm_stream.sizing.memory_needs import Shape, trained_parameters, weight_bytes
-from gvm_stream.sizing.weights_folder import MEMORY_SHARE, engines_reach_host
+from gvm_stream.sizing.weights_folder import SharedMemory, in_shared_memory
 
 COPY, MAPPED_COPY, WRITE = 3e9, 2e9, 1e9
 """Bytes per second with which one core copies or hashes, fills a reused file in shared memory, and writes a new file.
@@ -30,12 +30,10 @@ class UpdateSeconds(NamedTuple):
     """Further time for which it does with `kv_policy = "recompute"`."""
 
     @classmethod
-    def of(cls, config: Config, shape: Shape, gpu: Gpu, memory: int, *, shared: bool) -> UpdateSeconds:
-        """`memory` is the size of the main memory."""
+    def of(cls, config: Config, shape: Shape, gpu: Gpu, host: SharedMemory, *, shared: bool) -> UpdateSeconds:
         learner, counts = config.learner, (shape.parameters, trained_parameters(config, shape))
         size, ranks = published_bytes(config, *counts, 0), learner.ranks or 1
-        has_room = published_bytes(config, *counts, config.run.steps) <= MEMORY_SHARE * memory
-        if learner.weights_dir == "auto" and has_room and engines_reach_host(config) and not config.sends_adapters:
+        if in_shared_memory(config, shape, host) and not config.sends_adapters:
             blocking, background = size / MAPPED_COPY / (1 if learner.lora_rank else ranks), size / COPY
         else:
             blocking, background = size / COPY, size / WRITE + size / COPY

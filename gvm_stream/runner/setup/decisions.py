@@ -33,7 +33,7 @@ from gvm_stream.dependencies.installed import vllm_release
 from gvm_stream.errors import ConfigError, DataError
 from gvm_stream.gpu_info import visible_gpus
 from gvm_stream.models.files import ADAPTER, read_settings, with_revision
-from gvm_stream.processes.system import total_memory, usable_cpus
+from gvm_stream.processes.system import usable_cpus
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.preflight import preflight
 from gvm_stream.runner.setup.adapters import decide_quantized, decide_updates
@@ -58,6 +58,7 @@ from gvm_stream.runner.setup.survey import MAX_ANSWER_CHARACTERS, Survey
 from gvm_stream.runner.setup.training import decide_recipe, decide_training
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import shape_of
+from gvm_stream.sizing.weights_folder import SharedMemory
 from gvm_stream.verify.code import shared_sandbox
 from gvm_stream.verify.reward_function import function_forms
 from gvm_stream.wording import Wording
@@ -156,7 +157,7 @@ def decide(model: str, data: str, overrides: AnyOverrides = (), *, out: Path = P
     decide_training(draft, survey.checksums, tiny=size < TINY, gpu=gpus > 0, cards=cards, rows=survey.rows)
     if size >= TINY:  # a tiny model is merged in no time
         decide_updates(draft, shape_of(source), cards)
-    batch_s = decide_pace(draft, shape_of(source), cards, total_memory(), survey.prompts) if cards else 0.0
+    batch_s = decide_pace(draft, shape_of(source), cards, SharedMemory.here(), survey.prompts) if cards else 0.0
     config = draft.config()
     train, heldout = survey.split_sizes(config.data.heldout_share)
     length = min(_mean_tokens(tokenizer, prompts) + survey.image_tokens, config.data.max_prompt_tokens)

@@ -12,6 +12,7 @@ from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.pipeline import LAG, greatest_lag
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import Shape
+from gvm_stream.sizing.weights_folder import SharedMemory
 
 UPDATE_SHARE = 0.05
 """Share of the time that weight updates may take, and so may recomputing the caches."""
@@ -21,13 +22,13 @@ MIN_UPDATES = 12
 """Fewest weight updates of a run that does not publish every batch."""
 
 
-def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], memory: int, prompts: int) -> float:
-    """Revise a run that has been fitted to `gpus` and `memory` bytes, and return its seconds per batch. `prompts` is
+def decide_pace(draft: Draft, shape: Shape, gpus: Sequence[Gpu], host: SharedMemory, prompts: int) -> float:
+    """Revise a run that has been fitted to `gpus` on this `host`, and return its seconds per batch. `prompts` is
     the number of training prompts."""
     config = draft.config()
     on, shared = (config, shape, gpus[0]), shares_gpus(config, len(gpus))
     sides = training_seconds(*on, config.learner.ranks or 1), sampling_seconds(*on, config.run.producers, shared=shared)
-    batch_s, update = batch_seconds(config, *sides, shared=shared), UpdateSeconds.of(*on, memory, shared=shared)
+    batch_s, update = batch_seconds(config, *sides, shared=shared), UpdateSeconds.of(*on, host, shared=shared)
     if (batches := math.ceil(config.learner.checkpoint_s / batch_s)) > config.learner.checkpoint_every:
         draft.decide("learner.checkpoint_every", batches, "so that learner.checkpoint_s sets the interval")
     if not (lag := config.allocation.max_lag):

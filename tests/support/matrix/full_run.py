@@ -84,7 +84,7 @@ def full_run(row: Row, folder: Path) -> None:
             trained = [batch["stats"] for batch in content["history"]["steps"] if batch["stats"]["grad_norm"]]
             assert min(stats["padding_share"] for stats in trained) == 0
         checkpoints = sorted((run / "checkpoints").glob("[bs]*"))
-        assert len(checkpoints) >= 3
+        assert len(checkpoints) >= (1 + steps if row.extra == "keep" else 3)
         if row.extra != "stop":  # an engine may generate on until it hears of a stop string
             assert bool(content["tokens"]["extra"]) == (row.extra == "own_method" or row.source == "agent")
         assert (folder / "called").exists() == (row.source == "tools")

@@ -121,6 +121,7 @@ EXTRA = [
     Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="adaptive", extra="auto_lr"),
     Row("Qwen3", "bfloat16", "vllm", ranks=2, policy="adaptive", extra="pace"),
     Row("Gemma-3", weights="lora", ranks=2, extra="pace"),
+    Row("Qwen3", "bfloat16", weights="lora", ranks=2, policy="adaptive", extra="keep"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -296,6 +297,8 @@ def write_config(row: Row, folder: Path) -> Path:
         config["allocation"] |= {"carry_over": True, "max_lag": 3}
         config["learner"] |= {"weights_dir": "auto", "publish_every": 2, "checkpoint_s": 1e-3}
         config["producer"]["kv_policy"] = "keep"
+    if row.extra == "keep":
+        config["learner"] |= {"keep_checkpoints": 0, "keep_every": 1}
     if row.extra == "memory":
         config["run"]["methods"] = [f"{Path(__file__).with_name('short_memory.py')}:ShortMemory"]
     if row.extra == "remote":
