@@ -13,21 +13,27 @@ WITH_VLLM := .venv/ready-with-vllm
 UV := build/uv/bin/uv
 MKDOCS := build/mkdocs/bin/mkdocs
 PYTEST = $(BIN)/pytest $(if $(SHUFFLE),--shuffle=$(SHUFFLE))
-USUAL = not slow and not matrix and not installed$(if $(GVM_STREAM_TEST_LONG),, and not long)
+USUAL = not slow and not matrix and not installed$(if $(GVM_STREAM_TEST_LONG),, and not long)$(if $(TIER), and $(TIER))
 # A file stays with one worker, so that its fixtures are made once. tests/conftest.py sets the order.
-WORKERS := -n 3 --dist loadfile --no-loadscope-reorder
+JOBS ?= 3
+WORKERS = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 RECORD := --cpu-times
 
-.PHONY: help run test test-fast test-long test-times check docs clean
+.PHONY: help run test test-rest test-fast test-long test-times check docs clean
 
 run: $(RUNNABLE) ## train the arithmetic example
 	$(BIN)/gvm-stream run examples/arithmetic.toml
 
-# Four processes at a time, because many tests wait. Tests with vLLM have one of their own: it changes threads and
-# allocators of the process that it is in. The targets of THEN='check ...' begin as these end.
+# More processes than cores, because many tests wait. Tests with vLLM have one of their own: it changes threads and
+# allocators of the process that it is in. No shell stands between make and pytest, so that a signal reaches it.
 test: $(WITH_VLLM) ## test every feature; SHUFFLE=1 is a seed for a random order
 	rm -rf build/test-times
-	$(MAKE) -j 2 --keep-going $(addprefix timed-,test-most test-vllm $(THEN))
+	exec $(MAKE) -j 2 --keep-going test-most test-vllm TIER='not rest' JOBS=2
+
+# The targets of THEN='check ...' begin as the tests end.
+test-rest: $(WITH_VLLM) ## the slower tests and further cases, which CI runs after `make test`
+	exec $(MAKE) -j 2 --keep-going test-most test-vllm $(addprefix timed-,$(THEN)) TIER=rest
+	touch build/test-times/rest
 
 test-fast: $(READY) ## only the quick tests, without whole runs and vLLM
 	$(PYTEST) -m "$(USUAL) and not vllm and not stream and not heavy" $(WORKERS) --quiet
@@ -36,7 +42,7 @@ test-long: export GVM_STREAM_TEST_LONG = 1
 test-long: $(WITH_VLLM) ## the tests with all their cases, the wheel on restricted systems, and verl
 	$(MAKE) -j 2 --keep-going $(addprefix timed-,test-most test-vllm test-pinned test-verl) RECORD=
 
-test-times: $(READY) ## list the tests that took the most CPU time in the last `make test`
+test-times: $(READY) ## list the tests that took the most CPU time in the last `make test test-rest`
 	@$(BIN)/python -m tests.support.cpu_times $(ARGS)
 
 check: $(WITH_VLLM) ## lint, format and types
@@ -55,7 +61,7 @@ help:
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / {printf "make %-11s %s\n", $$1, $$2}' Makefile
 
 # Parts of the targets above, and checks for particular changes (CONTRIBUTING.md).
-.PHONY: test-most test-vllm test-slow test-simulation test-matrix test-slurm test-gpu-day
+.PHONY: test-most test-vllm test-busy test-slow test-simulation test-matrix test-slurm test-gpu-day
 .PHONY: test-newest test-oldest test-newest-python test-conda test-pinned test-images against-trl constraints
 .PHONY: test-notebook test-verl test-other-releases ops-check ops-tools ops-files ops-programs
 
@@ -64,11 +70,15 @@ timed-%:
 	echo "== make $*: $$(($$(date +%s) - began)) s, status $$status"; exit $$status
 
 test-most: $(WITH_VLLM)
-	$(PYTEST) -m "$(USUAL) and not vllm" $(WORKERS) $(RECORD)
+	exec $(PYTEST) -m "$(USUAL) and not vllm" $(WORKERS) $(RECORD)
 
 # Only these files are read, since reading all of them takes longer than many tests.
 test-vllm: $(WITH_VLLM)
-	$(PYTEST) -m "$(USUAL) and vllm" --quiet $(RECORD) $$(grep -rl --include='test_*.py' pytest.mark.vllm tests | sort)
+	exec $(PYTEST) -m "$(USUAL) and vllm" --quiet $(RECORD) $$(grep -rl --include='test_*.py' pytest.mark.vllm tests | sort)
+
+# The tests of ARGS twenty times, in more processes than there are cores: for tests that depend on order or speed.
+test-busy: $(WITH_VLLM)
+	$(PYTEST) -m "$(USUAL) and not vllm" -n $$((3 * $$(nproc))) --count 20 --quiet $(ARGS)
 
 # A real language model (270 MB come from the Hugging Face hub): minutes.
 test-slow: $(WITH_VLLM)

@@ -3,12 +3,14 @@ examples in every run."""
 
 from __future__ import annotations
 
+import atexit
 import gc
 import json
 import os
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import ExitStack
 from importlib import import_module
 from random import Random
 
@@ -26,6 +28,10 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL reports every trainer
 gc.set_threshold(RARELY)
 hide_unmatched()
 pytest.register_assert_rewrite("tests.support")
+_ends = ExitStack()
+if "PYTEST_XDIST_WORKER" not in os.environ:
+    _ends.enter_context(import_module("tests.support.reaper").reaping())
+    atexit.register(_ends.close)  # first, so that it runs last
 import_module("tests.support.forks")  # now, while the environment is as above
 cpu_times = import_module("tests.support.cpu_times")
 settings.register_profile(
@@ -59,6 +65,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.heavy)
         if item.get_closest_marker("vllm"):  # it warns of things in itself and below
             item.add_marker(pytest.mark.filterwarnings("ignore"))
+    for item in import_module("tests.support.tiers").rest(items, heavy):
+        item.add_marker(pytest.mark.rest)
     if seed := config.getoption("--shuffle"):
         Random(seed).shuffle(items)
         items.sort(key=lambda item: Random(seed + cpu_times.file_of(item.nodeid)).random())

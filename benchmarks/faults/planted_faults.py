@@ -1,4 +1,4 @@
-"""Plants small faults in a checkout, one at a time, and says which of them the tests of `make test` catch.
+"""Plants small faults in a checkout, one at a time, and says which of them the tests of CI catch.
 
 Give it a spare checkout with its own .venv: its files are changed and put back. For each fault only the named tests
 run, so one that is reported as missed may still be caught elsewhere.

@@ -46,6 +46,7 @@ def test_the_gradient_is_exact_although_rewards_lengths_and_norms_decide_when_to
     assert plain != pytest.approx(gradient, rel=0.01)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("rewards", [(1, 0, 0), (7, 7, -3), (0.9, 0.3, -2)])
 @pytest.mark.parametrize("prior", [(0.5, 0.5), (0.05, 3), (9, 0.2)])
 def test_the_gradient_is_exact_under_a_wrong_prior_in_groups_of_one_to_six(prior, rewards):

@@ -16,6 +16,7 @@ from tests.support.tool_model import save_tool_model
 ROWS = [{"prompt": f"{n}?", "answer": "!", "stock": 7} for n in range(60)]
 
 
+@pytest.mark.essential
 @pytest.mark.stream
 @forks.quick_start()
 def test_an_agent_of_the_script_learns_although_some_of_its_rollouts_raise(tmp_path, capsys):

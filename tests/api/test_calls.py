@@ -16,7 +16,7 @@ from gvm_stream.config.dotted_keys import nested, values_of
 from gvm_stream.config.file import load_config, written
 from gvm_stream.errors import GvmStreamError
 from tests.support import ROOT, forks
-from tests.support.stream_processes import free_address
+from tests.support.stream_processes import few_rows, free_address
 
 pytestmark = pytest.mark.stream
 
@@ -125,7 +125,7 @@ def test_an_extended_run_with_other_settings_keeps_its_evaluations(tmp_path):
     ],
 )
 def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_concern(tmp_path, changes, following):
-    first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
+    first = {"model.path": str(EXAMPLE / "model"), "data.train": few_rows("train"), "run.dir": str(tmp_path)}
     first |= {"run.recipe": "recommended", "sampling.max_tokens": 60, "learner.mini_batches": 2}
     inputs = InputFiles(tmp_path)
     stored = values_of(new_config(first | {"run.recipe": "recommended-4"}, inputs, [])) | {
@@ -142,7 +142,7 @@ def test_a_run_of_an_earlier_recipe_keeps_the_keys_that_a_changed_call_does_not_
 
 @pytest.mark.parametrize("recipe", ["single", "recommended-4"])
 def test_a_call_without_a_recipe_keeps_the_one_that_its_release_chose(tmp_path, recipe):
-    first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
+    first = {"model.path": str(EXAMPLE / "model"), "data.train": few_rows("train"), "run.dir": str(tmp_path)}
     stored = values_of(new_config(first | {"run.recipe": recipe}, InputFiles(tmp_path), []))
     change = {"sampling.max_tokens": 70}
     assert resumed(stored, first, change, tmp_path) == stored | change
@@ -159,7 +159,7 @@ def resumed(stored, first, changes, folder):
 @pytest.mark.parametrize(("recipe", "steps"), [("recommended-5", 4), ("recommended-4", 2), ("single", 8)])
 def test_a_rate_that_is_given_on_a_resume_changes_no_other_key(tmp_path, monkeypatch, recipe, steps):
     monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
-    first = {"model.path": str(EXAMPLE / "model"), "data.train": str(EXAMPLE / "train.jsonl"), "run.dir": str(tmp_path)}
+    first = {"model.path": str(EXAMPLE / "model"), "data.train": few_rows("train"), "run.dir": str(tmp_path)}
     first |= {"run.recipe": recipe, "sampling.max_tokens": 12, "learner.device": "cpu", "producer.device": "cpu"}
     inputs, rate = InputFiles(tmp_path), {"learner.lr": 1e-6}
     stored = values_of(new_config(first, inputs, []))

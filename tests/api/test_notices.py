@@ -12,7 +12,7 @@ import gvm_stream
 from tests.support import ROOT
 from tests.support.stream_processes import free_address
 
-pytestmark = pytest.mark.stream
+pytestmark = [pytest.mark.stream, pytest.mark.usefixtures("quick_start")]
 
 EXAMPLE = ROOT / "examples" / "arithmetic"
 ROWS = [json.loads(line) for line in (EXAMPLE / "train.jsonl").read_text().splitlines()[:60]]

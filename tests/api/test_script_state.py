@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.stream_processes import free_address
 
 SCRIPT = """
-import decimal, json, mimetypes, random, string, sys
+import decimal, json, mimetypes, os, random, string, sys
 import gvm_stream
 
 model, address, older = sys.argv[1:]
@@ -35,7 +35,9 @@ def train(**keys):
     return gvm_stream.train(model, rows[2:], [noisy, rounds, registered], eval_data=rows[:2], config=config,
                             output_dir="out", max_tokens=4, prompts_per_step=2, **keys)
 
+shared = os.environ.pop("GVM_STREAM_FORK_SERVER")
 result = train(steps=1)
+os.environ["GVM_STREAM_FORK_SERVER"] = shared  # the later calls need no new imports
 assert result.report["history"]["steps"][0]["parts"]["rounds"] == 3 and not SEEN
 origins = json.loads((result.run_dir / "origins.json").read_text())
 found = [origins[key][0] for key in ("run.steps", "learner.lr", "learner.loss")]
@@ -59,7 +61,7 @@ def test_a_script_is_told_what_does_not_reach_its_rewards_and_which_run_it_passe
         free_address(),
         tmp_path,
     ]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=tmp_path, env=forks.environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "the script has replaced string.capwords" in done.stderr
     assert "the reward registered gives other values in the run than in your script: 0 instead of 1" in done.stdout

@@ -51,6 +51,7 @@ def doctor(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return forks.run("-m", "gvm_stream", "doctor", *arguments)
 
 
+@pytest.mark.essential
 def test_a_machine_that_can_run_the_example_passes(config: Config, tmp_path: Path) -> None:
     done = doctor("--config", EXAMPLE, f"--stream.address={free_address()}", f"--run.dir={tmp_path}", "--json")
     assert done.returncode == 0, done.stdout

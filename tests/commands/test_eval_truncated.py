@@ -27,6 +27,7 @@ def test_nearly_only_cut_responses_are_a_warning(
     assert ("its end token ('<|end|>')" in warning) == warned
 
 
+@pytest.mark.essential
 @pytest.mark.usefixtures("quick_start")
 def test_a_stored_run_is_evaluated_on_its_own_rows_and_the_rest_is_counted(tmp_path: Path) -> None:
     config = load_config(EXAMPLE, ["eval.prompts=2", "eval.samples=1", "sampling.max_tokens=3"])

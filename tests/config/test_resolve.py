@@ -1,7 +1,6 @@
 """A resumed run has the settings that it would have been started with."""
 
 import json
-from itertools import product
 
 import pytest
 
@@ -57,15 +56,18 @@ def store(resolved, folder, *, recorded=True):
     effort(["recommended-5", "recommended-4", "dapo"], ["", *sorted(RECIPES.keys() - {"distill", "recommended"})]),
 )
 def test_a_change_on_a_resume_gives_what_it_gives_at_the_start(file, recipe, recorded):
-    compared = 0
-    for first, second in product(CHANGES, repeat=2):
+    compared, plain = 0, load_config(file, {"run.recipe": recipe})
+    for first in CHANGES:
         try:
-            expected = load_config(file, {"run.recipe": recipe} | first | second)
             stored = store(resolve_config(file, {"run.recipe": recipe} | first), file.parent, recorded=recorded)
         except ConfigError:
             continue
         # Only a record can tell that a key was given with the value that it had anyway.
-        if recorded or load_config(stored) != load_config(file, {"run.recipe": recipe}) or not first:
+        for second in CHANGES if recorded or load_config(stored) != plain or not first else ():
+            try:
+                expected = load_config(file, {"run.recipe": recipe} | first | second)
+            except ConfigError:
+                continue
             assert method_aside(load_config(stored, second)) == method_aside(expected), (first, second)
             compared += 1
     assert compared > 40

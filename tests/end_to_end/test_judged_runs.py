@@ -27,6 +27,7 @@ def places(completions, prompts):
 """
 
 
+@pytest.mark.essential
 def test_no_group_is_judged_in_part_when_a_producer_and_the_allocator_are_killed(tmp_path):
     (tmp_path / "places.py").write_text(PLACES)
     config = {

@@ -24,6 +24,7 @@ from tests.support.stream_processes import (
 REMAX, PLUGINS = ROOT / "examples" / "own_remax.py", ROOT / "tests" / "support" / "plugins.py"
 
 
+@pytest.mark.essential
 @pytest.mark.stream
 def test_classes_of_the_user_train_in_bfloat16_and_survive_a_killed_allocator(tmp_path):
     given = overrides(

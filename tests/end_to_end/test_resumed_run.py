@@ -55,6 +55,7 @@ def test_the_report_from_before_a_resume_is_not_taken_for_the_result(tmp_path, g
     assert "batches after 1 are left out" in " ".join(gvm("compare", str(run)).split())
 
 
+@pytest.mark.essential
 def test_a_finished_run_continues_says_that_it_is_done_and_is_followed_by_a_new_one(tmp_path, gvm):
     run, small = tmp_path / "run", {"run__steps": "1", "eval__prompts": "8", "allocation__prompts_per_step": "4"}
     gvm("run", str(CONFIG), "--plain", *steady(tmp_path, **small))

@@ -89,6 +89,7 @@ def printed(capsys, *arguments):
     return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
+@pytest.mark.essential
 def test_the_run_ends_and_the_producer_has_fetched_only_the_images_that_it_needed(run):
     found = report(run.parent)
     assert (found["outcome"], found["steps"]) == ("finished", STEPS)

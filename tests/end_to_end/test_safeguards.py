@@ -57,7 +57,7 @@ def keys_of(way, model, url):
 @pytest.mark.parametrize("down", effort(["2 8"], ["1 7", "1 9", "2 8"]))
 @pytest.mark.parametrize("way", ["function", "judge", "reward model", "tool", "agent", "environment"])
 def test_an_outage_costs_no_response_a_fault_only_its_own_and_truncation_earns_nothing(
-    way, down, tmp_path, monkeypatch
+    way, down, tmp_path, quick_start, monkeypatch
 ):
     """Every real reward is -1, so that a stand-in of 0 would raise the mean."""
     monkeypatch.setenv("SERVICE_DOWN", f"{down} {tmp_path / 'calls'}")

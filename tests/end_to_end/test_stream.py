@@ -34,6 +34,7 @@ from tests.support.stream_processes import (
 pytestmark = [pytest.mark.stream, pytest.mark.timeout(2 * TIMEOUT_S)]
 
 
+@pytest.mark.essential
 def test_nothing_is_lost_when_any_process_is_killed(tmp_path: Path) -> None:
     given, output = steady(tmp_path, run__steps="10", learner__checkpoint_every="2"), tmp_path / "out.txt"
     with Gate(tmp_path) as gate, started(["run", str(CONFIG), "--plain", *given], output) as supervisor:

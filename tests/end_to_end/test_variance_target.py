@@ -23,6 +23,8 @@ ARITHMETIC = ROOT / "examples" / "arithmetic"
 REASON = r"stopped after \d+ rollouts: variance \d\.\d\d of its target"
 
 
+@pytest.mark.essential
+@pytest.mark.usefixtures("quick_start")
 def test_one_keyword_sets_the_target_and_every_reader_says_why_prompts_stopped(tmp_path, capsys):
     rows = [json.loads(line) for line in (ARITHMETIC / "train.jsonl").read_text().splitlines()[:72]]
     keys = {"steps": 6, "max_tokens": 48, "measure_every": 2, "answer_marker": "####", "config": {"metrics.port": 0}}

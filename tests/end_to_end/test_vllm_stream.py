@@ -34,6 +34,7 @@ def given(folder: Path, **settings: str) -> list[str]:
     )
 
 
+@pytest.mark.essential
 def test_a_run_continues_when_its_producer_is_killed_or_leaves_and_accounts_for_every_token(tmp_path: Path) -> None:
     """Producers with vLLM also cancel the rollouts that a closed visit does not need. That takes responses of
     different lengths, and enough visits."""

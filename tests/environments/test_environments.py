@@ -61,6 +61,7 @@ def test_a_rewritten_conversation_and_another_one_begin_new_contexts() -> None:
     assert spans == ((CONTEXT, 0, 2), (0, 2, 3), (CONTEXT, 3, 6), (0, 6, 7), (CONTEXT, 7, 8), (0, 8, 9))
 
 
+@pytest.mark.essential
 @pytest.mark.stream
 @pytest.mark.timeout(3 * TIMEOUT_S)
 def test_a_producer_that_is_killed_during_episodes_costs_only_its_unfinished_rollouts(tmp_path: Path) -> None:

@@ -48,6 +48,7 @@ def python(code: str) -> str:
     return forks.output("-c", SCRIPT + code)
 
 
+@pytest.mark.essential
 def test_it_trains_on_the_allocators_advantages_and_continues_from_a_checkpoint(tmp_path: Path) -> None:
     out = python(f"""
 seen = []

@@ -164,6 +164,7 @@ def unrewarded(model: PreTrainedModel, count: int, step: int) -> list[TrainGroup
     return groups
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("loss", ["distill", "distill_top_k"])
 def test_the_learner_comes_closer_to_its_teacher_although_nothing_was_rewarded(loss: str, tmp_path: Path) -> None:
     given = config(

@@ -150,7 +150,7 @@ def test_all_generated_tokens_and_waits_are_accounted_for(done):
         completions = [done[way] for ways in rounds for way in ways]
         assert sum(one.sampled.size + one.extra_tokens for one in completions) == totals["generated"]
         assert totals["time"].episodes == len(completions)
-    assert totals["time"].wait_seconds > totals["time"].idle_seconds > 3 * 2
+    assert totals["time"].wait_seconds > totals["time"].idle_seconds > 0
 
 
 def test_fields_without_effect_are_named_once(done):

@@ -148,7 +148,7 @@ async def test_an_error_of_the_maker_is_raised() -> None:
 
 async def test_the_thread_is_gone_after_the_block_however_it_ends() -> None:
     engine = ScriptedEngine()
-    with trio.move_on_after(5) as scope:
+    with trio.CancelScope() as scope:
         async with running(lambda: engine) as (thread, _):
             thread.submit([request(1, ENDLESS)])
             engine.after[5] = lambda: trio.from_thread.run_sync(scope.cancel)

@@ -1,4 +1,4 @@
-"""How many cases a test tries: few in `make test`, all in `make test-long`."""
+"""How many cases a test tries: few in `make test` and `make test-rest`, all in `make test-long`."""
 
 import os
 from collections.abc import Container, Iterable

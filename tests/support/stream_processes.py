@@ -39,7 +39,7 @@ def free_address() -> str:
 
 
 @cache
-def _few_rows(split: str) -> str:
+def few_rows(split: str) -> str:
     lines = (CONFIG.parent / "arithmetic" / f"{split}.jsonl").read_bytes().splitlines(keepends=True)
     atexit.register((folder := TemporaryDirectory(prefix="gvm-rows-")).cleanup)
     (path := Path(folder.name, f"{split}.jsonl")).write_bytes(b"".join(lines[:100]))
@@ -52,8 +52,8 @@ def overrides(folder: Path, **settings: str) -> list[str]:
         "run__dir": str(folder / "run"),
         "stream__address": free_address(),
         "metrics__port": "0",
-        "data__train": _few_rows("train"),
-        "data__heldout": _few_rows("heldout"),
+        "data__train": few_rows("train"),
+        "data__heldout": few_rows("heldout"),
         "allocation__prompts_per_step": "4",
         "allocation__rollouts_per_prompt": "4",
         "eval__prompts": "8",

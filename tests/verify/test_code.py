@@ -242,6 +242,7 @@ UNIT = "import unittest\nclass T(unittest.TestCase):\n    def test_a(self): self
 MARKED = "import pytest\n@pytest.mark.parametrize('x', [0, 2])\ndef test_f(x): assert f(x) == 2 * x"
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     "tests",
     [

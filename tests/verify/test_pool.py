@@ -176,9 +176,9 @@ def test_a_cancelled_verification_stops_at_once_and_ends_what_runs(backend: Back
     async def main() -> None:
         async with VerifierPool(with_limit(1e6)) as pool:
             (first,) = rewards(await pool.verify([ask("process id")]))
-            with anyio.move_on_after(0.3) as scope:
-                await pool.verify([ask("hang")] * 40)
-            assert scope.cancelled_caught
+            async with anyio.create_task_group() as tasks:
+                await start_hanging(pool, tasks, 40)
+                tasks.cancel_scope.cancel()
             assert await anyio.to_thread.run_sync(gone_within, [int(first)], TIMEOUT_S) == []
             assert (pool.stats.waiting, pool.stats.running) == (0, 0)
             (second,) = rewards(await pool.verify([ask("process id")]))
@@ -216,8 +216,11 @@ def test_a_worker_is_replaced_after_so_many_verdicts_and_none_is_lost() -> None:
     async def main() -> None:
         async with VerifierPool(msgspec.structs.replace(FAULTS, recycle_after=3)) as pool:
             processes = rewards(await pool.verify([ask("process id")] * 10))
-            assert [processes.count(process) for process in dict.fromkeys(processes)] == [3, 3, 3, 1]
-            assert (pool.stats.recycled, pool.stats.killed) == (3, 0)
+            # A worker that is taken for slow gets a second one beside it, so their shares are open.
+            assert len(processes) == 10
+            assert max(map(processes.count, processes)) <= 3
+            assert pool.stats.recycled >= 2
+            assert pool.stats.killed == 0
 
     anyio.run(main)
 

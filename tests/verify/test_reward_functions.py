@@ -232,7 +232,7 @@ def ending_processes():
         with process:
             process.kill()
             for thread in set(threading.enumerate()) - threads:
-                thread.join(5)
+                thread.join(60)
 
 
 def test_the_functions_that_trl_ships_give_what_they_give_there():

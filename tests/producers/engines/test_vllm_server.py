@@ -387,6 +387,7 @@ def test_the_doctor_generates_on_a_server_and_leaves_its_version_as_it_is(arithm
     assert b"of no run" in ask("weight_info")
 
 
+@pytest.mark.essential
 def test_a_run_continues_when_its_only_server_is_replaced_and_ends_with_a_sentence_when_it_stays_away(
     arithmetic: Served, tmp_path: Path
 ) -> None:

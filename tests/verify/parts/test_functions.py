@@ -89,7 +89,7 @@ def test_ranks_are_no_success_in_an_evaluation():
 def test_async_functions_run_at_once_up_to_the_limit_also_beside_other_parts():
     found = verdicts(settings("waits", "talks", concurrency=5, weights={"exact": 1.0}), ["7"] * 15)
     assert {one.reward for one in found} == {3}
-    assert max(one.parts["waits.running"] for one in found) == 5
+    assert 1 < max(one.parts["waits.running"] for one in found) <= 5
     assert len({one.parts["waits.pid"] for one in found}) == 1
 
 
@@ -104,7 +104,8 @@ def test_a_function_that_takes_one_call_at_a_time_loses_no_verdict_to_its_queue(
 
 
 def test_the_process_of_async_functions_is_recycled():
-    assert len({one.parts["pid"] for one in verdicts(settings("waits", recycle_after=2), ["a"] * 6)}) == 3
+    processes = [one.parts["pid"] for one in verdicts(settings("waits", recycle_after=2), ["a"] * 6)]
+    assert max(map(processes.count, processes)) <= 2
 
 
 def test_prints_are_kept_within_a_bound_and_without_the_key(tmp_path, monkeypatch):

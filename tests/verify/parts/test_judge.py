@@ -187,7 +187,8 @@ def test_retry_after_is_kept_within_bounds():
         assert "no time for another attempt after status 429" in ask(api, "Paris").verdicts[0].reason
         assert ask(api, "Paris").verdicts[0].reward == 0.5
     assert api.times[2] - api.times[1] >= 0.5
-    assert 20 < retry.retry_after({"retry-after": formatdate(time.time() + 30, usegmt=True)}) <= 30
+    then = time.time() + 30
+    assert 30 >= retry.retry_after({"retry-after": formatdate(then, usegmt=True)}) >= then - 1 - time.time()
 
 
 @pytest.mark.parametrize("status", [401, 404])

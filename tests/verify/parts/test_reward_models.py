@@ -28,6 +28,7 @@ def logits(path, text, **options):
     return AutoModelForSequenceClassification.from_pretrained(path)(tokens).logits[0].detach()
 
 
+@pytest.mark.essential
 def test_rewards_are_those_of_transformers_one_by_one(tmp_path):
     chat = save_classifier(
         tmp_path / "chat", template="{% for m in messages %}{{ m.content }}#{% endfor %}", pad_token_id=None
