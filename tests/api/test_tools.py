@@ -18,7 +18,6 @@ from tests.support.vision import picture
 ROWS = [{"prompt": [{"role": "user", "content": f"{n}?"}], "answer": "!"} for n in range(80)]
 
 
-@pytest.mark.essential
 @pytest.mark.stream
 @forks.quick_start()
 def test_a_model_learns_to_call_a_function_of_the_script(tmp_path, capsys):

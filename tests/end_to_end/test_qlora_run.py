@@ -33,7 +33,6 @@ SETTINGS = {
 }
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(("dtype", "ranks"), [("float32", 1), pytest.param("bfloat16", 2, marks=pytest.mark.long)])
 def test_engine_learner_and_export_compute_the_same(dtype, ranks, tmp_path):
     def gvm(*arguments):

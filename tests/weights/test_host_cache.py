@@ -230,7 +230,6 @@ async def test_a_host_without_the_base_model_gets_the_merged_weights(host, tmp_p
     assert said in caplog.text
 
 
-@pytest.mark.essential
 def test_receivers_on_several_hosts_cost_the_learner_a_part_of_one_model():
     given = ["model.dtype=bfloat16", "learner.lr=1e-6", "learner.advantage=raft", "allocation.coefficient=raft"]
     first, *updates = weight_traffic.measure(

@@ -132,8 +132,10 @@ def test_a_star_is_for_listening_and_no_place_to_connect_to(context: Context) ->
 
 
 def free_port(family: socket.AddressFamily = socket.AF_INET) -> int:
+    """Return a port that is free on every address, since a socket on `[::]` takes it for IPv4 as well."""
     try:
-        return reserved_port("::1" if family == socket.AF_INET6 else "127.0.0.1")
+        reserved_port("::1" if family == socket.AF_INET6 else "127.0.0.1")
+        return reserved_port("::" if family == socket.AF_INET6 else "0.0.0.0")
     except OSError as error:
         if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
             raise
@@ -153,7 +155,7 @@ def free_port(family: socket.AddressFamily = socket.AF_INET) -> int:
 def test_ways_to_write_a_host(listen: str, connects: str, context: Context) -> None:
     port = free_port()
     dealer, watch = connect(context, f"tcp://{connects}:{port}")
-    with bind(context, f"tcp://{listen}:{port}", StreamSection(allow_plaintext=True)) as router, dealer, watch:
+    with dealer, watch, bind(context, f"tcp://{listen}:{port}", StreamSection(allow_plaintext=True)) as router:
         assert_heard(router, dealer, b"hello")
 
 
@@ -163,7 +165,7 @@ def test_ways_to_write_a_host(listen: str, connects: str, context: Context) -> N
 def test_ipv6(listen: str, connects: str, context: Context) -> None:
     port = free_port(socket.AF_INET6)
     dealer, watch = connect(context, f"tcp://{connects}:{port}")
-    with bind(context, f"tcp://{listen}:{port}", StreamSection(allow_plaintext=True)) as router, dealer, watch:
+    with dealer, watch, bind(context, f"tcp://{listen}:{port}", StreamSection(allow_plaintext=True)) as router:
         assert_heard(router, dealer, b"hello")
 
 
@@ -192,7 +194,7 @@ def test_what_unknown_peers_send_disturbs_nobody(sent: bytes, context: Context) 
     """While they stay connected, and after."""
     address = free_address()
     dealer, watch = connect(context, address)
-    with bind(context, address) as router, dealer, watch:
+    with dealer, watch, bind(context, address) as router:
         assert_heard(router, dealer, b"before")
         with socket.create_connection(parse_address(address, "k")) as stranger:
             with suppress(ConnectionError):  # they may be cut off half way
@@ -205,7 +207,7 @@ def test_a_pickle_is_a_message_that_cannot_be_read(context: Context, tmp_path: P
     bomb = PickleBomb(tmp_path / "marker")
     address = free_address()
     dealer, watch = connect(context, address)
-    with bind(context, address) as router, dealer, watch:
+    with dealer, watch, bind(context, address) as router:
         bomb.throw_at(address)
         assert_heard(router, dealer, bomb.message())
     for decode in (
@@ -277,7 +279,7 @@ def test_and_what_does_would_be_found(source: str) -> None:
 def test_a_flood_of_connections_disturbs_nobody(context: Context) -> None:
     address = free_address()
     dealer, watch = connect(context, address)
-    with bind(context, address) as router, dealer, watch:
+    with dealer, watch, bind(context, address) as router:
         assert_heard(router, dealer, b"before")
         strangers = [socket.create_connection(parse_address(address, "k")) for _ in range(200)]
         for stranger in strangers[::2]:
