@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from operator import attrgetter
 from statistics import fmean
 
 from gvm_stream.reward_signal import RewardScale
@@ -21,8 +22,10 @@ SIGNIFICANT = 3.0
 """Number of standard errors by which two rates must differ, since a batch may have a single prompt."""
 GRADED_FALL = 0.5
 """Share of its earlier value below which a reward must fall, too, where success is only guessed from it."""
-COMPARED, CHANGED = 5, 1.4
-"""Number of batches that show how responses were, and factor by which their entropy or length has clearly changed."""
+COMPARED = 5
+"""Number of batches that show how responses were."""
+CHANGED = {"entropy": 3.0, "response_tokens": 1.5}
+"""Factors from which a figure shows another policy. Selection alone can halve the entropy, by its choice of prompts."""
 STILL_RATES, STILL_KL = 1e-6, 1e-6
 """Sum of the learning rates of all batches, and KL of one update in nats per token, that leave a policy as it is."""
 NONE_ACCEPTED = (
@@ -44,7 +47,7 @@ DIVERGED = (
 )
 REWARD_FAILED = (
     "the reward may have stopped working: the model solved prompts earlier in this run and now solves hardly any, "
-    "although its responses have the same entropy and length as before; see with `gvm-stream rollouts` whether right "
+    "although its responses have about the same entropy and length; see with `gvm-stream rollouts` whether right "
     "answers get their reward, and check any service or schedule that the reward depends on"
 )
 
@@ -109,18 +112,19 @@ def is_still(batches: Sequence[StepStats]) -> bool:
 
 def has_moved(before: Sequence[StepStats], after: Sequence[StepStats]) -> bool:
     """Return whether later batches show another policy: their responses have clearly another entropy or length, or
-    their learning rate is newly warned of."""
+    their learning rate is warned of."""
     if not (before and after):
         return False
-    warned = any(stats.lr_warning for stats in after) and not before[0].lr_warning
-    figures = ([getattr(stats, name) for stats in (*before, *after)] for name in ("entropy", "response_tokens"))
-    return warned or any(_differ(values[: len(before)], fmean(values[len(before) :])) for values in figures)
+    return any(stats.lr_warning for stats in after) or any(
+        _differ([*map(attrgetter(name), before)], fmean(map(attrgetter(name), after)), factor)
+        for name, factor in CHANGED.items()
+    )
 
 
-def _differ(before: Sequence[float], after: float) -> bool:
+def _differ(before: Sequence[float], after: float, factor: float) -> bool:
     """Small batches differ by their prompts, so the later mean must also lie beyond all earlier batches."""
     mean = fmean(before)
-    return not min(mean / CHANGED, *before) <= after <= max(mean * CHANGED, *before)
+    return not min(mean / factor, *before) <= after <= max(mean * factor, *before)
 
 
 def _moved_with_the_fall(batches: Sequence[StepStats]) -> bool:

@@ -85,6 +85,9 @@ def test_a_reward_that_falls_silent_is_no_divergence_whatever_the_policy_does_be
     learning = entropies(HEALTHY, *(0.5 + 0.9**batch for batch in range(40)))
     drifting = entropies(UNPAID, *(0.5 * 0.95**batch for batch in range(after)))
     assert diagnosis(learning + drifting, 512) == REWARD_FAILED
+    # Selection draws other prompts after the outage. These are the entropies of a run that made no further update.
+    unchanged = entropies(UNPAID, 0.078, 0.058, 0.083, 0.040, 0.024, 0.056, 0.087)[:after]
+    assert diagnosis(entropies(HEALTHY, 0.11, 0.12, 0.09, 0.1) + unchanged, 512) == REWARD_FAILED
     assert diagnosis(entropies(HEALTHY, 0.2, 0.9, 0.3) + entropies(UNPAID, 0.8, 0.9, 0.7), 512) == REWARD_FAILED
 
 

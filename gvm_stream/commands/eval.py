@@ -56,6 +56,7 @@ from gvm_stream.verify.reward.history import GUESSED, warns_of_guess
 from gvm_stream.verify.stats import PoolStats
 from gvm_stream.verify.verdict import Verdict, VerdictScored, VerdictUnscorable, VerifyItem
 from gvm_stream.wire.images import with_local_images
+from gvm_stream.wire.measure import choose_measure
 
 NOT_ENDED = VerdictUnscorable("the rollout did not end", "environment")
 BLANK = VerifyItem(answer="", response="")
@@ -128,7 +129,8 @@ def _evaluate(
             found.add(prompt.id, verdict.reward, success=verdict.accepted and not stand_in, stand_in=stand_in)
             found.parts.add(verdict.parts)
     found.lower_stand_ins(RewardFloor())
-    if warns_of_guess(config.verifier) and any(isinstance(one, VerdictScored) and one.guessed for one in verdicts):
+    guessed = any(isinstance(one, VerdictScored) and one.guessed for one in verdicts)
+    if warns_of_guess(config.verifier) and guessed:
         sys.stderr.write(f"warning: {GUESSED}\n")
     truncated = sum(completion.finish == "length" for completion in completions)
     result = {
@@ -154,7 +156,7 @@ def _evaluate(
             f"{config.eval_sampling.max_tokens}; these are too few, or the model does not write its end token "
             f"({ends}){lost_rewards(config.verifier.overlong.mode)}\n"
         )
-    return msgspec.json.encode(result).decode() if as_json else _in_words(found, result)
+    return msgspec.json.encode(result).decode() if as_json else _in_words(found, result, guessed=guessed)
 
 
 def _end_of_run(config: Config, folder: Path | None) -> VerifyItem:
@@ -194,17 +196,22 @@ def _scored(
     return completions, verdicts
 
 
-def _in_words(found: EvalRound, result: dict[str, Any]) -> str:
-    sets = "".join(
-        f"\n  {name}: {part.accuracy:.3f} (standard error {part.standard_error:.3f})"
-        for name, part in found.by_set().items()
-    )
+def _in_words(found: EvalRound, result: dict[str, Any], *, guessed: bool) -> str:
+    measure = choose_measure([(found.accuracy, found.reward)], guessed=True) if guessed else "accuracy"
+
+    def score(part: EvalRound) -> str:
+        if measure == "accuracy":
+            return f"{part.accuracy:.3f} (standard error {part.standard_error:.3f})"
+        error = part.reward_standard_error
+        return f"{part.reward:.3f}" + ("" if error is None else f" (standard error {error:.3f})")
+
+    sets = "".join(f"\n  {name}: {score(part)}" for name, part in found.by_set().items())
     if found.rewards != found.accepted or found.parts.sums:
         parts = "".join(f", {plain(name)} {mean:.3f}" for name, mean in found.parts.means().items())
         sets += f"\nmean reward {found.reward:.3f}{parts}"
     sets += "".join(f"\n{plain(entry['text'])}" for entry in result["left_out"])
     return (
-        f"held-out accuracy {found.accuracy:.3f} (standard error {found.standard_error:.3f}) of {result['model']}: "
+        f"held-out {measure} {score(found)} of {result['model']}: "
         f"{result['prompts']} prompts, {len(found.rewards)} scored samples, {result['unscorable']} unscorable, "
         f"{result['truncated']} truncated, {result['mean_tokens']:.1f} tokens on average{sets}"
     )

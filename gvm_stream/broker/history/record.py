@@ -59,8 +59,8 @@ NEW_REWARD = (
     "the reward has changed after batch {}, so pass rates, stored successes and the diagnosis start afresh there"
 )
 NO_SHARE = (
-    "run.target_accuracy = {:g} cannot end this run, because its reward defines no success, and the mean reward is no "
-    "share: set verifier.success_threshold"
+    "run.target_accuracy = {:g} cannot end this run: success is only guessed, so the mean reward is its score, and "
+    "that is above 1; set verifier.success_threshold"
 )
 DIAGNOSED = 200
 """Number of first batches, and of last ones, that a diagnosis looks at."""
@@ -324,14 +324,13 @@ class Record(msgspec.Struct):
         return self._new_diagnosis()
 
     def _has_moved(self, result: EvalRound) -> bool:
-        """Return whether anything but its rewards shows that an evaluation has another policy than the first."""
+        """Return whether a collapsed evaluation shows another policy, and not a reward that has just failed."""
         batches = [row.stats for row in self.steps[: result.step]]
-        if is_still(batches):
-            return False
-        compared = min(COMPARED, len(batches) // 2)
+        last = -min(SEVERAL - 1, len(batches) - 1) or len(batches)  # more failed batches are diagnosed themselves
         warned = any(stats.lr_warning for stats in batches[-1:])
         truncated = result.truncated >= TRUNCATED_SHARE * len(result.rewards)
-        return warned or truncated or has_moved(batches[:compared], batches[len(batches) - compared :])
+        changed = has_moved(batches[:last][-COMPARED:], batches[last:])
+        return not is_still(batches) and (warned or truncated or changed or any(result.accepted))
 
     def _first_and_last(self, start: int = 0) -> list[StepStats]:
         end = start + DIAGNOSED
