@@ -1,6 +1,6 @@
 """Sample a model and compute its gradients with plain transformers.
 
-    python -m benchmarks.quality.variance_target.freeze FOLDER KEEP tiny spans smollm2 [--prompts N]
+    python -m benchmarks.quality.variance_target.freeze FOLDER KEEP tiny spans noisy smollm2 [--prompts N]
 
 FOLDER has the data (benchmarks/README.md). KEEP gets the models, and a table of each (`frozen.py`).
 """
@@ -47,6 +47,12 @@ def spans(folder: Path, keep: Path) -> Subject:
     task = TASKS["spans"]
     splits = task.read(folder)
     return Subject(warmed_up("spans", splits, keep), splits.train[:512], task.reward, task.max_tokens, 128)
+
+
+def noisy(folder: Path, keep: Path) -> Subject:
+    task = TASKS["noisy"]
+    splits = task.read(folder)
+    return Subject(warmed_up("noisy", splits, keep), splits.train[:256], task.reward, task.max_tokens, 48)
 
 
 def smollm2(folder: Path, keep: Path) -> Subject:
@@ -112,7 +118,7 @@ def freeze(subject: Subject) -> Iterator[Responses]:
 
 
 def main() -> None:
-    subjects = {"tiny": tiny, "spans": spans, "smollm2": smollm2}
+    subjects = {"tiny": tiny, "spans": spans, "noisy": noisy, "smollm2": smollm2}
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("folder", type=Path)
     arguments.add_argument("keep", type=Path)
