@@ -81,6 +81,18 @@ def test_imports_go_downwards_only_and_no_entry_point_or_process_imports_another
     assert wrong == []
 
 
+def test_the_default_policy_and_the_shared_core_import_nothing_of_other_policies():
+    folder = PACKAGE / "allocator"
+    core = [folder / f"{name}.py" for name in ("scheduler", "planner", "open_group", "closing", "policies/base")]
+    for path in [*core, *(path for name in ("adaptive", "selection") for path in (folder / name).glob("*.py"))]:
+        assert [name for name in imported(trees()[path]) if ".published" in name] == [], path
+
+
+def test_the_scheduler_does_not_ask_what_a_policy_can_do():
+    files = [PACKAGE / "allocator" / f"{name}.py" for name in ("scheduler", "open_group", "closing", "carry_over")]
+    assert [path.name for path in files if re.search(r"capabilities|\.policy\b", SOURCES[path])] == []
+
+
 def test_config_and_methods_do_not_import_each_other():
     names = {name for path, tree in trees().items() if folder_of(path) == "config" for name in imported(tree)}
     assert [name for name in names if name.startswith("gvm_stream.methods")] == []

@@ -14,7 +14,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 from benchmarks.common.report import finish, parser
-from gvm_stream.allocator.stopping import (
+from gvm_stream.allocator.published.stopping import (
     Counts,
     Rule,
     StoppingRule,

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from matplotlib.figure import Figure
 
-from gvm_stream.allocator.rule import PriorBaseline
+from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.commands.prompt_rows import read_state
 
 PASS_RATES = {"Nearly solved": 0.97, "Mixed": 0.5, "Hard": 0.01}

@@ -15,8 +15,9 @@ from gvm_stream.allocator.monitoring.gain import Gain
 from gvm_stream.allocator.objectives import Log, Mean, Own, Power
 from gvm_stream.allocator.online import OnlineAllocator, TellResult
 from gvm_stream.allocator.policies import Capabilities, Outcomes, Plan, Policy, PromptStats, register
+from gvm_stream.allocator.policies.stopping_rule import StoppingRule
+from gvm_stream.allocator.published.stopping import PosteriorRule, Rule, implied_objective
 from gvm_stream.allocator.settings import Settings
-from gvm_stream.allocator.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,

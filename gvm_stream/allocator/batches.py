@@ -16,14 +16,16 @@ from numpy.typing import ArrayLike
 
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import Rollouts
-from gvm_stream.allocator.coefficients import FIXED, down_sample
+from gvm_stream.allocator.coefficients import FIXED
 from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
+from gvm_stream.allocator.open_group import PlannedGroup
 from gvm_stream.allocator.outcome_check import check_arrays, check_some_prompts
-from gvm_stream.allocator.planner import PlannedGroup, Planner
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.base import Selection
-from gvm_stream.allocator.selection.draw import WeightedDraw
+from gvm_stream.allocator.published.coefficients import down_sample
+from gvm_stream.allocator.published.planner import PolicyPlanner
+from gvm_stream.allocator.published.selectors import WeightedDraw
+from gvm_stream.allocator.selection.draw import Selection
 from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
 from gvm_stream.allocator.types import PromptId
 
@@ -345,7 +347,8 @@ class BatchAllocator:
         self._estimates = self.settings.make_estimates()
         self._prompts = Prompts(self._seed, self._estimates.grow, self._estimates.reset)
         # The gain is measured by groups that `OnlineAllocator` plans.
-        self._planner = Planner(msgspec.structs.replace(self.settings, shadow_uniform=0.0), self._estimates, self._seed)
+        without_controls = msgspec.structs.replace(self.settings, shadow_uniform=0.0)
+        self._planner = PolicyPlanner(without_controls, self._estimates, self._seed)
         self._draws, self._offered, self._weights = 0, [], {}
 
     def _selection_weights(self, positions: list[int]) -> Floats:

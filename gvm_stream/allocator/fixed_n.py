@@ -20,7 +20,6 @@ import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 
-from gvm_stream.allocator.apportionment import Plan, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.costs import Costs
@@ -28,6 +27,7 @@ from gvm_stream.allocator.estimates.features import Features
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
+from gvm_stream.allocator.policies.apportionment import Plan, round_to_sum
 from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
 from gvm_stream.allocator.types import Disposition, PromptId, Scored, Unscorable, WorkItem
 

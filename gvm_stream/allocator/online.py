@@ -25,9 +25,12 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.account import TokenAccount
+from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
+from gvm_stream.allocator.adaptive.rule import Adaptive
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
+from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.ledger import Ledger, Reception, has_attempts_left
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
 from gvm_stream.allocator.monitoring.calibration import Calibration
@@ -43,9 +46,10 @@ from gvm_stream.allocator.outcome_check import (
     plain_outcome,
     plain_scalar,
 )
-from gvm_stream.allocator.planner import Planner
+from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.policies import Policy
 from gvm_stream.allocator.prompts import Prompts
+from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.scheduler import UNMADE, GroupScheduler
 from gvm_stream.allocator.selection.quarantine import GENERAL_FAULT
 from gvm_stream.allocator.settings import Settings
@@ -110,14 +114,12 @@ class OnlineAllocator:
         self.settings = settings
         self.estimates = settings.make_estimates()
         self.prompts = Prompts(seed, self.estimates.grow, self.estimates.reset, settings.make_retirement())
-        self.planner = Planner(settings, self.estimates, seed, policy)
+        self.planner = make_planner(settings, self.estimates, seed, policy)
         self.ledger = Ledger()
         self.account = TokenAccount()
         self.monitor = Monitor(self.planner, self.prompts)
         self.committed_steps = 0
-        self._scheduler = GroupScheduler(
-            self.planner, self.prompts, self.ledger, self.account, self.monitor, self._replacement
-        )
+        self._scheduler = GroupScheduler(self.planner, self.prompts, self.ledger, self.account, self.monitor)
         self._versions = deque([0], maxlen=settings.max_lag + 1)
         """Policy versions after each of the newest committed batches."""
         self._retry: list[tuple[int, int, WorkItem]] = []
@@ -150,8 +152,7 @@ class OnlineAllocator:
                 policy that chooses the prompts itself, or unless each prompt has a finite cost of at least 0. No prompt
                 has been added then.
         """
-        if frequency != 1 and self.planner.capabilities.picks_prompts:
-            raise ValueError(f"frequency = {frequency:g}: policy {self.settings.policy!r} chooses the prompts itself")
+        self.planner.check_frequency(frequency)
         if group_costs is None:
             self.prompts.add(prompts, frequency, stratum)
             return
@@ -463,7 +464,7 @@ class OnlineAllocator:
         Args:
             step: Number of a complete batch. It counts together with the recent committed ones.
         """
-        return self._scheduler.reward_scale(self.batch(step) or ())
+        return self.planner.reward_scale(self.batch(step) or ())
 
     def prompts_in(self, step: int) -> int:
         """Return the number of prompts in a batch.
@@ -730,8 +731,10 @@ class OnlineAllocator:
             if (needed := self._min_version(step)) <= version:
                 group.deadline, group.min_version = step, needed
 
-    def _replacement(self, exclude: frozenset[int]) -> list[int]:
-        return self.prompts.next(1, self._versions[-1], self._scheduler.is_busy, exclude)
+
+def make_planner(settings: Settings, estimates: Estimates, seed: int, policy: Policy | None = None) -> GroupPlanner:
+    adaptive = isinstance(policy or settings.make_policy(), Adaptive)
+    return (AdaptivePlanner if adaptive else PolicyPlanner)(settings, estimates, seed, policy)
 
 
 @lru_cache(maxsize=256)

@@ -1,26 +1,33 @@
-"""An open group of a prompt: which of its rollouts have been launched, which have ended, and which count.
-
-A group with a stopping rule reads the outcomes in *launch order*, and decides only on those that it has read. A
-decision on all outcomes that have arrived would favour short responses, which finish first. A rollout without a verdict
-is replaced by one more at the end of the order, so a round always has as many scored rollouts as the rule says.
-"""
+"""The plan of a group, and its state: which rollouts have been launched, which have ended, and which count."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Any, cast
+from typing import Any, NamedTuple
 
 import msgspec
-import numpy as np
 
-from gvm_stream.allocator.planner import PlannedGroup
-from gvm_stream.allocator.policies import Outcomes
-from gvm_stream.allocator.rule import TargetProgress, TargetRule
-from gvm_stream.allocator.statistics.risk import RiskRule
-from gvm_stream.allocator.stopping import AcceptedRule, PosteriorRule, Rule
+from gvm_stream.allocator.adaptive.rule import TargetProgress, TargetRule
+from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 from gvm_stream.allocator.types import Scored
 
-AnyRule = Rule | PosteriorRule | AcceptedRule | RiskRule
+
+class PlannedGroup(NamedTuple):
+    """A group to sample. With a `rule` or a `target_rule`, `rollouts` is the size of its first round."""
+
+    prompt: int
+    rollouts: int
+    weight: float
+    prior: tuple[float, float]
+    shadow: bool
+    rule: StoppingRule | None
+    between_prompt_variance: float = 0.0
+    """The prompt's contribution to the variance between prompts, from `Policy.between_prompts`."""
+    sampling_prob: float = 1.0
+    """Sampling probability of the prompt relative to a uniform draw, from `Selection.sampling_probs`."""
+    target_rule: TargetRule | None = None
+    preference: float = 1.0
+    """Curriculum weight at full strength, from `Adaptive.preferences`."""
 
 
 class Missing(msgspec.Struct, frozen=True, tag="missing"):
@@ -81,7 +88,7 @@ class OpenGroup:
         self.min_version = 0
         """Oldest policy version that may sample it, if its deadline asks for a newer one than its batch."""
         self.prompt, self.first, self.weight, self.prior, self.shadow = plan[:5]
-        self.rule = cast("AnyRule | None", plan.rule)
+        self.rule = plan.rule
         self.between_prompt_variance, self.sampling_prob = plan.between_prompt_variance, plan.sampling_prob
         self.target_rule, self.preference = plan.target_rule, plan.preference
         self.size = self.first
@@ -144,38 +151,6 @@ class OpenGroup:
         self.size += rollouts
         self.unfinished += rollouts
 
-    def read_on(self) -> bool:
-        """Read the outcomes that have become readable. Return True if the rule ends the group."""
-        assert self.rule is not None
-        while self.read < len(self.entries):
-            entry = self.entries[self.read]
-            if entry is None:
-                return False
-            self.read += 1
-            if isinstance(entry, Missing):
-                self.missing += 1
-                continue
-            if entry.accepted:
-                self.successes += 1
-            else:
-                self.failures += 1
-            counts = (self.successes, self.failures)
-            if sum(counts) == self.rule.round_size * (self.rounds + 1):
-                self.rounds += 1
-                if self.rule.stops(counts):
-                    return True
-        return False
-
-    def rollouts_to_add(self, rounds_ahead: int) -> int:
-        """Return how many rollouts to add so that the current round, and `rounds_ahead` more, can be completed."""
-        assert self.rule is not None
-        rounds = min(self.rule.max_rounds, self.rounds + 1 + rounds_ahead)
-        return self.rule.round_size * rounds + self.missing - self.size
-
-    def begin_second_stage(self, rollouts: int) -> None:
-        self.pilot = len(self.entries)
-        self.extend(rollouts)
-
     def counted(self) -> list[tuple[int, int, Scored]]:
         """Return (index, rollout id, outcome) of the scored rollouts that count, in launch order."""
         if self.state is GroupState.CANCELLED:
@@ -219,16 +194,6 @@ class OpenGroup:
         end = entries.index(None) if self.unfinished and None in entries else len(entries)
         return [entry for entry in entries[:end] if isinstance(entry, Scored)]
 
-    def outcomes(self, first: int = 0) -> Outcomes:
-        """Return the scored rollouts from launch index `first` on, as arrays."""
-        scored = [e for e in self.entries[first : self.read if self.rule else None] if isinstance(e, Scored)]
-        return Outcomes(
-            np.array([e.reward for e in scored], np.float64),
-            np.array([e.tokens for e in scored], np.int64),
-            self.rule,
-            np.array([e.accepted for e in scored], bool),
-        )
-
     @property
     def ended(self) -> int:
         return sum(entry is not None for entry in self.entries)
@@ -253,7 +218,8 @@ class OpenGroup:
         return state | ({"target_rule": msgspec.to_builtins(self.target_rule)} if self.target_rule else {})
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> OpenGroup:
+    def from_state(cls, state: dict[str, Any], rule: StoppingRule | None) -> OpenGroup:
+        """Return a saved group. `rule` is its stopping rule, as the planner has decoded it."""
         group = cls.__new__(cls)
         state = {"spread": 0.0, "chance": 1.0, "assisted": False, **state}  # a saved state may lack them
         if not state["closed"]:
@@ -266,7 +232,7 @@ class OpenGroup:
             setattr(group, name, state[key])
         group.rollout_ids, group.prior = list(state["works"]), tuple(state["prior"])
         group.batch, group.deadline, group.min_version = state.get("carry_over", (group.step, group.step, 0))
-        group.rule = msgspec.convert(state["rule"], AnyRule | None)
+        group.rule = rule
         group.target_rule = msgspec.convert(state.get("target_rule"), TargetRule | None)
         group.preference = state.get("preference", 1.0)
         group.entries, group._progress = msgspec.convert(state["entries"], list[Entry]), None

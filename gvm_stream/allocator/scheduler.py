@@ -1,13 +1,13 @@
 """The open groups and batches, from planning until they are committed.
 
-A group ends when its planned rollouts have ended, or when its stopping rule says so. Its outcomes then go into the
-estimates. Once its batch is committed, its error and its cost go into the measured gain.
+The planner decides when a group ends. Its outcomes then go into the estimates. Once its batch is committed, its error
+and its cost go into the measured gain.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import Any
 
@@ -16,19 +16,16 @@ import msgspec
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.carry_over import carry_over
 from gvm_stream.allocator.closing import close_group, learn, real_rewards
-from gvm_stream.allocator.feedback import DrawnGroup
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
-from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup
-from gvm_stream.allocator.planner import PlannedGroup, Planner
+from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup, PlannedGroup
+from gvm_stream.allocator.planner import Decision, GroupPlanner, rewards_of
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.rule import TargetProgress
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.types import (
     Cancelled,
     ClosedGroup,
     Disposition,
-    Exit,
     Expired,
     Failed,
     Outcome,
@@ -36,7 +33,6 @@ from gvm_stream.allocator.types import (
     Unscorable,
     WorkItem,
 )
-from gvm_stream.reward_signal import GroupRewards, RewardScale
 
 DISPOSITION_OF: dict[type[Outcome], Disposition] = {
     Scored: Disposition.PENDING,
@@ -49,26 +45,16 @@ DISPOSITION_OF: dict[type[Outcome], Disposition] = {
 
 UNMADE = (Failed, Expired)
 """Outcomes that are retried."""
-MAX_MISSING = 4
-"""Number of rollouts without a verdict for each scored one at which a group gives up its variance target."""
 
 
 class GroupScheduler:
     """The groups that are not committed or have rollouts running, and the batches that they belong to."""
 
     def __init__(
-        self,
-        planner: Planner,
-        prompts: Prompts,
-        ledger: Ledger,
-        account: TokenAccount,
-        monitor: Monitor,
-        replacement: Callable[[frozenset[int]], list[int]],
+        self, planner: GroupPlanner, prompts: Prompts, ledger: Ledger, account: TokenAccount, monitor: Monitor
     ) -> None:
-        """`replacement(exclude)` returns a prompt to sample in place of one without signal; [] if there is none."""
-        self._settings, self._capabilities = planner.settings, planner.capabilities
-        self._planner, self._prompts, self._ledger, self._account = planner, prompts, ledger, account
-        self._monitor, self._replacement = monitor, replacement
+        self._settings, self._planner, self.prompts = planner.settings, planner, prompts
+        self._ledger, self._account, self._monitor = ledger, account, monitor
         self.version = 0
         """Policy version after the newest committed batch."""
         self.batches: dict[int, OpenBatch] = {}
@@ -128,7 +114,7 @@ class GroupScheduler:
             group.record(item.index, None)
             return False, self._advance(group)
         self._pending[item.rollout_id] = (group.number, None)
-        self._prompts.readmission.streak.clear()
+        self.prompts.readmission.streak.clear()
         group.record(item.index, outcome)
         return True, () if group.unfinished and group.rule is None else self._advance(group)
 
@@ -153,9 +139,8 @@ class GroupScheduler:
         if not self.is_open(number):
             raise KeyError(f"group {number} is not open")
         group = self.groups[number]
-        piloting = self._is_pilot(group) and group.unfinished > 0
-        closed: tuple[ClosedGroup, ...] = self._close(group, "dropped", reason, dropped=True)
-        return closed + self._pilot_ended(group) if piloting else closed
+        closed = self._close(Decision(group, exit="dropped", dropped=True), reason)
+        return (closed, *self._carry_out(self._planner.after_drop(group, self)))
 
     # --- batches ---
 
@@ -164,10 +149,6 @@ class GroupScheduler:
             return None
         closed = (self._closed[number] for number in self.batches[step].groups)
         return tuple(group for group in closed if group.members)
-
-    def reward_scale(self, groups: Iterable[ClosedGroup]) -> RewardScale:
-        batch = [*map(_rewards_of, groups)]
-        return self._planner.recent_rewards.after(batch).scale(batch)
 
     def commit(
         self, step: int, version: int, dispositions: dict[Disposition, list[int]], tokens: dict[int, int]
@@ -184,7 +165,7 @@ class GroupScheduler:
             del self._closed[number]
             self._committed(self.groups[number])
         self.version = version
-        self._prompts.readmission.after_batch(self._prompts)
+        self.prompts.readmission.after_batch(self.prompts)
         if self._settings.carry_over and self.batches:
             self._complete_next()
 
@@ -207,7 +188,8 @@ class GroupScheduler:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.version = state["version"]
         self.batches = {batch.number: batch for batch in msgspec.convert(state["steps"], list[OpenBatch])}
-        self.groups = {group.number: group for group in map(OpenGroup.from_state, state["visits"])}
+        groups = (OpenGroup.from_state(one, self._planner.stopping_rule(one["rule"])) for one in state["visits"])
+        self.groups = {group.number: group for group in groups}
         self._closed = {group.group: group for group in msgspec.convert(state["closed"], list[ClosedGroup])}
         recent = msgspec.convert(state.get("recent_rewards", [{}, {}]), tuple[RecentRewards, RewardFloor])
         self._planner.recent_rewards, self._planner.reward_floor = recent
@@ -247,104 +229,46 @@ class GroupScheduler:
 
     def _open(self, batch: OpenBatch, plan: PlannedGroup, tried: int = 0) -> OpenGroup:
         group = OpenGroup(self._next_group, batch.number, plan, tried)
-        if group.rule is not None:
-            group.extend(group.rollouts_to_add(self._settings.rounds_ahead))
+        self._planner.begin(group, batch)
         self._next_group += 1
         self.groups[group.number] = group
         self._busy[group.prompt] += 1
         batch.groups.append(group.number)
         batch.open += 1
-        batch.piloting += self._capabilities.two_stage and not group.shadow
         heappush(self._launch, (batch.number, group.number))
         return group
 
     def _advance(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        """Ask for more rollouts, end the group, or wait, depending on the outcomes. Return the groups closed."""
-        if group.rule is not None:
-            return self._advance_by_rule(group)
-        if group.unfinished:
-            return ()
-        if group.target_rule and (progress := group.progress()):
-            return self._advance_to_target(group, progress, rounds=group.target_rule.rounds)
-        if self._is_pilot(group):
-            return self._pilot_ended(group)
-        if self._capabilities.refills and self._wants_refill(group) and self._refill(group):
-            return self._close(group, "no_signal", dropped=True)
-        return self._close(group, "all_ended")
+        return self._carry_out(self._planner.advance(group, self))
 
-    def _advance_by_rule(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        if group.read_on():
-            return self._close(group, "rule")
-        if group.missing > self._settings.max_rollouts:
-            return self._close(group, "missing_verdicts", dropped=True)
-        more = group.rollouts_to_add(self._settings.rounds_ahead)
-        if more > 0:
-            group.extend(more)
-            heappush(self._launch, (group.batch, group.number))
-        return ()
-
-    def _advance_to_target(
-        self, group: OpenGroup, progress: TargetProgress, *, rounds: bool
-    ) -> tuple[ClosedGroup, ...]:
-        """Launch the next round, or end the group. Rollouts without a verdict are replaced, unless nearly all are."""
-        scored = len(progress.weights)
-        if not (more := progress.round_end - scored):
-            return self._close(group, "variance_target" if progress.variance_ratio <= 1 else "max_rollouts")
-        if not rounds:
-            return self._close(group, "all_ended")
-        missing = group.size - scored
-        if group.failed == group.size or missing >= MAX_MISSING * (scored + 2):
-            return self._close(group, "missing_verdicts")
-        group.missing = missing
-        group.extend(more)
-        heappush(self._launch, (group.batch, group.number))
-        return ()
-
-    def _is_pilot(self, group: OpenGroup) -> bool:
-        """Return whether the group is in the first of two stages."""
-        return self._capabilities.two_stage and not group.shadow and not group.pilot
-
-    def _pilot_ended(self, group: OpenGroup) -> tuple[ClosedGroup, ...]:
-        batch = self.batches[group.batch]
-        batch.piloting -= 1
-        groups = [group for group in map(self.groups.__getitem__, batch.groups) if not (group.shadow or group.over)]
-        return self._second_stage(batch, groups) if groups and not batch.piloting else ()
-
-    def _second_stage(self, batch: OpenBatch, groups: list[OpenGroup]) -> tuple[ClosedGroup, ...]:
-        prompts, pilot = [group.prompt for group in groups], tuple(group.outcomes() for group in groups)
-        sizes = self._planner.second_stage(prompts, pilot, batch.number, self.version)
-        closed: tuple[ClosedGroup, ...] = ()
-        for group, size in zip(groups, sizes, strict=True):
-            group.begin_second_stage(size)
-            if size:
-                heappush(self._launch, (group.batch, group.number))
+    def _carry_out(self, decisions: Iterable[Decision]) -> tuple[ClosedGroup, ...]:
+        """Launch further rollouts and end groups as the planner has decided. Return the groups closed."""
+        closed = []
+        for decision in decisions:
+            group = decision.group
+            if decision.replacement:
+                self._replace(group, decision.replacement)
+            if decision.exit:
+                closed.append(self._close(decision))
             else:
-                closed += self._close(group, "empty_stage")
-        return closed
+                group.extend(decision.more)
+                heappush(self._launch, (group.batch, group.number))
+        return tuple(closed)
 
-    def _wants_refill(self, group: OpenGroup) -> bool:
-        return not group.shadow and self._planner.policy.refill(group.outcomes(), group.tried)
-
-    def _refill(self, group: OpenGroup) -> bool:
-        """Open a group of another prompt in place of this one. Return False if there is no other prompt."""
+    def _replace(self, group: OpenGroup, plan: PlannedGroup) -> None:
         batch = self.batches[group.batch]
-        exclude = frozenset(self.groups[number].prompt for number in batch.groups) | {group.prompt}
-        prompts = self._replacement(exclude)
-        if not prompts:
-            return False
         position = batch.groups.index(group.number)
-        plan = self._planner.replacement_group(prompts[0], group.first, self.version)
         # The measured gain counts the tokens of the replaced group as a cost of the new one.
         self._open(batch, plan, group.tried + 1).tokens = group.tokens
         batch.groups[position] = batch.groups.pop()
-        return True
 
-    def _close(self, group: OpenGroup, exit: Exit, reason: str = "", *, dropped: bool = False) -> tuple[ClosedGroup]:
+    def _close(self, decision: Decision, reason: str = "") -> ClosedGroup:
+        group, dropped = decision.group, decision.dropped
         running = tuple((item.rollout_id, item.attempt) for item in map(self._ledger.item, group.running()) if item)
         drain = self._settings.on_close == "drain"
         group.state, group.stragglers = GroupState.CANCELLED if dropped else GroupState.COMPLETE, len(running)
         cancel = () if drain else running
-        closed = close_group(group, self._prompts.ids[group.prompt], self._planner, exit, reason, cancel)
+        closed = close_group(decision, self.prompts.ids[group.prompt], self._planner, reason, cancel)
         if unused := closed.unused:
             for rollout_id in unused:
                 del self._pending[rollout_id]
@@ -352,9 +276,9 @@ class GroupScheduler:
         batch = self.batches[group.batch]
         batch.open -= 1
         if not (drain and running):
-            learn(group, self._planner, self._prompts, self.version)
+            learn(group, self._planner, self.prompts, self.version)
         if group.failed and group.failed == group.ended >= group.first:  # `target` may count running rollouts, too
-            self._prompts.readmission.failed(self._prompts, group.prompt)
+            self.prompts.readmission.failed(self.prompts, group.prompt)
         if dropped and group.number not in batch.groups:
             self._committed(group)
         else:
@@ -362,33 +286,21 @@ class GroupScheduler:
         if self._settings.carry_over:
             if (first := self.batches[min(self.batches)]) is batch or first.open:  # a complete one never changes
                 self._complete_next()
-        elif not (batch.open or dropped) and self._lacks_signal(batch):
+        elif not (batch.open or dropped) and self._planner.draws_again(batch, self):
             self._draw_again(batch)
-        return (closed,)
+        return closed
 
     def _complete_next(self) -> None:
         """Complete the next batch with finished groups if that is possible, also after each of its further draws."""
         batches = [*self.batches.values()]
         while not batches[0].open or carry_over(batches, self.groups):
             self._launch = sorted((group.batch, n) for n, group in self.groups.items() if self._wants_launch(n))
-            if not self._lacks_signal(batches[0]):
+            if not self._planner.draws_again(batches[0], self):
                 return
             self._draw_again(batches[0])
 
-    def _lacks_signal(self, batch: OpenBatch) -> bool:
-        """Return whether a complete batch has verdicts and draws left, but too few groups with signal."""
-        if batch.draws >= self._capabilities.max_draws:
-            return False
-        scored = self.batch(batch.number) or ()
-        if self._settings.coefficient == "rloo" and self._planner.uses_reward_scale:
-            scale, threshold = self.reward_scale(scored), self._planner.signal_threshold
-            signal = sum(scale.has_signal(_rewards_of(group), group.prior, threshold) for group in scored)
-        else:
-            signal = sum(any(member.coefficient for member in group.members) for group in scored)
-        return bool(scored) and signal < self._capabilities.min_signal_groups
-
     def _remember_rewards(self, groups: tuple[ClosedGroup, ...]) -> None:
-        self._planner.recent_rewards = self._planner.recent_rewards.after([*map(_rewards_of, groups)])
+        self._planner.recent_rewards = self._planner.recent_rewards.after([*map(rewards_of, groups)])
         if self._planner.uses_reward_scale:
             outcomes = (self.groups[one.group].counted_outcomes() for one in groups)
             self._planner.reward_floor.add(real_rewards(scored, self._planner) for scored in outcomes)
@@ -397,7 +309,7 @@ class GroupScheduler:
         """Add groups of further prompts. Those without signal stay, so that rewards and gains are measured on all."""
         batch.draws += 1
         taken = frozenset(self.groups[number].prompt for number in batch.groups)
-        self._open_all(batch, self._planner.plan_batch(self._prompts, batch.number, self.version, self.is_busy, taken))
+        self._open_all(batch, self._planner.plan_batch(self.prompts, batch.number, self.version, self.is_busy, taken))
 
     def _straggler(self, group: OpenGroup, item: WorkItem, outcome: Outcome) -> None:
         """Record the outcome of a rollout whose group had already ended."""
@@ -411,7 +323,7 @@ class GroupScheduler:
         group.stragglers -= 1
         if not group.stragglers:
             if drain:
-                learn(group, self._planner, self._prompts, self.version)
+                learn(group, self._planner, self.prompts, self.version)
             if group.state is GroupState.COMMITTED:
                 self._forget(group)
 
@@ -426,25 +338,9 @@ class GroupScheduler:
         self._busy[group.prompt] -= 1
 
     def _measure(self, batch: OpenBatch) -> None:
-        """Give a batch to the monitor, and its tokens and variances to the price and the rule's feedback."""
-        groups = [self.groups[number] for number in batch.groups]
-        complete = [(group, self._closed[group.number]) for group in groups if group.state is GroupState.COMPLETE]
+        """Give a batch to the monitor and to the planner."""
+        groups = [(self.groups[number], self._closed[number]) for number in batch.groups]
+        complete = [(group, closed) for group, closed in groups if group.state is GroupState.COMPLETE]
         variances = self._monitor.observe_batch(batch, complete, lambda rollout_id: self._pending[rollout_id][1])
-        self._monitor.observe_stops([(group, self._closed[group.number]) for group in groups])
-        if self._planner.curriculum_strength is not None:
-            drawn = [
-                DrawnGroup(closed.members[: group.first], group.prior, group.sampling_prob, group.preference)
-                for group, closed in complete
-                if group.target_rule and closed.members and not group.assisted
-            ]
-            self._planner.feedback.curriculum.observe(drawn, self._planner.estimates.rewards.unit or 1)
-        target = batch.relative_target
-        if target and (self._capabilities.meets_target or target == self._settings.variance_target):
-            observed = [(one, self.groups[number].progress()) for number, one in variances.items()]
-            self._planner.feedback.observe(target, observed, pooled=self._capabilities.meets_target)
-        if self._capabilities.design == "sequential" and (ruled := [g for g in groups if g.rule is not None]):
-            self._planner.spent(len(ruled), sum(len(g.rollout_ids) for g in ruled), sum(g.tokens for g in ruled))
-
-
-def _rewards_of(group: ClosedGroup) -> GroupRewards:
-    return GroupRewards([member.reward for member in group.members], [member.accepted for member in group.members])
+        self._monitor.observe_stops(groups)
+        self._planner.observe(batch, groups, variances)

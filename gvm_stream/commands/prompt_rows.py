@@ -7,8 +7,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.monitoring.census import states_of
-from gvm_stream.allocator.published.elimination import STATES
+from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.resuming import SPOOL, read_config
 from gvm_stream.broker.run_state import RunState
@@ -60,7 +59,7 @@ def read_prompt_rows(run: Path) -> list[PromptRow]:
     """Return a row for each training prompt of a run. Raise the errors of `read_state`."""
     state, prompts = read_state(run)
     allocator, positions, version = state.allocator, np.arange(len(prompts.train)), max(state.newest_version, 0)
-    stats, states = allocator.planner.prompt_stats(positions, version), states_of(allocator.planner, positions, version)
+    stats, states = allocator.planner.prompt_stats(positions, version), allocator.planner.states(positions, version)
     a, b = stats.posterior.matched()
     rows, reasons = [], state.stops.reasons()
     for i, prompt in enumerate(prompts.train):

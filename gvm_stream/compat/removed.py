@@ -15,9 +15,10 @@ if TYPE_CHECKING:
     from gvm_stream.allocator.estimates.population import Population
     from gvm_stream.allocator.estimates.table import Estimates
     from gvm_stream.allocator.ledger import Ledger
-    from gvm_stream.allocator.planner import PlannedGroup, Planner
+    from gvm_stream.allocator.open_group import PlannedGroup
+    from gvm_stream.allocator.planner import GroupPlanner
+    from gvm_stream.allocator.policies.stopping_rule import StoppingRule
     from gvm_stream.allocator.prompts import Prompts
-    from gvm_stream.allocator.stopping import StoppingRule
     from gvm_stream.config import Config, LearnerSection
     from gvm_stream.estimators.base import Advantage
     from gvm_stream.estimators.losses import Loss
@@ -73,7 +74,7 @@ def population_of(estimates: Estimates) -> Population:
 
 
 def plan_step(
-    planner: Planner, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]
+    planner: GroupPlanner, prompts: Prompts, step: int, version: int, busy: Callable[[int], bool]
 ) -> list[PlannedGroup]:
     return planner.plan_batch(prompts, step, version, busy)
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 
 from gvm_stream.allocator.online import OnlineAllocator
+from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.published.selection import Dapo
 from gvm_stream.allocator.types import (
     Scored,
@@ -42,12 +43,13 @@ class JournalRules(NamedTuple):
         allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
         allocator.prompts.readmission.temporary = self.temporary_quarantine
         planner, advantage = allocator.planner, methods.advantage
-        planner.uses_reward_scale, planner.signal_threshold = self.reward_scale, math.inf
+        planner.uses_reward_scale = self.reward_scale
         settings = allocator.settings
         sized = self.controls_meet_target or settings.variance_target
         planner.control_rollouts = settings.control_rollouts if sized else settings.budget.rollouts
-        if self.reward_scale and isinstance(advantage, PosteriorBaseline):
-            planner.signal_threshold = advantage.threshold
+        if isinstance(planner, PolicyPlanner):
+            by_prior = self.reward_scale and isinstance(advantage, PosteriorBaseline)
+            planner.signal_threshold = cast("PosteriorBaseline", advantage).threshold if by_prior else math.inf
 
 
 def rules_of(revision: int) -> JournalRules:

@@ -190,8 +190,8 @@ def _room_for_groups(keys: Mapping[str, Any], given: Mapping[str, Any]) -> dict[
 
 def option_keys() -> dict[str, str]:
     """Return the dotted key of each option of a recipe, `adaptive` or `elimination`, by its name."""
+    from gvm_stream.allocator.adaptive.rule import Adaptive
     from gvm_stream.allocator.published.elimination import Elimination  # imports numpy
-    from gvm_stream.allocator.rule import Adaptive
 
     keys = (item for recipe in RECIPES for item in recipe_keys({"run.recipe": recipe}).items())
     of_recipes = {name: f"{key}.{name}" for key, options in keys if isinstance(options, dict) for name in options}

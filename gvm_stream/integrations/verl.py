@@ -29,7 +29,8 @@ import numpy as np
 
 from gvm_stream.allocator import BatchAllocator
 from gvm_stream.allocator.arrays import Bools, Floats
-from gvm_stream.allocator.coefficients import FIXED, down_sample
+from gvm_stream.allocator.coefficients import FIXED
+from gvm_stream.allocator.published.coefficients import down_sample
 from gvm_stream.dependencies.private_names import require_overridden
 from gvm_stream.integrations.checkpoints import load_state, save_state
 from gvm_stream.integrations.features import prompt_features

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.published.elimination import STATES
+from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.allocator.types import Disposition, Exit
 from gvm_stream.metrics.labels import Reason, SkipCause
 from gvm_stream.verify.verdict import Cause

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from gvm_stream.allocator import coefficients, stopping
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.stopping import Rule
+from gvm_stream.allocator.published.stopping import Rule
 
 verdicts = st.lists(st.sampled_from([0.0, 1.0]), min_size=2, max_size=20).map(np.array)
 """Binary rewards [n] in launch order."""

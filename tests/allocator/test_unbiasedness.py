@@ -9,7 +9,7 @@ import pytest
 
 from gvm_stream.allocator import coefficients, stopping
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
+from gvm_stream.allocator.published.stopping import PosteriorRule, Rule, StoppingRule, implied_objective
 from tests.support.effort import few
 
 BALANCED = Rule(8, 4, 2, 2)

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.allocator.rule import PriorBaseline
+from gvm_stream.allocator.adaptive.baseline import PriorBaseline
 from gvm_stream.config import Aggregate
 from gvm_stream.config.learner import KlEstimator
 from gvm_stream.estimators.advantages import ADVANTAGES, Group, Measured, Opob, Rloo

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gvm_stream.allocator import BatchAllocator, OnlineAllocator, Rollouts, Scored, Settings, Variance
-from gvm_stream.allocator.coefficients import class_conditional
 from gvm_stream.allocator.policies import POLICIES
-from gvm_stream.allocator.stopping import Rule
+from gvm_stream.allocator.published.coefficients import class_conditional
+from gvm_stream.allocator.published.stopping import Rule
 from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.record import EvalRow, Record
 from gvm_stream.config import LearnerSection

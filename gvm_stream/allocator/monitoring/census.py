@@ -9,8 +9,8 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.monitoring.sampling import BatchSampling
-from gvm_stream.allocator.planner import Planner
-from gvm_stream.allocator.published.elimination import STATES
+from gvm_stream.allocator.planner import GroupPlanner
+from gvm_stream.allocator.selection.states import STATES
 
 MAX_COUNTED = 8192
 """Maximum number of prompts that are counted. Of a larger pool, a fixed sample of this size is used."""
@@ -32,15 +32,8 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Strength of the curriculum of `adaptive`, from 0 to 1; None if there is none."""
 
 
-def states_of(planner: Planner, prompts: Ints, version: int) -> Ints:
-    """Return the index into `STATES` of each prompt. Under another policy, it is what `elimination` would say."""
-    return planner.selector.elimination.states(
-        planner.estimates.posterior(prompts, version), planner.estimates.groups(prompts), planner.grades(prompts)
-    )
-
-
-def count_states(planner: Planner, size: int, version: int) -> dict[str, int]:
-    states = states_of(planner, counted(size), version)
+def count_states(planner: GroupPlanner, size: int, version: int) -> dict[str, int]:
+    states = planner.states(counted(size), version)
     ends = np.rint(np.bincount(states, minlength=len(STATES)).cumsum() * size / max(len(states), 1))
     return dict(zip(STATES, np.diff(ends, prepend=0).astype(int).tolist(), strict=True))
 

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.open_group import GroupState, OpenGroup
-from gvm_stream.allocator.planner import Planner
+from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.confidence import interval
 from gvm_stream.allocator.statistics.posterior import Posterior
@@ -82,7 +82,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True, metaclass=StoredFie
 
 
 def explain(
-    prompt: PromptId, planner: Planner, prompts: Prompts, groups: Iterable[OpenGroup], version: int
+    prompt: PromptId, planner: GroupPlanner, prompts: Prompts, groups: Iterable[OpenGroup], version: int
 ) -> Explanation:
     """Return the `Explanation` of a prompt. Raise KeyError for an unknown prompt."""
     position = prompts.position[prompt]

@@ -19,7 +19,7 @@ from gvm_stream.allocator.monitoring.gain import Gain, GainMeter
 from gvm_stream.allocator.monitoring.sampling import BatchSampling, VarianceMeter
 from gvm_stream.allocator.monitoring.signal import SignalMeter
 from gvm_stream.allocator.open_group import OpenBatch, OpenGroup
-from gvm_stream.allocator.planner import Planner
+from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, PromptId, Scored
@@ -29,7 +29,7 @@ LateNorm = Callable[[int], float | None]
 
 
 class Monitor:
-    def __init__(self, planner: Planner, prompts: Prompts) -> None:
+    def __init__(self, planner: GroupPlanner, prompts: Prompts) -> None:
         self._planner, self._prompts = planner, prompts
         self.gain_meter = GainMeter()
         self.signal_meter = SignalMeter()
@@ -105,7 +105,7 @@ class Monitor:
     def census(self, version: int) -> Census:
         return Census(
             prompts=count_states(self._planner, len(self._prompts.ids), version),
-            skipped_tokens={state: round(tokens) for state, tokens in self._planner.selector.skipped_tokens.items()},
+            skipped_tokens={state: round(tokens) for state, tokens in self._planner.draw.skipped_tokens.items()},
             calibration_error=self.calibration.error(),
             variance=None if math.isnan(self.variance) else self.variance,
             variance_target=self.variance_target,

@@ -22,15 +22,15 @@ from typing import Any, ClassVar, Literal, TypeVar
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.coefficients import success_mask
 from gvm_stream.allocator.costs import TimeModel
+from gvm_stream.allocator.policies.apportionment import Plan, allocate
+from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 from gvm_stream.allocator.statistics.values import raft_variance, reinforce_variance, rloo_variance
-from gvm_stream.allocator.stopping import StoppingRule
 from gvm_stream.user_code import import_class
 
 Design = Literal["planned", "sequential", "reference"]

@@ -1,1 +1,1 @@
-"""Published policies, and our own beside `adaptive`, which is in `allocator/rule.py`."""
+"""Every policy but `adaptive`: the published ones, our earlier ones, and the planner that applies them."""

@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gvm_stream.allocator.apportionment import SLACK, Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.policies.apportionment import SLACK, Plan
 from gvm_stream.allocator.policies.base import PromptStats, register
+from gvm_stream.allocator.published.stopping import AcceptedRule
 from gvm_stream.allocator.published.upfront import Neyman
-from gvm_stream.allocator.stopping import AcceptedRule
 
 PRICES = 80
 """Number of prices that are tried, evenly spaced on the logarithm. From one to the next, numbers of rollouts change by

@@ -8,19 +8,17 @@ from dataclasses import replace
 
 import numpy as np
 
-from gvm_stream.allocator.apportionment import Plan, allocate
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts
+from gvm_stream.allocator.policies.apportionment import Plan, allocate
 from gvm_stream.allocator.policies.base import Capabilities, PromptStats, register
 from gvm_stream.allocator.published.cochran import FLAT, accepted_rounds, groups_of_size, variance_between
 from gvm_stream.allocator.published.upfront import Neyman
 from gvm_stream.allocator.selection.inclusion import capped_shares
+from gvm_stream.allocator.selection.states import ACTIVE, MARGIN, MIN_GROUPS, prompt_states
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 
-STATES = ("active", "solved", "hopeless")
-ACTIVE, SOLVED, HOPELESS = range(3)
-EARLY_MARGIN = 0.2
 MAX_WEIGHT_RATIO = 10.0
 """With `unbiased`: greatest ratio of two sampling probabilities, and so of two importance weights 1/q."""
 SIGNAL_SHARE = 1.0
@@ -55,9 +53,9 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     quantile: float = 0.95
     """Prompts whose value is above this quantile of the active prompts have q = 1, so that training does not narrow
     down on a few."""
-    margin: float = 0.1
+    margin: float = MARGIN
     """A prompt is hopeless if its expected acceptance rate is within this of 0, and solved if within this of 1."""
-    min_visits: int = 4
+    min_visits: int = MIN_GROUPS
     """Until a prompt has had this many groups, the margin is `EARLY_MARGIN` times as wide. Where many gold answers are
     wrong, a single failure would otherwise eliminate the hard prompts, too."""
     probe: float = 0.005
@@ -110,9 +108,7 @@ class Elimination(Neyman, frozen=True, kw_only=True):
     def states(self, posterior: Posterior, groups: Ints, grades: Grades | None = None) -> Ints:
         """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""
         widest = self.margin * (groups > 0) if self.max_ratio else self.margin
-        p, margin = posterior.mean(), widest * np.where(groups < self.min_visits, EARLY_MARGIN, 1)
-        states = np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
-        return states if grades is None else np.where(grades.within > margin * (1 - margin), ACTIVE, states)
+        return prompt_states(posterior, groups, grades, widest, self.min_visits)
 
     def chances(self, view: PromptStats) -> Floats:
         """Return the sampling probability q of each of these prompts, in (0, 1]."""

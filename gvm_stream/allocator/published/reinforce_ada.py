@@ -14,12 +14,12 @@ from typing import ClassVar
 
 import numpy as np
 
-from gvm_stream.allocator.apportionment import Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget
-from gvm_stream.allocator.coefficients import pool_baseline
+from gvm_stream.allocator.policies.apportionment import Plan
 from gvm_stream.allocator.policies.base import Capabilities, Design, Outcomes, Policy, PromptStats, register
-from gvm_stream.allocator.stopping import Rule
+from gvm_stream.allocator.published.coefficients import pool_baseline
+from gvm_stream.allocator.published.stopping import Rule
 
 
 class ReinforceAda(Policy, frozen=True, kw_only=True):

@@ -7,16 +7,16 @@ from typing import ClassVar
 
 import numpy as np
 
-from gvm_stream.allocator.apportionment import SLACK, Plan
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.policies.apportionment import SLACK, Plan
 from gvm_stream.allocator.policies.base import Design, Policy, PromptStats, register
-from gvm_stream.allocator.statistics.risk import RiskRule, decreases, none_accepted, raft_risk, rollouts_to_resolve
+from gvm_stream.allocator.published.raft_risk import RiskRule, decreases, none_accepted, raft_risk, rollouts_to_resolve
 
 
 @register("raft_risk")
 class RaftRisk(Policy, frozen=True, kw_only=True):
-    """Minimises the sum over prompts of w^2 E ||estimate - grad log p||^2, bias included (`allocator.statistics.risk`).
+    """Minimises the sum over prompts of w^2 E ||estimate - grad log p||^2, bias included (`published/raft_risk.py`).
 
     Sequential design: rollouts are sampled in rounds of `round_size` until the accepted ones leave too little to gain
     for the price of the planned allocation. Planned design: a greedy plan by the best average decrease over any number

@@ -6,12 +6,12 @@ import math
 
 import numpy as np
 
+from gvm_stream.allocator.adaptive.feedback import RuleFeedback
+from gvm_stream.allocator.adaptive.rule import TargetRule
+from gvm_stream.allocator.adaptive.variance import predicted_variance
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.estimates.table import Estimates
-from gvm_stream.allocator.estimates.variance import predicted_variance
-from gvm_stream.allocator.feedback import RuleFeedback
 from gvm_stream.allocator.policies import PromptStats
-from gvm_stream.allocator.rule import TargetRule
 from gvm_stream.allocator.settings import Settings
 
 

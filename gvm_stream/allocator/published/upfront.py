@@ -10,12 +10,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from gvm_stream.allocator.apportionment import Plan, allocate, round_to_sum
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.policies.apportionment import Plan, allocate, round_to_sum
 from gvm_stream.allocator.policies.base import Capabilities, Outcomes, Policy, PromptStats, register
+from gvm_stream.allocator.published.stopping import PosteriorRule
 from gvm_stream.allocator.statistics.values import gvm_value
-from gvm_stream.allocator.stopping import PosteriorRule
 
 
 def _total(view: PromptStats, budget: AnyBudget) -> int:

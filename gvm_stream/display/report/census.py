@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Literal
 
-from gvm_stream.allocator.published.elimination import STATES
+from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
 from gvm_stream.display.report.verdicts import Z95, selects_prompts
 from gvm_stream.display.terminal import share, with_margin

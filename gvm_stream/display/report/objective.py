@@ -1,5 +1,5 @@
 """The objective that the estimator of a run follows. It is described by c(p), the factor by which the estimator scales
-the gradient of a prompt with acceptance rate p. `allocator.stopping.implied_objective` computes it by enumeration. If
+the gradient of a prompt with acceptance rate p. `allocator.implied_objective` computes it by enumeration. If
 c(p) is 1 everywhere, the objective is the mean reward."""
 
 from __future__ import annotations
@@ -11,16 +11,18 @@ from typing import NamedTuple
 
 import numpy as np
 
+from gvm_stream.allocator.adaptive.rule import Adaptive
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.objectives import weights
-from gvm_stream.allocator.planner import Planner
+from gvm_stream.allocator.online import make_planner
 from gvm_stream.allocator.policies import make_policy
+from gvm_stream.allocator.policies.stopping_rule import Counts, StoppingRule
+from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.published.reinforce_ada import ReinforceAda
+from gvm_stream.allocator.published.stopping import Rule, Weights, implied_objective, pool_baseline
 from gvm_stream.allocator.published.upfront import GvmTwoStage, ReinforceAdaEst
-from gvm_stream.allocator.rule import Adaptive
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.stopping import Counts, Rule, StoppingRule, Weights, implied_objective, pool_baseline
 from gvm_stream.config import Config
 from gvm_stream.config.allocator_settings import allocator_settings
 from gvm_stream.methods import load_methods
@@ -84,13 +86,13 @@ def implied(config: Config, design: str) -> Implied:
 def _emphasis(settings: Settings) -> Floats:
     """Return the emphasis that the policy puts on prompts with the pass rates `POINTS`, by sampling them more often or
     by weights."""
-    planner = Planner(settings, settings.make_estimates(), seed=0)
+    planner = make_planner(settings, settings.make_estimates(), seed=0)
     planner.estimates.grow(len(POINTS))
     known = Posterior.exactly(POINTS)
     view = replace(planner.prompt_stats(np.arange(len(POINTS)), 0), posterior=known)
     if isinstance(planner.policy, Adaptive):
         return planner.policy.preferences(view, np.zeros(len(POINTS), np.int64))
-    if planner.capabilities.curriculum:
+    if isinstance(planner, PolicyPlanner) and planner.capabilities.curriculum:
         return planner.selector.elimination.chances(view)
     return np.ones(len(POINTS)) * planner.policy.objective_factors(known)
 

@@ -12,7 +12,7 @@ from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
 from gvm_stream.allocator.policies import POLICIES, Coefficient, Plan, Policy, PromptStats, make_policy, register
 from gvm_stream.allocator.published.selection import Cures, Mmr1, Vade, ViCurl
-from gvm_stream.allocator.stopping import StoppingRule, expected_rollouts
+from gvm_stream.allocator.published.stopping import StoppingRule, expected_rollouts
 from tests.support.effort import effort
 from tests.support.policies import Beta, outcomes, view
 

@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import Disposition, OnlineAllocator, Rollouts, Scored, Settings, Tokens, Variance
-from gvm_stream.allocator.coefficients import accepted, reinforce
+from gvm_stream.allocator.coefficients import reinforce
 from gvm_stream.allocator.published.cochran import Cochran
-from gvm_stream.allocator.stopping import AcceptedRule
+from gvm_stream.allocator.published.coefficients import accepted
+from gvm_stream.allocator.published.stopping import AcceptedRule
 from gvm_stream.commands.simulate.drive import drive
 from gvm_stream.commands.simulate.measure import measure
 from gvm_stream.commands.simulate.world import World, WorldSettings

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from gvm_stream.allocator import stopping
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.coefficients import pool_baseline
 from gvm_stream.allocator.policies import Coefficient, Outcomes, Plan, PromptStats, make_policy
+from gvm_stream.allocator.published.coefficients import pool_baseline
+from gvm_stream.allocator.published.raft_risk import none_accepted, raft_risk
+from gvm_stream.allocator.published.stopping import Rule, class_conditional, implied_objective
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.statistics.risk import none_accepted, raft_risk
-from gvm_stream.allocator.stopping import Rule, class_conditional, implied_objective
 from tests.support.effort import effort
 
 

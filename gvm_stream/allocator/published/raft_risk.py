@@ -23,8 +23,8 @@ import numpy as np
 import numpy.typing as npt
 
 from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.policies.stopping_rule import Counts, StoppingRule
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.stopping import Counts, StoppingRule
 
 
 class Risk(NamedTuple):

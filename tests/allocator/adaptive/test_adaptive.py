@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import BatchAllocator, Features, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
-from gvm_stream.allocator.feedback import CurriculumGain, DrawnGroup
+from gvm_stream.allocator.adaptive.curriculum import CurriculumGain, DrawnGroup
 from tests.support.allocator_host import run_steps, scored, tell
 
 MIXED = [*np.random.default_rng(0).beta(0.3, 0.3, 96)]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from gvm_stream.allocator.stopping import (
+from gvm_stream.allocator.published.stopping import (
     PosteriorRule,
     Rule,
     StoppingRule,

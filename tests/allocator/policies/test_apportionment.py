@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gvm_stream.allocator.apportionment import SLACK, Plan, allocate, round_to_sum
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
+from gvm_stream.allocator.policies.apportionment import SLACK, Plan, allocate, round_to_sum
 from tests.support.effort import effort
 
 

@@ -31,11 +31,12 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.adaptive.baseline import PriorBaseline
+from gvm_stream.allocator.adaptive.curriculum import curriculum_weights
+from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.estimates.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.policies.base import Capabilities, Policy, PromptStats, register
 from gvm_stream.allocator.types import Scored
-from gvm_stream.reward_signal import SAME_REWARD
 
 BETWEEN_PROMPTS = 0.4
 """Ratio of the gradient variance between prompts to V. It is an assumption, since norms alone do not determine it."""
@@ -43,9 +44,6 @@ MAX_RATIO = 4.0
 """Greatest factor by which the curriculum weights a prompt more or less than the average one."""
 MAX_WEIGHT = 10.0
 """Greatest importance weight. So even a solved prompt is sampled now and then, and a change is noticed."""
-MIN_PRIOR_SHARE = 0.15
-"""Share of the baseline below which a count of the prior is left out. A group with the expected outcomes then has no
-gradient, and the learner skips it."""
 SCALES, FLAT = 64, 1.02
 """Number of scales that are tried. Of those within this factor of the best one, that with the most prompts is taken."""
 MIN_MEDIAN_SIZE = 1.5
@@ -99,11 +97,6 @@ class Adaptive(Policy, frozen=True, kw_only=True):
 
     def between_prompts(self, stats: PromptStats) -> Floats:
         return BETWEEN_PROMPTS * stats.variance()
-
-
-def curriculum_weights(preferences: Floats, strength: float) -> Floats:
-    """Return u [B]. A draw by it is a mixture of a uniform draw and a draw by the preferences."""
-    return 1 + strength * (preferences - 1)
 
 
 class Forecast(NamedTuple):
@@ -176,44 +169,6 @@ class Candidates(NamedTuple):
     def _group_variance(self, n: Floats) -> Floats:
         """Return the variance of n rollouts over V: 1 / n, and more by the error of the baseline."""
         return (1 + self.norm_ratio**2 / (self.prior_strength + n - 1)) / n
-
-
-def norm_ratios(stats: PromptStats) -> Floats:
-    """Return k [B]: the squared gradient norm of a success over that of a failure, and 1 if it is not clearly lower.
-
-    The baseline with the least variance is the mean reward weighted by squared norms. A wrong answer is often an
-    unlikely one, with a large gradient, so that baseline is below the pass rate."""
-    ratios = stats.grad_sq_norm_success / stats.grad_sq_norm_failure
-    return np.where(ratios < 1 - MIN_PRIOR_SHARE, ratios, 1.0)
-
-
-class PriorBaseline(msgspec.Struct, frozen=True):
-    """The prior of a prompt's pass rate, and the rewards that it stands for. Both come from earlier groups."""
-
-    a: float
-    b: float
-    failure: float
-    """Reward of a failure."""
-    gap: float
-    """Reward of a success minus that of a failure. The rest of a graded reward has the leave-one-out baseline."""
-    norm_ratio: float = 1.0
-    """Factor k on the estimated pass rate, from `norm_ratios`."""
-
-    def coefficients(self, rewards: Sequence[float], successes: Sequence[bool], weights: Sequence[float]) -> Floats:
-        """Return the weighted advantages w (r - baseline) [n] of a complete group, in launch order."""
-        least = MIN_PRIOR_SHARE * (self.a + self.b + 1 / weights[0] - 1)  # no outcome has entered the first weight
-        k = self.norm_ratio
-        a, b = self.a * (k * self.a >= least), self.b * (self.b >= least or k < 1)
-        if len(rewards) == 1:
-            return np.array([rewards[0] - self.failure - self.gap * k * (a / (a + b))])
-        r, s, w = np.array([rewards, successes, weights], float)
-        differ = max(rewards) - min(rewards) > SAME_REWARD * max(map(abs, rewards))
-        values = np.array([(r - r[0]) * differ, s - s[0], np.ones(len(w))])  # so that equal outcomes give exactly 0
-        later = (w * values)[:, ::-1].cumsum(1)[:, ::-1] - w * values
-        *sums, others = values.cumsum(1) - values + later / w
-        of_reward, of_success = values[:2] - sums / others
-        with_prior = k * (a * (s - 1) + b * s + others * of_success) / (a + b + others) + (1 - k) * s
-        return np.asarray(w * (of_reward + self.gap * (with_prior - of_success)))
 
 
 class TargetProgress(NamedTuple):

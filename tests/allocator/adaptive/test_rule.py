@@ -5,9 +5,10 @@ from itertools import product
 import numpy as np
 import pytest
 
+from gvm_stream.allocator.adaptive.baseline import PriorBaseline
+from gvm_stream.allocator.adaptive.rule import TargetRule
+from gvm_stream.allocator.adaptive.variance import PromptEvidence
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
-from gvm_stream.allocator.estimates.variance import PromptEvidence
-from gvm_stream.allocator.rule import PriorBaseline, TargetRule
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
 from tests.support.allocator_host import scored
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Price, Rollouts, Tokens, Variance
-from gvm_stream.allocator.stopping import StoppingRule
+from gvm_stream.allocator.policies.stopping_rule import StoppingRule
 
 SLACK = 1e-9
 """Relative tolerance when sums of floats are compared with a budget."""

@@ -1,21 +1,24 @@
-"""The interface of prompt selection, with its two simple forms: the order of the epoch, and the policy's own pick."""
+"""The ways in which a policy chooses prompts: in the order of the epoch, by its own pick, or by a weighted draw."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, divided
 from gvm_stream.allocator.policies import Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.published.elimination import STATES, Elimination
+from gvm_stream.allocator.published.elimination import Elimination
+from gvm_stream.allocator.selection.draw import SELECTION_STREAM, CandidateDraw, Selection
 
 SAMPLE = 512
 """Size of the sample of prompts from which the number of prompts per batch is decided. With a million prompts, reading
 all of them would take longer than planning."""
-SELECTION_STREAM, COUNT_STREAM = 1, 4
-"""Numbers of the random streams of a batch, for selecting its prompts and for deciding their number."""
+COUNT_STREAM = 4
+"""Number of a batch's random stream for deciding the number of its prompts."""
 
 
 class SelectionRequest(NamedTuple):
@@ -40,18 +43,6 @@ class SelectionRequest(NamedTuple):
         return self.prompts.next(count, self.version, self.busy, self.exclude)
 
 
-class Selection(NamedTuple):
-    """The selected candidates. Arrays are [B]."""
-
-    indices: Ints
-    sampling_probs: Floats
-    """Inclusion probability, divided by that of a uniform draw from the same stratum."""
-    weights: Floats
-    """Importance weights: 1 / `sampling_probs` with `unbiased`, otherwise 1."""
-    shadows: int
-    """Number of leading entries that were drawn uniformly, as control groups. Their importance weight is 1."""
-
-
 class ChosenPrompts(NamedTuple):
     positions: list[int]
     """Empty if no prompt can be sampled."""
@@ -67,8 +58,6 @@ class PromptSelector:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._sets_count = policy.capabilities().sets_prompt_count
-        self.skipped_tokens = dict.fromkeys(STATES, 0.0)
-        """Expected tokens of the groups that skipped candidates would have had, by the state of the prompt."""
         self.elimination = Elimination()
         """The policy whose thresholds say which prompts are solved or hopeless."""
 
@@ -92,12 +81,8 @@ class PromptSelector:
         """Return the number of candidates that selecting `count` prompts takes."""
         return count
 
-    def expect(self, stats: PromptStats, odds: Floats | None = None) -> None:
-        """Initialise the size of the candidate pool from a sample of prompts."""
-
-    @property
-    def has_skipped(self) -> bool:
-        return any(self.skipped_tokens.values())
+    def expect(self, stats: PromptStats) -> None:
+        """Size the candidate pool by a sample of prompts."""
 
     def state_dict(self) -> dict[str, Any]:
         return {}
@@ -115,3 +100,55 @@ class PolicyPick(PromptSelector):
             return ChosenPrompts([])
         picked = self._policy.select(request.stats(usable, SELECTION_STREAM), min(request.size, len(usable)))
         return super().choose(request) if picked is None else ChosenPrompts(picked.tolist())
+
+
+class WeightedDraw(PromptSelector):
+    """Draws from candidates in the order of the epoch, with the probabilities of `Elimination`."""
+
+    def __init__(self, policy: Policy, draw: CandidateDraw) -> None:
+        super().__init__(policy)
+        if isinstance(inner := policy.unwrapped(), Elimination):
+            self.elimination = inner
+        self._draw = draw
+
+    def _take(self, request: SelectionRequest, count: int) -> ChosenPrompts:
+        candidates = np.array(request.next(self.candidates_for(count)), np.int64)
+        if not len(candidates):
+            return ChosenPrompts([])
+        stats, (strata, shares) = request.stats(candidates, SELECTION_STREAM), request.prompts.strata.of(candidates)
+        selection = self.select(stats, count, strata, shares, request.shadow_share)
+        return ChosenPrompts(candidates[selection.indices].tolist(), selection=selection)
+
+    def candidates_for(self, count: int) -> int:
+        return self._draw.candidates_for(count)
+
+    def expect(self, stats: PromptStats) -> None:
+        if len(stats.prompts):
+            self._draw.expect(self.elimination.chances(stats))
+
+    def select(
+        self, stats: PromptStats, count: int, strata: Ints, shares: Floats | None = None, shadow_share: float = 0.0
+    ) -> Selection:
+        """Draw `count` of the candidates in `stats`, as `CandidateDraw.select` does."""
+        policy = self.elimination
+        drawn = self._draw.select(
+            lambda members: policy.chances(stats.take(members)), count, strata, shares, shadow_share, stats.rng
+        )
+        self._draw.count_skipped(drawn, policy.states(stats.posterior, stats.groups, stats.grades), stats.cost)
+        undone = policy.unbiased & (drawn.indices >= drawn.shadows)
+        return drawn._replace(weights=np.where(undone, 1 / drawn.sampling_probs, 1.0))
+
+    def thin(self, stats: PromptStats, offered: int) -> Selection:
+        """Draw each of the first `offered` prompts in `stats` independently, with its sampling probability. The other
+        prompts only serve to normalise these probabilities."""
+        scores = self.elimination.chances(stats)
+        indices = np.flatnonzero(stats.rng.random(offered) < scores[:offered])
+        sampling_probs = scores[indices] / scores.mean()
+        weights = np.where(self.elimination.unbiased, 1 / sampling_probs, 1.0)
+        return Selection(indices, sampling_probs, weights, shadows=0)
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._draw.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._draw.load_state_dict(state)

@@ -10,9 +10,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.published.raft_risk import RiskRule, decreases, none_accepted, raft_risk, rollouts_to_resolve
+from gvm_stream.allocator.published.stopping import Rule, StoppingRule
 from gvm_stream.allocator.statistics.posterior import Posterior
-from gvm_stream.allocator.statistics.risk import RiskRule, decreases, none_accepted, raft_risk, rollouts_to_resolve
-from gvm_stream.allocator.stopping import Rule, StoppingRule
 from tests.support.effort import effort
 
 probabilities = st.floats(0.001, 0.999)

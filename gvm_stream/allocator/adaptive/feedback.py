@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.adaptive.curriculum import CurriculumGain
+from gvm_stream.allocator.adaptive.rule import TargetProgress
+from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
-from gvm_stream.allocator.estimates.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.policies import PromptStats
-from gvm_stream.allocator.rule import TargetProgress
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
-from gvm_stream.allocator.types import Member
 
 PRIOR_ROLLOUTS, PRIOR_NORMS = 1.0, 0.25
 """Weights of the predicted cost and of the usual squared norm in a prompt's evidence, in rollouts."""
@@ -25,74 +23,6 @@ MAX_CORRECTION = math.log(4)
 MAX_CHANGE = 4.0
 """Greatest factor by which a batch counts more or less than usual, so that no outlier outweighs all others."""
 UNIT_RATE = 0.1
-FULL_STRENGTH_GAIN, STANDARD_ERRORS = 1.5, 2.0
-"""Gain at which the curriculum has its full strength, and half the width of the gain's confidence interval."""
-MAX_REWARD_VARIANCE = 1.0
-"""Greatest variance that a group counts with, so that no outlier decides the gain. A success and a failure have 0.5."""
-GAIN_MEMORY = 2048
-"""Number of groups after which the weight of one in the gain has decayed to 1/e."""
-
-
-class DrawnGroup(NamedTuple):
-    members: Sequence[Member]
-    """Rollouts of the first round, whose number did not depend on their outcomes."""
-    prior: tuple[float, float]
-    sampling_prob: float
-    preference: float
-
-    def reward_variance(self, unit: float) -> float:
-        """Return the sample variance of the rewards in this unit. For one rollout, it is estimated from the squared
-        error of the predicted pass rate, without the part that the prior's uncertainty explains."""
-        if (n := len(self.members)) == 1:
-            a, b = self.prior
-            return (self.members[0].accepted - a / (a + b)) ** 2 * (a + b) / (a + b + 1)
-        rewards = [member.reward - self.members[0].reward for member in self.members]
-        return max(sum([reward * reward for reward in rewards]) - sum(rewards) ** 2 / n, 0) / (n - 1) / unit
-
-
-class CurriculumGain(msgspec.Struct):
-    """Reward variance per token under the full curriculum, relative to uniform draws. Groups count by the inverse of
-    their sampling probabilities, so the estimate holds at whatever strength they were drawn."""
-
-    sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 7)
-    """Discounted sums over groups, in the order in which `estimate` names them."""
-    expected: float = 1.0
-    """Gain that the estimates from before training predict: those of an evaluation, or given pass rates."""
-
-    @property
-    def is_measured(self) -> bool:
-        return any(self.sums)
-
-    def expect(self, stats: PromptStats, preferences: Floats) -> None:
-        variance, tokens = stats.reward_variance(), stats.cost
-        self.expected = float(np.average(preferences, weights=variance) / np.average(preferences, weights=tokens))
-
-    def observe(self, groups: Sequence[DrawnGroup], reward_unit: float) -> None:
-        if not groups:
-            return
-        weight, preference = np.array([(1 / group.sampling_prob, group.preference) for group in groups]).T
-        variance = weight * [min(group.reward_variance(reward_unit), MAX_REWARD_VARIANCE) for group in groups]
-        tokens = weight * [max(group.members[0].tokens, 1) for group in groups]
-        of_gain = variance.sum(), preference @ variance, tokens.sum(), preference @ tokens
-        of_error = weight.sum(), weight @ (preference - 1) ** 2, variance @ variance
-        decay = math.exp(-len(groups) / GAIN_MEMORY)
-        self.sums = (np.multiply([decay] * 6 + [decay**2], self.sums) + np.array([*of_gain, *of_error])).tolist()
-
-    def estimate(self) -> tuple[float, float]:
-        """Return the gain, and the standard error that it would have if the preferences were arbitrary."""
-        variance, preferred_variance, tokens, preferred_tokens, groups, preference_squares, variance_squares = self.sums
-        if not variance_squares:
-            return 1.0, math.inf
-        gain = preferred_variance / variance * tokens / preferred_tokens
-        return gain, math.sqrt(preference_squares / groups * variance_squares) / variance
-
-    @property
-    def strength(self) -> float:
-        """Strength of the curriculum, from 0 to 1. Preferred prompts crowd out others that the model has yet to learn,
-        so it is 0 without a gain. The expected gain counts as far as the measurement allows it."""
-        measured, error = self.estimate()
-        gain = np.clip(self.expected, measured - STANDARD_ERRORS * error, measured + STANDARD_ERRORS * error)
-        return round(float(np.interp(gain, (1, FULL_STRENGTH_GAIN), (0, 1))), 2)
 
 
 class RuleFeedback(msgspec.Struct):
