@@ -42,7 +42,7 @@ class RewardScale(msgspec.Struct, frozen=True):
     tolerance: float = 0.0
     """Difference up to which the rewards of two successes, or of two failures, count as equal."""
     binary: bool = False
-    """True if the run's rewards have had at most two values."""
+    """True if nearly all recent successes have one reward, and nearly all failures another."""
 
     def differ(self, rewards: Sequence[float], *, mixed: bool = False) -> bool:
         """Return whether rewards differ by more than the tolerance, or than rounding if outcomes are `mixed`."""

@@ -18,7 +18,7 @@ DOWNWARDS = (
     "runner",
     "display",
     "producers learner broker",
-    "diagnosis fingerprints sizing compat.replay",
+    "diagnosis fingerprints sizing compat.replay compat.first_rule",
     "weights",
     "wire",
     "metrics",

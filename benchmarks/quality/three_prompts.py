@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from matplotlib.figure import Figure
 
-from gvm_stream.allocator.adaptive.baseline import PriorBaseline
+from gvm_stream.allocator.adaptive.baseline import PriorBaseline, norm_ratios
 from gvm_stream.commands.prompt_rows import read_state
 
 PASS_RATES = {"Nearly solved": 0.97, "Mixed": 0.5, "Hard": 0.01}
@@ -22,20 +22,21 @@ def show(run: Path, picture: Path) -> None:
     state, prompts = read_state(run)
     planner, positions = state.allocator.planner, np.arange(len(prompts.train))
     stats = planner.prompt_stats(positions, state.newest_version)
-    evidence = planner.feedback.evidence(stats, planner.estimates)
+    evidence = planner.evidence(stats)
     rule = planner.candidates(stats, evidence, np.zeros_like(positions))
     scale, pass_rate = rule.forecast().best_scale(), np.array([one.a / (one.a + one.b) for one in evidence])
     needed, drawn = rule.needed(scale), rule.curriculum * rule.keep_probs(scale)
     chosen = [int(np.argmin(abs(pass_rate - rate) + (stats.groups == 0))) for rate in PASS_RATES.values()]
-    unit = np.median(rule.variance)
+    unit, ratios = np.median(rule.variance), norm_ratios(stats)
     columns = {
         "Pass rate p": pass_rate,
         "Prior a": np.array([one.a for one in evidence]),
         "Prior b": np.array([one.b for one in evidence]),
-        "Norm ratio k": rule.norm_ratio,
+        "Norm ratio k": ratios,
         "Gradient variance V": rule.variance / unit,
         "Tokens per rollout c": rule.cost,
         "Rollouts needed n": needed,
+        "Smallest group m": rule.min_rollouts,
         "Curriculum weight u": rule.curriculum,
         "Draw weight": drawn,
     }
@@ -44,7 +45,7 @@ def show(run: Path, picture: Path) -> None:
     for name, values in columns.items():
         print(name, *(f"{values[i]:.2f}" for i in chosen), sep=" | ")
     mixed = chosen[1]
-    baseline = PriorBaseline(evidence[mixed].a, evidence[mixed].b, 0, 1, rule.norm_ratio[mixed])
+    baseline = PriorBaseline(evidence[mixed].a, evidence[mixed].b, 0, 1, ratios[mixed])
     print(
         "Advantages of a success and a failure on Mixed:", 2 * baseline.coefficients([1, 0], [True, False], [0.5] * 2)
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import lag, noisy, trl_race, untuned
+from benchmarks.quality.long_races import lag, noisy, rule_race, trl_race, untuned
 from benchmarks.quality.long_races.results import lead, read, saving
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
@@ -81,6 +81,10 @@ def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
     kinds = Counter("hopeless" if row["answer"] == "none" else bool(row["hard_steps"]) for row in dead.train)
     assert kinds == {False: 525, "hopeless": 375, True: 600}
     assert dead.proof == whole.proof
+
+
+def test_the_manual_has_the_recorded_races_of_the_present_rule():
+    assert f"\n{rule_race.table(RESULTS.with_stem('rule_race'))}\n<!--" in (ROOT / "docs/results.md").read_text()
 
 
 def test_the_manual_has_the_recorded_runs_of_the_untuned_call():

@@ -28,7 +28,7 @@ def close_group(
     successes = sum(is_success)
     oldest = [outcome.oldest_version for outcome in scored]
     newest = [o.oldest_version if o.newest_version is None else o.newest_version for o in scored]
-    found = planner.coefficients(group, exit, GroupRewards(rewards, is_success)) if scored else GroupCoefficients([])
+    found = planner.coefficients(group, GroupRewards(rewards, is_success)) if scored else GroupCoefficients([])
     members = [
         structs.replace(
             _BLANK,
@@ -66,12 +66,8 @@ def close_group(
     )
 
 
-def real_rewards(scored: list[Scored], planner: GroupPlanner) -> list[float]:
-    return [o.reward for o in scored if not (o.stand_in or (o.truncated and planner.settings.truncated_last))]
-
-
 def _rewards(scored: list[Scored], planner: GroupPlanner) -> list[float]:
-    if len(real := real_rewards(scored, planner)) == len(scored):
+    if len(real := [outcome.reward for outcome in planner.real(scored)]) == len(scored):
         return real
     last, floor = planner.settings.truncated_last, planner.reward_floor
     return [floor.lowered(o.reward, real) if o.ranks_last(last) else o.reward for o in scored]

@@ -30,7 +30,7 @@ from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
-from gvm_stream.allocator.types import ClosedGroup, Exit
+from gvm_stream.allocator.types import ClosedGroup, Exit, Scored
 from gvm_stream.reward_signal import GroupRewards, RewardScale
 
 MAX_EXPECTED = 64
@@ -96,6 +96,8 @@ class GroupPlanner(ABC):
         """The costs in seconds by which the policy allocates; None for tokens."""
         self.uses_reward_scale = True
         """False during the replay of a journal from before there were a `RewardScale` and a `RewardFloor`."""
+        self.floors_by_task = True
+        """False during the replay of a journal from before `RewardFloor.add_mixed`."""
         self.recent_rewards, self.reward_floor = RecentRewards(), RewardFloor()
         self.estimates = estimates
         self._seed = seed
@@ -133,7 +135,7 @@ class GroupPlanner(ABC):
         return False
 
     @abstractmethod
-    def coefficients(self, group: OpenGroup, exit: Exit, outcomes: GroupRewards) -> GroupCoefficients:
+    def coefficients(self, group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients:
         """Return the coefficients of a group that has ended with at least one scored rollout."""
 
     @abstractmethod
@@ -207,6 +209,19 @@ class GroupPlanner(ABC):
 
     def grades(self, prompts: Ints) -> Grades | None:
         return self.estimates.rewards.grades(prompts) if self.settings.coefficient == "rloo" else None
+
+    def real(self, scored: Sequence[Scored]) -> list[Scored]:
+        """Return the outcomes whose rewards are no stand-ins."""
+        return [one for one in scored if not (one.stand_in or (one.truncated and self.settings.truncated_last))]
+
+    def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
+        """Count the rewards of a committed batch in the scales and in the floor."""
+        self.recent_rewards = self.recent_rewards.after([rewards_of(closed) for _, closed in groups])
+        if self.uses_reward_scale:
+            outcomes = (self.real(group.counted_outcomes()) for group, _ in groups)
+            real = [GroupRewards([o.reward for o in some], [o.accepted for o in some]) for some in outcomes]
+            self.reward_floor.add(group.rewards for group in real)
+            self.reward_floor.add_mixed(real if self.floors_by_task else ())
 
     def reward_scale(self, groups: Iterable[ClosedGroup]) -> RewardScale:
         batch = [*map(rewards_of, groups)]

@@ -15,11 +15,11 @@ import msgspec
 
 from gvm_stream.allocator.account import TokenAccount
 from gvm_stream.allocator.carry_over import carry_over
-from gvm_stream.allocator.closing import close_group, learn, real_rewards
+from gvm_stream.allocator.closing import close_group, learn
 from gvm_stream.allocator.ledger import Ledger
 from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import GroupState, OpenBatch, OpenGroup, PlannedGroup
-from gvm_stream.allocator.planner import Decision, GroupPlanner, rewards_of
+from gvm_stream.allocator.planner import Decision, GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
 from gvm_stream.allocator.types import (
@@ -155,7 +155,7 @@ class GroupScheduler:
     ) -> None:
         """`dispositions` names every rollout of the batch once, and `tokens` has the tokens of each."""
         self._measure(self.batches[step])
-        self._remember_rewards(self.batch(step) or ())
+        self._planner.remember_rewards([(self.groups[closed.group], closed) for closed in self.batch(step) or ()])
         for disposition, rollout_ids in dispositions.items():
             for rollout_id in rollout_ids:
                 del self._pending[rollout_id]
@@ -298,12 +298,6 @@ class GroupScheduler:
             if not self._planner.draws_again(batches[0], self):
                 return
             self._draw_again(batches[0])
-
-    def _remember_rewards(self, groups: tuple[ClosedGroup, ...]) -> None:
-        self._planner.recent_rewards = self._planner.recent_rewards.after([*map(rewards_of, groups)])
-        if self._planner.uses_reward_scale:
-            outcomes = (self.groups[one.group].counted_outcomes() for one in groups)
-            self._planner.reward_floor.add(real_rewards(scored, self._planner) for scored in outcomes)
 
     def _draw_again(self, batch: OpenBatch) -> None:
         """Add groups of further prompts. Those without signal stay, so that rewards and gains are measured on all."""

@@ -17,7 +17,7 @@ from gvm_stream.allocator.ledger import Ledger, Reception, has_attempts_left
 from gvm_stream.allocator.statistics.reward_scale import RewardFloor
 from gvm_stream.allocator.types import Cancelled, Disposition, Expired, Failed, Outcome, PromptId, Scored, WorkItem
 from gvm_stream.data.prompts import set_of
-from gvm_stream.reward_signal import SUCCESS_REWARD
+from gvm_stream.reward_signal import SUCCESS_REWARD, GroupRewards
 from gvm_stream.verify.reward.history import PartMeans
 from gvm_stream.wire.measure import is_complete
 
@@ -81,12 +81,15 @@ class EvalRound(msgspec.Struct):
         """Give stand-ins the reward that they would have in training. `floor` learns from the real rewards."""
         if len(self.prompts) < len(self.rewards):
             return
-        real, stand_ins = {prompt: list[float]() for prompt in self.prompts}, set(self.stand_ins)
-        for position, (prompt, reward) in enumerate(zip(self.prompts, self.rewards, strict=True)):
-            real[prompt] += [reward] * (position not in stand_ins)
-        floor.add(real.values())
+        real, stand_ins = {prompt: list[int]() for prompt in self.prompts}, set(self.stand_ins)
+        for position, prompt in enumerate(self.prompts):
+            real[prompt] += [position] * (position not in stand_ins)
+        columns = self.rewards, self.accepted
+        groups = {prompt: GroupRewards(*([of[i] for i in own] for of in columns)) for prompt, own in real.items()}
+        floor.add(group.rewards for group in groups.values())
+        floor.add_mixed(groups.values())
         for position in stand_ins:
-            self.rewards[position] = floor.lowered(self.rewards[position], real[self.prompts[position]])
+            self.rewards[position] = floor.lowered(self.rewards[position], groups[self.prompts[position]].rewards)
         if self.greedy:
             self.greedy.lower_stand_ins(floor)
 

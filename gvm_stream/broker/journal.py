@@ -8,7 +8,7 @@ from gvm_stream.allocator.types import Outcome
 from gvm_stream.broker.costs.meter import MeasuredCosts
 from gvm_stream.wire.messages import StepDone
 
-REVISION = 4
+REVISION = 5
 """Revision of the rules by which entries change the state. A journal is replayed by the rules that it was written with,
 so a rule that changes plans needs a new revision."""
 

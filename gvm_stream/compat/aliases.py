@@ -215,7 +215,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "TargetShares": "RuleFeedback",
         "DrawnGroup": "allocator.adaptive.curriculum.DrawnGroup",
     },
-    "allocator.adaptive.rule": {"norm_ratios": "allocator.adaptive.baseline.norm_ratios"},
+    "allocator.adaptive.rule": {
+        "norm_ratios": "allocator.adaptive.baseline.norm_ratios",
+        "MAX_RATIO": "allocator.adaptive.curriculum.MAX_PREFERENCE",
+    },
     "allocator.coefficients": _folder(
         "", "allocator.published.coefficients", "accepted class_conditional down_sample pool_baseline"
     ),

@@ -13,12 +13,15 @@ from typing import NamedTuple, cast
 
 import msgspec
 
+from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.published.selection import Dapo
+from gvm_stream.allocator.statistics.reward_scale import RecentRewards
 from gvm_stream.allocator.types import (
     Scored,
 )
+from gvm_stream.compat.first_rule import FirstAdaptivePlanner, FirstRecentRewards
 from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.methods import Methods
 
@@ -38,6 +41,8 @@ class JournalRules(NamedTuple):
     """The allocator counts signal as the learner does, and stand-in rewards have a floor."""
     controls_meet_target: bool = True
     """Under the budget `variance`, control groups have the size that meets the target."""
+    corrected_rule: bool = True
+    """The adaptive rule and the scales of rewards are the present ones, and not those of `first_rule.py`."""
 
     def configure(self, allocator: OnlineAllocator, methods: Methods) -> None:
         allocator.estimates.max_tokens = methods.max_cost if self.counts_judge_cost else methods.max_sampling_cost
@@ -47,15 +52,23 @@ class JournalRules(NamedTuple):
         settings = allocator.settings
         sized = self.controls_meet_target or settings.variance_target
         planner.control_rollouts = settings.control_rollouts if sized else settings.budget.rollouts
+        planner.floors_by_task = self.corrected_rule
+        rewards = RecentRewards if self.corrected_rule else FirstRecentRewards
+        planner.recent_rewards = rewards(*msgspec.structs.astuple(planner.recent_rewards))
+        if isinstance(planner, AdaptivePlanner):  # the scheduler and the monitor hold this object, too
+            planner.__class__ = AdaptivePlanner if self.corrected_rule else FirstAdaptivePlanner
         if isinstance(planner, PolicyPlanner):
             by_prior = self.reward_scale and isinstance(advantage, PosteriorBaseline)
             planner.signal_threshold = cast("PosteriorBaseline", advantage).threshold if by_prior else math.inf
 
 
 def rules_of(revision: int) -> JournalRules:
-    """Return the rules of a revision. Journals up to 14a68be have revision 0, and those of 079d087b 1."""
+    """Return the rules of a revision. Journals up to 14a68be have revision 0, those of 079d087b 1, and those of
+    0c76aed3 4."""
     if revision >= 1:
-        return JournalRules(reward_scale=revision >= 2, controls_meet_target=revision >= 3)
+        return JournalRules(
+            reward_scale=revision >= 2, controls_meet_target=revision >= 3, corrected_rule=revision >= 5
+        )
     return JournalRules(
         counts_judge_cost=False,
         temporary_quarantine=False,
@@ -64,6 +77,7 @@ def rules_of(revision: int) -> JournalRules:
         prior_from_part=True,
         reward_scale=False,
         controls_meet_target=False,
+        corrected_rule=False,
     )
 
 

@@ -211,11 +211,11 @@ class PosteriorBaseline(Advantage, frozen=True, kw_only=True):
     """A group of equal rewards is not trained on if its advantages are below this share of the gap. Rewards within a
     hundredth of the gap count as equal. That saves the learner's time; 0 trains on all groups."""
     graded: bool = False
-    """Keep the optimum of graded rewards. Once the run's rewards have had more than two values, `failed` is 1, and a
+    """Keep the optimum of graded rewards. While recent rewards have more than two values, `failed` is 1, and a
     baseline within `threshold` of the mean of the other rollouts is that mean, so that skipping adds no bias."""
     replay: Annotated[float, Meta(ge=0, le=4)] = 0.0
     """Number of stored successes that a batch is also trained on, over its number of rollouts. Unlikely responses to
-    hard prompts are preferred. This ends once the run's rewards have had more than two values."""
+    hard prompts are preferred. This ends once recent rewards have more than two values."""
 
     def of_batch(self, groups: Sequence[Group]) -> list[Floats]:
         if self.graded or all(group.scale for group in groups):

@@ -30,7 +30,7 @@ share no prefix, and leave ranks idle."""
 
 def responses_to_measure(config: Config, step: int, rows: Sequence[Sample], planner: PassPlanner) -> int:
     """Return the number of responses for a batch that is due; 0 for no measurement. Where the fewest cost too much,
-    only some of these batches are measured."""
+    only the last of several such batches is measured, so that a short run does not pay for it."""
     allocation, (fewest, most) = config.allocation, RESPONSES
     if not (allocation.has_target or allocation.budget == "variance") or allocation.coefficient != "rloo":
         return 0
@@ -39,7 +39,7 @@ def responses_to_measure(config: Config, step: int, rows: Sequence[Sample], plan
     if allocation.policy != "adaptive":
         return int(np.clip(BATCHES * per_batch, fewest, most))
     affordable = BATCHES_OF_ADAPTIVE * per_batch
-    skipped = step // config.learner.measure_every % math.ceil(fewest / affordable)
+    skipped = (step // config.learner.measure_every + 1) % math.ceil(fewest / affordable)
     return 0 if skipped else int(np.clip(affordable, fewest, most))
 
 

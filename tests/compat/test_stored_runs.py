@@ -2,18 +2,22 @@
 
 `stored/run-1b29820.tar.xz` is the allocator's folder and the prompts of a run of 1b29820, begun, interrupted in order,
 resumed, and killed after batch 12: a snapshot and a journal after it. A new format version gets a run of its own.
+`stored/adaptive-0c76aed3.msgpack.xz` is what `support/journalled_run.py` stores at that commit.
 """
 
 from __future__ import annotations
 
+import lzma
 import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from gvm_stream.allocator.types import Scored
-from gvm_stream.broker.recovery import recover
+from gvm_stream.allocator.types import ClosedGroup, Scored
+from gvm_stream.broker.journal import REVISION, Upgraded
+from gvm_stream.broker.recovery import initial_state, recover
 from gvm_stream.broker.run_state import RunState
 from gvm_stream.broker.sqlite_spool import SqliteSpool, batches_in
 from gvm_stream.config import (
@@ -26,7 +30,8 @@ from gvm_stream.config import (
     SamplingSection,
 )
 from gvm_stream.data.store import load_prompt_set
-from tests.support import ROOT
+from tests.support import ROOT, journalled_run
+from tests.support.allocator_host import run_steps, scored
 
 STORED = ROOT / "tests" / "stored"
 SETTLED = 14
@@ -79,3 +84,24 @@ def test_a_run_of_the_first_release_continues_whole(run: Path) -> None:
             item.work, item.attempt, Scored(reward=1.0, tokens=9, seconds=0.0, oldest_version=item.min_version)
         )
     assert state.allocator.batch(settled) is not None
+
+
+def test_a_journal_of_the_first_adaptive_rule_gives_its_batch_and_the_run_goes_on_with_the_present_rule() -> None:
+    stored = msgspec.msgpack.decode(lzma.decompress((STORED / "adaptive-0c76aed3.msgpack.xz").read_bytes()))
+    recover(
+        state := initial_state(journalled_run.CONFIG, journalled_run.PROMPTS), stored["snapshot"], stored["journal"]
+    )
+    written, replayed = (
+        msgspec.convert(stored["batch"], list[ClosedGroup]),
+        state.allocator.batch(journalled_run.BATCHES),
+    )
+
+    def coefficients(groups):
+        return [group.weight * member.coefficient for group in groups for member in group.members]
+
+    assert [(g.prompt, g.reason) for g in replayed] == [(g.prompt, g.reason) for g in written]
+    assert coefficients(replayed) == pytest.approx(coefficients(written))
+    assert min(len(group.members) for group in replayed) == 2  # the odd reward has ended groups of one
+    state.apply(Upgraded(REVISION))
+    later = run_steps(state.allocator, 25, lambda item: scored(int(item.prompt[-1]) % 2, version=item.step))
+    assert min(len(group.members) for group in later[-1]) == 1

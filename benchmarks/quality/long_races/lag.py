@@ -71,11 +71,6 @@ def default() -> Iterator[Arm]:
         yield Arm(f"{name}: default, three times as long", keys, tokens=3 * TOKENS)
 
 
-def dead_prompts() -> Iterator[Arm]:
-    yield (own := Arm("default", chosen(1), task="noisy_dead"))
-    yield Arm("grpo", f"{chosen(1)} {GRPO}", task="noisy_dead", baseline=own)
-
-
 def losses() -> Iterator[Arm]:
     keys = {name: f'learner.loss="{name}"' for name in LOSSES} | {"pg with the weights mask": MASKED}
     return (Arm(name, f"{chosen(8)} {HIGH_RATE} {loss}") for name, loss in keys.items())
@@ -85,7 +80,7 @@ def recipes() -> Iterator[Arm]:
     return (Arm(name, f'{chosen(8, recipe=name)} run.recipe="{name}"', tokens=SHORT) for name in OTHER_RECIPES)
 
 
-PARTS = {part.__name__: part for part in (default, dead_prompts, losses, recipes)}
+PARTS = {part.__name__: part for part in (default, losses, recipes)}
 
 
 def table(results: Path, part: str) -> str:

@@ -1,4 +1,11 @@
-"""The curriculum of the adaptive rule: which prompts it prefers, and how strongly."""
+"""The curriculum of the adaptive rule: which prompts it prefers, and how strongly.
+
+    signal      = E[p (1 - p)], plus the variance of graded rewards among successes and among failures
+    preference  ~ (signal / tokens ** COST_POWER) ** exponent, above a floor, and with the mean 1
+
+The strength is from 0 to 1, and follows the gain in reward variance per token that the estimates predict for these
+preferences, as far as the sampled groups bear it out.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +16,37 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.arrays import Floats
+from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import PromptStats
+from gvm_stream.allocator.selection.inclusion import capped_shares
 from gvm_stream.allocator.types import Member
 
-FULL_STRENGTH_GAIN, STANDARD_ERRORS = 1.5, 2.0
-"""Gain at which the curriculum has its full strength, and half the width of the gain's confidence interval."""
+COST_POWER = 0.75
+MIN_PREFERENCE, MAX_PREFERENCE = 0.02, 16.0
+"""Bounds on the weight of a prompt, relative to the average one."""
+KEPT_SHARE = 0.6
+"""Weight that the prompts with the most signal keep however long their responses are, so that no task is starved."""
+MAX_SIGNAL = 0.25
+"""Signal of the pass rate 1/2. No outlier among graded rewards counts for more."""
+STRENGTH_GAINS = 1.05, 1.25
+"""Gains at which the curriculum begins, and at which it has its full strength."""
+STANDARD_ERRORS = 2.0
+"""Half the width of the measured gain's confidence interval."""
 MAX_REWARD_VARIANCE = 1.0
 """Greatest variance that a group counts with, so that no outlier decides the gain. A success and a failure have 0.5."""
 GAIN_MEMORY = 2048
 """Number of groups after which the weight of one in the gain has decayed to 1/e."""
+
+
+def preferences(stats: PromptStats, strata: Ints, exponent: float) -> Floats:
+    """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum. A success counts the same in
+    every task, whatever its reward."""
+    signal = np.minimum(stats.posterior.reward_variance() + (stats.grades.within if stats.grades else 0), MAX_SIGNAL)
+    value, found = (signal / (stats.cost + stats.group_cost / 2) ** COST_POWER) ** exponent, np.empty(len(signal))
+    for own in (strata == stratum for stratum in np.unique(strata)):
+        floor = MIN_PREFERENCE + KEPT_SHARE * (signal[own] / signal[own].max()) ** exponent
+        found[own] = floor + capped_shares(value[own], (1 - floor).sum(), MAX_PREFERENCE - floor)
+    return found
 
 
 def curriculum_weights(preferences: Floats, strength: float) -> Floats:
@@ -50,11 +78,7 @@ class CurriculumGain(msgspec.Struct):
     sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 7)
     """Discounted sums over groups, in the order in which `estimate` names them."""
     expected: float = 1.0
-    """Gain that the estimates from before training predict: those of an evaluation, or given pass rates."""
-
-    @property
-    def is_measured(self) -> bool:
-        return any(self.sums)
+    """Gain that the estimates of the pass rates and lengths predict."""
 
     def expect(self, stats: PromptStats, preferences: Floats) -> None:
         variance, tokens = stats.reward_variance(), stats.cost
@@ -80,9 +104,13 @@ class CurriculumGain(msgspec.Struct):
         return gain, math.sqrt(preference_squares / groups * variance_squares) / variance
 
     @property
+    def plausible(self) -> float:
+        """The expected gain, as far as the measurement allows it."""
+        measured, error = self.estimate()
+        return min(max(self.expected, measured - STANDARD_ERRORS * error), measured + STANDARD_ERRORS * error)
+
+    @property
     def strength(self) -> float:
         """Strength of the curriculum, from 0 to 1. Preferred prompts crowd out others that the model has yet to learn,
-        so it is 0 without a gain. The expected gain counts as far as the measurement allows it."""
-        measured, error = self.estimate()
-        gain = np.clip(self.expected, measured - STANDARD_ERRORS * error, measured + STANDARD_ERRORS * error)
-        return round(float(np.interp(gain, (1, FULL_STRENGTH_GAIN), (0, 1))), 2)
+        so it is 0 without a gain."""
+        return round(float(np.interp(self.plausible, STRENGTH_GAINS, (0, 1))), 2)

@@ -13,6 +13,7 @@ from gvm_stream.allocator.adaptive.rule import TargetProgress
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.policies import PromptStats
+from gvm_stream.allocator.statistics.reward_scale import RECENT_REWARDS
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
 
 PRIOR_ROLLOUTS, PRIOR_NORMS = 1.0, 0.25
@@ -41,6 +42,17 @@ class RuleFeedback(msgspec.Struct):
     miss_unit: float = 0.0
     """Running mean of a batch's variance with fixed groups. It is the unit of a pooled deviation from the target."""
     curriculum: CurriculumGain = msgspec.field(default_factory=CurriculumGain)
+    rollouts: float = 0.0
+    missing: float = 0.0
+    """Discounted numbers of the rollouts that have ended, and of those without a verdict."""
+
+    @property
+    def missing_share(self) -> float:
+        return self.missing / max(self.rollouts, 1)
+
+    def count_verdicts(self, rollouts: int, missing: int) -> None:
+        keep = math.exp(-rollouts / RECENT_REWARDS)
+        self.rollouts, self.missing = keep * self.rollouts + rollouts, keep * self.missing + missing
 
     def observe(
         self, target: float, groups: Sequence[tuple[GroupVariance, TargetProgress | None]], *, pooled: bool = False

@@ -3,14 +3,16 @@
 1. Take the next prompts of the epoch as candidates, and estimate the gradient variance V and the cost c of each.
 2. Choose the scale, and with it the rollouts n = scale * sqrt(V / c) of each candidate and the number of prompts.
 3. Draw the prompts in proportion to curriculum weight * min(n, 1). Importance weights undo the second factor.
-4. Give each prompt a `TargetRule`, which stops its sampling. A few get control groups of a fixed size instead.
+4. Give each prompt a `TargetRule`, which stops its sampling. That of a control group has a fixed size.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Literal
 
 import msgspec
@@ -21,23 +23,31 @@ from gvm_stream.allocator.adaptive.curriculum import DrawnGroup, curriculum_weig
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.rule import Adaptive, Candidates, Forecast, TargetProgress, TargetRule
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
-from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.estimates.table import Estimates
-from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup
+from gvm_stream.allocator.open_group import Missing, OpenBatch, OpenGroup, PlannedGroup
 from gvm_stream.allocator.planner import PRIOR_SAMPLE, Decision, GroupCoefficients, GroupPlanner, OpenWork
 from gvm_stream.allocator.policies.base import Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.draw import SELECTION_STREAM
 from gvm_stream.allocator.selection.states import SOLVED, prompt_states
 from gvm_stream.allocator.settings import Settings
+from gvm_stream.allocator.statistics.grades import Grades
+from gvm_stream.allocator.statistics.reward_scale import RARE, RewardLevels
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
-from gvm_stream.allocator.types import ClosedGroup, Exit
+from gvm_stream.allocator.types import ClosedGroup
 from gvm_stream.reward_signal import GroupRewards
 
+log = logging.getLogger(__name__)
+
+PASS_OR_FAIL = "comes from the estimated pass rate, because the rewards have two values"
 MIN_REWARD_VARIANCE = 0.01
 """Mean of p (1 - p) below which a given target refers to a pool with this mean. Equal groups have next to no variance
 on solved prompts, and half of that is not worth twice the rollouts."""
+MAX_GRADE_RATIO = 2.0
+"""Greatest factor by which a prompt's variance of graded rewards counts as larger or smaller than the usual one. A few
+groups cannot tell a noisy prompt from one that has happened to get an outlier."""
 MAX_MISSING = 4
 """Number of rollouts without a verdict for each scored one at which a group gives up its variance target."""
 
@@ -48,28 +58,11 @@ class AdaptivePlanner(GroupPlanner):
     def __init__(self, settings: Settings, estimates: Estimates, seed: int, policy: Policy | None = None) -> None:
         super().__init__(settings, estimates, seed, policy)
         self.feedback = RuleFeedback()
-        self._whole_groups = False
+        self._whole_groups, self._baseline_in_words = False, PASS_OR_FAIL
         if self.capabilities.picks_prompts:
             warnings.warn(f"policy {settings.policy!r} draws its prompts: `select` has no effect", stacklevel=4)
         if self.policy.curriculum:  # half of the controls are drawn uniformly, half among the selected prompts
             self.shadow_share *= 0.5 if settings.max_rollouts > 1 else 0.0
-
-    def candidates(self, stats: PromptStats, evidence: Sequence[PromptEvidence], strata: Ints) -> Candidates:
-        """Return the estimates of these prompts that the rule needs."""
-        rewards, slopes = self.recent_rewards.scale(()), self.feedback.model.slopes
-        pass_or_fail = rewards.binary and rewards.gap > 0  # otherwise a baseline needs a second rollout
-        fewest = min(max(stats.min_rollouts, 1 if pass_or_fail and not self._whole_groups else 2), stats.max_rollouts)
-        return Candidates(
-            variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
-            cost=stats.cost,
-            prompt_cost=stats.group_cost,
-            prior_strength=np.array([one.a + one.b for one in evidence]) * (pass_or_fail or fewest == 1),
-            norm_ratio=norm_ratios(stats) if pass_or_fail else np.ones(len(evidence)),
-            preference=self.policy.preferences(stats, strata),
-            strength=self.feedback.curriculum.strength,
-            min_rollouts=fewest,
-            max_rollouts=stats.max_rollouts,
-        )
 
     def plan_batch(
         self,
@@ -81,37 +74,73 @@ class AdaptivePlanner(GroupPlanner):
     ) -> list[PlannedGroup]:
         self._expect_gain(prompts, version)
         wanted = self.draw.candidates_for(self.feedback.prompts or self.settings.prompts_per_step)
-        positions, slopes = np.array(prompts.next(wanted, version, busy, exclude), int), self.feedback.model.slopes
-        if not len(positions):
+        if not len(positions := np.array(prompts.next(wanted, version, busy, exclude), int)):
             return []
         stats = self.prompt_stats(positions, version, self._rng(step, SELECTION_STREAM, len(exclude)), step)
-        strata, shares = prompts.strata.of(positions)
-        evidence, rewards = self.feedback.evidence(stats, self.estimates), self.recent_rewards.scale(())
+        (strata, shares), evidence, levels = prompts.strata.of(positions), self.evidence(stats), self.reward_levels()
         candidates = self.candidates(stats, evidence, strata)
-        scale, count = self._scale_and_count(candidates.forecast(), stats)
+        scale, count = self._scale_and_count(forecast := candidates.forecast(), stats)
         keep_probs, curriculum = candidates.keep_probs(scale), candidates.curriculum
-        control_share = self.shadow_share * (stats.max_rollouts > 1)
-        odds = curriculum * keep_probs
+        odds, control_share = curriculum * keep_probs, self.shadow_share * (stats.max_rollouts > 1)
         drawn = self.draw.select(lambda i: odds[i] / odds[i].max(), count, strata, shares, control_share, stats.rng)
         self.draw.count_skipped(drawn, prompt_states(stats.posterior, stats.groups, stats.grades), stats.cost)
+        control_size = max(forecast.at(scale)[0] if self.capabilities.sets_prompt_count else self.control_rollouts, 2)
         rounds, between_prompts = self.capabilities.design == "sequential", self.policy.between_prompts(stats)
-        groups, ratios = [], candidates.norm_ratio.tolist()
-        bounds = candidates.min_rollouts, candidates.max_rollouts
+        groups, ratios, slopes = [], norm_ratios(stats).tolist(), self.feedback.model.slopes
         for place, i in enumerate(drawn.indices.tolist()):
             sampling_prob = float(drawn.sampling_probs[place])
             known, weight, offset = evidence[i], float(stats.weight[i]), -stats.rng.random()
             importance = 1.0 if place < drawn.shadows else float(curriculum[i]) / sampling_prob
             control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
-            rule, rollouts = None, math.ceil(max(self.control_rollouts, 2) + offset)
-            if not control:
-                own_scale = scale * weight / float(keep_probs[i])
-                prior = PriorBaseline(known.a, known.b, self.recent_rewards.failure, rewards.gap, ratios[i])
-                rule = TargetRule(known, slopes, own_scale, *bounds, rounds, offset, prior)
-                rollouts = rule.read(()).round_end
-            required = int(positions[i]), rollouts, weight * importance, (known.a, known.b), bool(control), None
-            between = importance**2 * float(between_prompts[i])
-            groups.append(PlannedGroup(*required, between, sampling_prob, rule, float(candidates.preference[i])))
+            fewest = math.ceil(control_size + offset) if control else int(candidates.min_rollouts[i])
+            own_scale, most = scale * weight / float(keep_probs[i]), fewest if control else stats.max_rollouts
+            prior = PriorBaseline(known.a, known.b, levels.failure, levels.gap, ratios[i], levels.pass_or_fail)
+            rule = TargetRule(known, slopes, own_scale, fewest, most, rounds and not control, offset, prior)
+            required = int(positions[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
+            between, preference = importance**2 * float(between_prompts[i]), float(candidates.preference[i])
+            groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule, preference))
         return groups
+
+    def reward_levels(self) -> RewardLevels:
+        """Return the rewards that the baseline may count on. To leave a response out gives it the baseline as its
+        reward. So while verdicts are missing there is no gap, and the baseline is the mean of the others."""
+        levels = self.recent_rewards.usual()
+        return levels._replace(gap=0.0, binary=False) if self.feedback.missing_share > RARE else levels
+
+    def evidence(self, stats: PromptStats) -> list[PromptEvidence]:
+        if stats.grades:
+            pooled = zip(stats.grades, self.estimates.rewards.pooled(), strict=True)
+            bounded = (own.clip(usual / MAX_GRADE_RATIO, usual * MAX_GRADE_RATIO) for own, usual in pooled)
+            stats = replace(stats, grades=Grades(*bounded))
+        return self.feedback.evidence(stats, self.estimates)
+
+    def candidates(self, stats: PromptStats, evidence: Sequence[PromptEvidence], strata: Ints) -> Candidates:
+        """Return the estimates of these prompts that the rule needs."""
+        levels, slopes, k = self.reward_levels(), self.feedback.model.slopes, norm_ratios(stats)
+        of_outcome, unit = stats.posterior.reward_variance(), self.estimates.rewards.unit or 1
+        of_reward = np.maximum(unit * stats.reward_variance(), levels.mean_gap**2 * of_outcome)
+        alone = levels.pass_or_fail and not self._whole_groups  # otherwise a baseline needs a second rollout
+        found = Candidates(
+            variance=stats.weight**2 * np.array([predicted_variance(slopes, one.predictors()) for one in evidence]),
+            cost=stats.cost,
+            prompt_cost=stats.group_cost,
+            prior_strength=np.array([one.a + one.b for one in evidence]),
+            prior_share=np.ones(len(k)) if levels.binary else levels.gap**2 * of_outcome / of_reward,
+            sensitivity=k / (1 - (1 - k) * stats.posterior.mean()),
+            preference=self._preferences(stats, strata),
+            strength=self._strength,
+            min_rollouts=np.full(len(k), min(max(stats.min_rollouts, 1 if alone else 2), stats.max_rollouts)),
+            max_rollouts=stats.max_rollouts,
+        )
+        return found.with_good_baselines() if self.capabilities.sets_prompt_count and self.feedback.rollouts else found
+
+    def _preferences(self, stats: PromptStats, strata: Ints) -> Floats:
+        """Return the policy's preferences, in which rare odd rewards do not count as signal."""
+        return self.policy.preferences(replace(stats, grades=None) if self.reward_levels().binary else stats, strata)
+
+    @property
+    def _strength(self) -> float:
+        return self.feedback.curriculum.strength
 
     def _scale_and_count(self, forecast: Forecast, stats: PromptStats) -> tuple[float, int]:
         """Return the scale of the rule and the number of prompts in the batch, and set `relative_target`."""
@@ -134,34 +163,48 @@ class AdaptivePlanner(GroupPlanner):
         return scale, count
 
     def _expect_gain(self, prompts: Prompts, version: int) -> None:
-        """Let the first batches select by what is known of the prompts before training."""
+        """Predict the curriculum's gain from the estimates, which show it long before it can be measured."""
         size, gain = len(prompts.ids), self.feedback.curriculum
-        if self.policy.curriculum and size and not gain.is_measured:
+        if self.policy.curriculum and size:
             sample = self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False)
             stats = self.prompt_stats(sample, version)
-            gain.expect(stats, preferences := self.policy.preferences(stats, prompts.strata.of(sample)[0]))
-            weights = curriculum_weights(preferences, gain.strength)
+            gain.expect(stats, preferences := self._preferences(stats, prompts.strata.of(sample)[0]))
+            weights = curriculum_weights(preferences, self._strength)
             self.draw.expect(weights / weights.max())
 
     def advance(self, group: OpenGroup, work: OpenWork) -> Sequence[Decision]:
         return () if group.unfinished else (next_round(group),)
 
-    def coefficients(self, group: OpenGroup, exit: Exit, outcomes: GroupRewards) -> GroupCoefficients:
-        found = coefficients_at_target(group, exit, outcomes)
+    def coefficients(self, group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients:
+        found = coefficients_at_target(group, outcomes)
         return found or GroupCoefficients(rloo(np.array(outcomes.rewards, float)).tolist())
 
     def observe(
         self, batch: OpenBatch, groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
     ) -> None:
+        ended = [entry for group, _ in groups for entry in group.entries if entry]
+        self.feedback.count_verdicts(len(ended), sum(isinstance(entry, Missing) for entry in ended))
         if self.policy.curriculum:
             drawn = [
                 DrawnGroup(closed.members[: group.first], group.prior, group.sampling_prob, group.preference)
                 for group, closed in groups
-                if group.target_rule and closed.members and not group.assisted
+                if group.target_rule and closed.members and not group.shadow and not group.assisted
             ]
             self.feedback.curriculum.observe(drawn, self.estimates.rewards.unit or 1)
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
+
+    def remember_rewards(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
+        super().remember_rewards(groups)
+        if self.feedback.missing_share > RARE:
+            baseline = "is leave-one-out, because some verdicts are missing"
+        elif self.recent_rewards.usual().binary:
+            baseline = PASS_OR_FAIL
+        else:
+            baseline = "needs groups of two or more, because the rewards have more than two values"
+        if baseline != self._baseline_in_words:
+            log.info("the baseline now %s", baseline)
+            self._baseline_in_words = baseline
 
     def plan_whole_groups(self) -> None:
         super().plan_whole_groups()
@@ -173,7 +216,7 @@ class AdaptivePlanner(GroupPlanner):
 
     @property
     def curriculum_strength(self) -> float | None:
-        return self.feedback.curriculum.strength if self.policy.curriculum else None
+        return self._strength if self.policy.curriculum else None
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"shares": msgspec.to_builtins(self.feedback), "selector": self.draw.state_dict()}
@@ -187,8 +230,8 @@ class AdaptivePlanner(GroupPlanner):
 
 def next_round(group: OpenGroup) -> Decision:
     """Return the next round of a group whose rollouts have all ended, or its exit. Rollouts without a verdict are
-    replaced, unless nearly all are."""
-    if not (group.target_rule and (progress := group.progress())):
+    replaced, unless nearly all are, or the group has a single round."""
+    if group.shadow or not (group.target_rule and (progress := group.progress())):
         return Decision(group, exit="all_ended")
     scored = len(progress.weights)
     if not (more := progress.round_end - scored):
@@ -202,18 +245,20 @@ def next_round(group: OpenGroup) -> Decision:
     return Decision(group, more)
 
 
-def coefficients_at_target(group: OpenGroup, exit: Exit, outcomes: GroupRewards) -> GroupCoefficients | None:
+def coefficients_at_target(group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients | None:
     """Return the coefficients of a group whose weights add up to 1; None for any other."""
-    if not (exit in ("variance_target", "max_rollouts") and group.target_rule and (progress := group.progress())):
+    if not (group.target_rule and (progress := group.progress())) or progress.round_end > len(progress.weights):
         return None
+    ratio = None if group.shadow else progress.variance_ratio
     if baseline := group.target_rule.baseline:
         coefficients = baseline.coefficients(*outcomes, progress.weights)
-        return GroupCoefficients(coefficients.tolist(), progress.weights, progress.variance_ratio)
+        return GroupCoefficients(coefficients.tolist(), progress.weights, ratio)
     coefficients = weighted_rloo(np.array(outcomes.rewards, float), np.array(progress.weights))
-    return GroupCoefficients(coefficients.tolist(), None, progress.variance_ratio)
+    return GroupCoefficients(coefficients.tolist(), None, ratio)
 
 
 def with_progress(
     groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
 ) -> list[tuple[GroupVariance, TargetProgress | None]]:
-    return [(variances[group.number], group.progress()) for group, _ in groups if group.number in variances]
+    """Return the variances of the groups, each with its progress unless it is a control."""
+    return [(variances[g.number], None if g.shadow else g.progress()) for g, _ in groups if g.number in variances]

@@ -4,13 +4,10 @@
     u             = 1 + strength * (preference - 1)        its weight in the curriculum
     probability   ~ u * min(n, 1)                          of drawing it; its importance weight is 1 / min(n, 1)
     w[j]          = weight left / rollouts left            of rollout j; sampling stops when the weights add up to 1
-    v[i]          = 1 if i < j else w[i] / w[j]            for each other rollout i
-    p[j]          = (a + sum(v * r)) / (a + b + sum(v))    the estimated pass rate, for rewards r of 0 and 1
-    gradient      = sum(w * (r - k * p) * grad log pi)     k * p is the baseline
+    gradient      = sum(w * (r - baseline) * grad log pi)  for the rewards r
 
-V is the variance of one rollout's gradient, c its tokens, and Beta(a, b) the prior of the pass rate. k is the squared
-gradient norm of a success over that of a failure, and at most 1. The preference grows with the reward variance. The
-strength is from 0 to 1, and follows the gain that the run has measured for these preferences (`feedback.py`).
+V is the variance of one rollout's gradient (`variance.py`), and c its tokens. `curriculum.py` has the preference and
+the strength, and `baseline.py` the baseline.
 
 V and c, and so n, are estimated anew after every rollout. A weight depends only on rollouts that were launched earlier,
 so the gradient is unbiased whatever the rule has read: rewards, lengths or norms (variance spending: Fisher, Statistics
@@ -18,6 +15,7 @@ in Medicine 17, 1998).
 
 The scale is that which meets a given target. By default it is that at which a further rollout lowers the variance as
 much for its tokens as a further prompt does (two-stage sampling: Cochran, Sampling Techniques, 1977, chapter 10).
+A prompt whose baseline would be poor in a small group then gets a larger one, and is drawn more rarely in turn.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
-from gvm_stream.allocator.adaptive.curriculum import curriculum_weights
+from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, preferences
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.policies.base import Capabilities, Policy, PromptStats, register
@@ -40,15 +38,15 @@ from gvm_stream.allocator.types import Scored
 
 BETWEEN_PROMPTS = 0.4
 """Ratio of the gradient variance between prompts to V. It is an assumption, since norms alone do not determine it."""
-MAX_RATIO = 4.0
-"""Greatest factor by which the curriculum weights a prompt more or less than the average one."""
 MAX_WEIGHT = 10.0
 """Greatest importance weight. So even a solved prompt is sampled now and then, and a change is noticed."""
-SCALES, FLAT = 64, 1.02
-"""Number of scales that are tried. Of those within this factor of the best one, that with the most prompts is taken."""
-MIN_MEDIAN_SIZE = 1.5
-"""Least n of the median prompt at the default scale. With single rollouts alone, nothing would tell how much prompts
-differ, which the prior and the baseline rest on."""
+SCALES = 64
+"""Number of scales that are tried."""
+MIN_MEAN_SIZE = 2.0
+"""Least mean group size at the default scale. With single rollouts alone, nothing would tell how much prompts differ,
+which the prior and the baseline rest on."""
+MAX_BASELINE_ERROR = 0.45
+"""Share by which the error of its baseline may raise a group's variance. Leave-one-out groups of four have a third."""
 FIRST_ROUND, GROWTH, SMALL_GROUP = 1 / 3, 2, 4
 """A round launches this share of the rollouts that seem to be needed, or this multiple of those that have ended. A
 small group is launched whole."""
@@ -66,9 +64,9 @@ class Adaptive(Policy, frozen=True, kw_only=True):
     designs = ("sequential", "planned")
 
     curriculum: float = 2.0
-    """Exponent with which a prompt's reward variance over the logarithm of its tokens sets its weight in the
-    objective, within a factor of four. It is at most 4. The run applies these weights only as far as it measures a gain
-    from them. With 0, the gradient is that of the mean reward."""
+    """Exponent with which a prompt's reward variance, relative to its length, sets its weight in the objective. It is
+    at most 4. The run applies these weights only as far as it finds a gain from them. With 0, the gradient is that
+    of the mean reward."""
     keep_size: bool = False
     """Keep the number of prompts and the mean group size as they are given."""
 
@@ -88,12 +86,7 @@ class Adaptive(Policy, frozen=True, kw_only=True):
 
     def preferences(self, stats: PromptStats, strata: Ints) -> Floats:
         """Return the curriculum weights at full strength [B], whose mean is 1 in each stratum."""
-
-        def relative(values: Floats) -> Floats:
-            return np.asarray(values * np.bincount(strata)[strata] / np.bincount(strata, values)[strata])
-
-        signal = stats.reward_variance() / np.log1p(stats.cost + stats.group_cost / 2)
-        return relative(relative(signal**self.curriculum).clip(1 / MAX_RATIO, MAX_RATIO))
+        return preferences(stats, strata, self.curriculum)
 
     def between_prompts(self, stats: PromptStats) -> Floats:
         return BETWEEN_PROMPTS * stats.variance()
@@ -103,8 +96,6 @@ class Forecast(NamedTuple):
     """The expected batch at each of K rising scales. Arrays are [K]."""
 
     scales: Floats
-    median_size: Floats
-    """Number of rollouts n that the median prompt needs."""
     size: Floats
     """Mean number of rollouts in a group."""
     variance: Floats
@@ -113,8 +104,8 @@ class Forecast(NamedTuple):
     """(Sampling variance + variance between prompts) * tokens. The default scale minimises it."""
 
     def best_scale(self) -> float:
-        inefficiency = np.where(self.median_size >= MIN_MEDIAN_SIZE, self.inefficiency, np.inf)
-        return float(self.scales[np.argmax(inefficiency <= FLAT * inefficiency.min())])
+        inefficiency = np.where(self.size >= min(MIN_MEAN_SIZE, self.size[-1]), self.inefficiency, np.inf)
+        return float(self.scales[inefficiency.argmin()])
 
     def scale_for_size(self, size: float) -> float:
         return float(np.interp(max(size, self.size[0]), np.maximum.accumulate(self.size.round(9)), self.scales))
@@ -135,12 +126,14 @@ class Candidates(NamedTuple):
     prompt_cost: Floats
     """Cost of a group before its first rollout, in generated tokens."""
     prior_strength: Floats
-    """Weight a + b of the prior in the baseline, in rollouts; 0 if the baseline has no prior."""
-    norm_ratio: Floats
-    """Factor k on the baseline, from `norm_ratios`; 1 for graded rewards."""
+    """Weight a + b of the prior in the baseline, in rollouts."""
+    prior_share: Floats
+    """Share of the reward variance whose baseline has the prior. The rest has the leave-one-out baseline."""
+    sensitivity: Floats
+    """Factor by which an error of the pass rate enters the baseline."""
     preference: Floats
     strength: float
-    min_rollouts: int
+    min_rollouts: Ints
     max_rollouts: int
 
     @property
@@ -154,9 +147,14 @@ class Candidates(NamedTuple):
         """Return the probability with which a prompt is not skipped."""
         return (self.needed(scale) / self.min_rollouts).clip(1 / MAX_WEIGHT, 1)
 
-    def forecast(self) -> Forecast:
-        median_size = np.geomspace(0.25, 2 * self.max_rollouts, SCALES)
-        scales = median_size[:, None] / np.median(self.needed(1.0))
+    def with_good_baselines(self) -> Candidates:
+        """Return the candidates with smallest groups whose baselines are within `MAX_BASELINE_ERROR`."""
+        too_small = self._baseline_error(np.arange(1.0, ceil(1 / MAX_BASELINE_ERROR) + 1)[:, None]) > MAX_BASELINE_ERROR
+        return self._replace(min_rollouts=(1 + too_small.sum(0)).clip(self.min_rollouts, self.max_rollouts))
+
+    def forecast(self, smallest: float = 1 / MAX_WEIGHT) -> Forecast:
+        """Return the batches at scales that give the median prompt an n from `smallest` to beyond `max_rollouts`."""
+        scales = np.geomspace(smallest, 2 * self.max_rollouts, SCALES)[:, None] / np.median(self.needed(1.0))
         keep_probs, size = self.keep_probs(scales), self.needed(scales).clip(self.min_rollouts, self.max_rollouts)
         whole, rest = np.floor(size), size % 1  # sizes are rounded at random
         noise = (1 - rest) * self._group_variance(whole) + rest * self._group_variance(whole + 1)
@@ -164,11 +162,16 @@ class Candidates(NamedTuple):
         sampling, between = (weighted * noise).sum(1), BETWEEN_PROMPTS * weighted.sum(1)
         tokens = (drawn * (self.prompt_cost + size * self.cost)).sum(1)
         mean_size = (drawn * size).sum(1) / drawn.sum(1)
-        return Forecast(scales[:, 0], median_size, mean_size, sampling / weighted.sum(1), (sampling + between) * tokens)
+        return Forecast(scales[:, 0], mean_size, sampling / weighted.sum(1), (sampling + between) * tokens)
 
     def _group_variance(self, n: Floats) -> Floats:
-        """Return the variance of n rollouts over V: 1 / n, and more by the error of the baseline."""
-        return (1 + self.norm_ratio**2 / (self.prior_strength + n - 1)) / n
+        """Return the variance of n rollouts over V."""
+        return (1 + self._baseline_error(n)) / n
+
+    def _baseline_error(self, n: Floats) -> Floats:
+        """Return the variance that the baseline's error adds in a group of n, relative to a perfect baseline."""
+        with_prior = self.sensitivity**2 / (self.prior_strength + n - 1)
+        return np.asarray(self.prior_share * with_prior + (1 - self.prior_share) / np.maximum(n - 1, 1))
 
 
 class TargetProgress(NamedTuple):

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.allocator.costs import Costs, TimeModel
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
 from gvm_stream.allocator.monitoring.calibration import Calibration
@@ -60,6 +61,9 @@ class Monitor:
                 variances[group.number] = _variances(group, closed, norms, planner.settings.reference_rollouts)
             variance += error
             drawn.append((closed, group.sampling_prob, 0.0))
+            if group.shadow and group.target_rule and norms:  # it stands for a leave-one-out group
+                squares = rloo(np.array([member.reward for member in closed.members])) ** 2
+                error = group.weight**2 * float(squares @ norms) / unit
             self.gain_meter.observe(
                 group.shadow, error + group.between_prompt_variance, group.tokens + self._group_cost(group)
             )

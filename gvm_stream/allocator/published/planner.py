@@ -33,7 +33,7 @@ from gvm_stream.allocator.published.target import leave_one_out_rules
 from gvm_stream.allocator.selection.draw import Selection
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
-from gvm_stream.allocator.types import ClosedGroup, Exit
+from gvm_stream.allocator.types import ClosedGroup
 from gvm_stream.reward_signal import GroupRewards
 
 PRICE_RATE = 0.3
@@ -239,8 +239,8 @@ class PolicyPlanner(GroupPlanner):
 
     # --- closed groups ---
 
-    def coefficients(self, group: OpenGroup, exit: Exit, outcomes: GroupRewards) -> GroupCoefficients:
-        if found := coefficients_at_target(group, exit, outcomes):
+    def coefficients(self, group: OpenGroup, outcomes: GroupRewards) -> GroupCoefficients:
+        if found := coefficients_at_target(group, outcomes):
             return found
         rewards, won, estimator = (
             np.array(outcomes.rewards, float),

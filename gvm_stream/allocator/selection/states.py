@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import numpy as np
+from numpy.typing import ArrayLike
 
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.posterior import Posterior
 
@@ -20,10 +21,10 @@ def prompt_states(
     posterior: Posterior,
     groups: Ints,
     grades: Grades | None = None,
-    widest: Floats | float = MARGIN,
+    widest: ArrayLike = MARGIN,
     min_groups: int = MIN_GROUPS,
 ) -> Ints:
     """Return the index into `STATES` for each prompt. One whose graded rewards vary is active."""
-    p, margin = posterior.mean(), widest * np.where(groups < min_groups, EARLY_MARGIN, 1)
+    p, margin = posterior.mean(), np.multiply(widest, np.where(groups < min_groups, EARLY_MARGIN, 1))
     states = np.where(p < margin, HOPELESS, np.where(p > 1 - margin, SOLVED, ACTIVE))
     return states if grades is None else np.where(grades.within > margin * (1 - margin), ACTIVE, states)

@@ -78,6 +78,11 @@ class RewardModel:
         rounded = (shrunk / unit).round(9)  # rounding errors of a shift must not break ties
         return Grades(np.maximum(rounded[:, 0], MIN_GAP), rounded[:, 1])
 
+    def pooled(self) -> tuple[float, float]:
+        """Return the two `Grades` of all prompts together. Call it only if `grades` returns some."""
+        gap, within = self._means()
+        return max((gap or self.unit) / self.unit, MIN_GAP), within / self.unit
+
     def reset(self, prompt: int) -> None:
         self._sums[prompt : prompt + 1] = 0
 

@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from dataclasses import replace
 from statistics import fmean
 from types import SimpleNamespace
 
@@ -10,7 +11,9 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import BatchAllocator, Features, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
+from gvm_stream.allocator.adaptive import curriculum
 from gvm_stream.allocator.adaptive.curriculum import CurriculumGain, DrawnGroup
+from gvm_stream.allocator.statistics.posterior import Posterior
 from tests.support.allocator_host import run_steps, scored, tell
 
 MIXED = [*np.random.default_rng(0).beta(0.3, 0.3, 96)]
@@ -91,6 +94,25 @@ def test_the_curriculum_weakens_when_its_gain_is_gone():
     assert pool.allocator.census().curriculum_strength < 0.2
 
 
+@pytest.mark.parametrize("mixed", [0.003, 0.03, 0.3])
+@pytest.mark.parametrize("exponent", [0, 2, 4])
+def test_preferences_have_the_mean_1_and_keep_their_bound_however_few_prompts_are_mixed(mixed, exponent):
+    rng, planner = np.random.default_rng(0), Pool([0.5] * 1000).allocator.planner
+    rates, strata = np.where(rng.random(1000) < mixed, 0.5, 0.999), np.arange(1000) % 2
+    stats = planner.prompt_stats(np.arange(1000), 0)
+    stats = replace(stats, posterior=Posterior.exactly(rates), cost=rng.lognormal(6, 1, 1000))
+    found = curriculum.preferences(stats, strata, exponent)
+    assert np.bincount(strata, found) == pytest.approx([500, 500])
+    assert 0.02 <= found.min() <= found.max() <= 16 + 1e-9
+    assert found[rates == 0.5].min(initial=1) >= 0.6
+
+
+def test_dead_prompts_get_few_of_the_tokens():
+    pool = Pool([0.5, 0.0, 1.0, 1.0, 1.0] * 60, prompts_per_step=32)
+    groups = pool.groups(10, after=40)
+    assert sum(g.tokens for g in groups if pool.rate(g) != 0.5) < 0.12 * sum(group.tokens for group in groups)
+
+
 def gain_of(rates, preferences, sizes, strength, groups, seed):
     """The estimate from groups on kinds of prompts whose pass rates are Beta(2 rate, 2 - 2 rate)."""
     rng, probs, gain, drawn = np.random.default_rng(seed), 1 + strength * (preferences - 1), CurriculumGain(), []
@@ -116,7 +138,7 @@ def test_a_gain_that_was_expected_before_training_counts_until_it_is_refuted():
     early, late = (gain_of([0.2] * 3, preferences, [2] * 3, 1, groups, 0) for groups in (0, 6000))
     early.expected = late.expected = 2.0
     assert early.strength == 1
-    assert late.strength < 0.3
+    assert late.plausible < 1.15
 
 
 def test_one_outlier_reward_does_not_decide_the_gain():

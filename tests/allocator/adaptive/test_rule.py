@@ -55,8 +55,8 @@ def test_the_gradient_is_exact_under_a_wrong_prior_in_groups_of_one_to_six(prior
     chances, scores, gradient = bandit(0, rewards)
     outcomes = [scored(r, tokens=t, energy=e) for r, t, e in zip(rewards, (3, 40, 10), (9, 0.1, 1), strict=True)]
     evidence = PromptEvidence(*prior, 10, 1, 1, 1, 1, 0, 1, 1)
-    for scale, norm_ratio in product((1, 12, 25, 40), (1, 0.3)):
-        baseline = PriorBaseline(*prior, -1.0, 2.5, norm_ratio)
+    for scale, (norm_ratio, binary) in product((1, 12, 25, 40), ((1, False), (0.3, False), (0.3, True))):
+        baseline = PriorBaseline(*prior, -1.0, 2.5, norm_ratio, binary)
         rule, mean = TargetRule(evidence, (1, 0.5, 0.7, 0.3, 0.2), scale, 1, 6, True, -0.3, baseline), np.zeros(3)
         for path, progress in ends(rule, outcomes):
             coefficients = baseline.coefficients(rewards[path], rewards[path] >= 0.5, progress.weights)
@@ -67,12 +67,32 @@ def test_the_gradient_is_exact_under_a_wrong_prior_in_groups_of_one_to_six(prior
     assert len(sizes) > 2
 
 
-@pytest.mark.parametrize("size", [1, 2, 3])
-@pytest.mark.parametrize("k", [1, 0.6])
-def test_at_a_fixed_size_the_baseline_is_the_scaled_posterior_mean_without_the_rollout(size, k):
+@pytest.mark.parametrize(("size", "k"), [(1, 1), (2, 1), (3, 1), (1, 0.6), (2, 0.6)])
+def test_in_a_small_group_the_baseline_is_the_posterior_mean_without_the_rollout_weighted_by_norms(size, k):
     for won in map(np.array, product((0, 1), repeat=size)):
         found = PriorBaseline(2, 3, -1.0, 4.0, k).coefficients(4.0 * won - 1, won > 0, [1 / size] * size)
-        assert found == pytest.approx(4 * (won - k * (2 + won.sum() - won) / (4 + size)) / size)
+        p = (2 + won.sum() - won) / (4 + size)
+        assert found == pytest.approx(4 * (won - k * p / (k * p + 1 - p)) / size)
+
+
+@pytest.mark.parametrize("prior", [(3, 3), (3, 2)])
+def test_in_a_larger_group_the_baseline_is_the_linear_one_with_the_least_variance(prior):
+    rng, k = np.random.default_rng(0), 0.5
+    won = rng.random((6, 200_000)) < rng.beta(*prior, 200_000)
+    slope, low = np.polyfit(won[1:].mean(0), won[0], 1, w=np.where(won[0], k, 1) ** 0.5)
+    assert PriorBaseline(*prior, 0, 1, k).endpoints(5) == pytest.approx((low, low + slope), abs=0.01)
+
+
+@pytest.mark.parametrize("k", [1, 0.67, 0.1])
+@pytest.mark.parametrize("size", [1, 2, 8])
+def test_the_baseline_of_a_solved_prompt_is_the_reward_of_a_success_whatever_the_norms(size, k):
+    assert not PriorBaseline(200, 0.5, 0, 1, k).coefficients([1.0] * size, [True] * size, [1 / size] * size).any()
+
+
+def test_among_rewards_of_two_values_an_odd_one_changes_only_its_own_advantage():
+    baseline = PriorBaseline(1, 1, 0, 1, binary=True)
+    usual, odd = (baseline.coefficients([1, failure], [True, False], [0.5, 0.5]) for failure in (0, -20))
+    assert odd - usual == pytest.approx([0, -10])
 
 
 @pytest.mark.parametrize("weights", [[1.0], [0.5, 0.5], [0.5, 0.25, 0.25]])

@@ -1,0 +1,1 @@
+"""The adaptive rule on policies that stand still: recorded outcomes, frozen gradients and generated rewards."""
