@@ -84,8 +84,8 @@ class EvalRound(msgspec.Struct):
         real, stand_ins = {prompt: list[int]() for prompt in self.prompts}, set(self.stand_ins)
         for position, prompt in enumerate(self.prompts):
             real[prompt] += [position] * (position not in stand_ins)
-        columns = self.rewards, self.accepted
-        groups = {prompt: GroupRewards(*([of[i] for i in own] for of in columns)) for prompt, own in real.items()}
+        won = self.accepted
+        groups = {one: GroupRewards([self.rewards[i] for i in own], [won[i] for i in own]) for one, own in real.items()}
         floor.add(group.rewards for group in groups.values())
         floor.add_mixed(groups.values())
         for position in stand_ins:

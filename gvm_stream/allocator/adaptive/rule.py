@@ -149,7 +149,8 @@ class Candidates(NamedTuple):
 
     def with_good_baselines(self) -> Candidates:
         """Return the candidates with smallest groups whose baselines are within `MAX_BASELINE_ERROR`."""
-        too_small = self._baseline_error(np.arange(1.0, ceil(1 / MAX_BASELINE_ERROR) + 1)[:, None]) > MAX_BASELINE_ERROR
+        sizes = np.arange(1, ceil(1 / MAX_BASELINE_ERROR) + 1, dtype=np.float64)
+        too_small = self._baseline_error(sizes[:, None]) > MAX_BASELINE_ERROR
         return self._replace(min_rollouts=(1 + too_small.sum(0)).clip(self.min_rollouts, self.max_rollouts))
 
     def forecast(self, smallest: float = 1 / MAX_WEIGHT) -> Forecast:
