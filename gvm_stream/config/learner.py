@@ -148,6 +148,13 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
             "random unless some share long prefixes. The more steps, the lower the learning rates should be.",
         ),
     ] = 1
+    merge_mini_batches: Annotated[
+        bool,
+        Meta(
+            description="Make fewer optimiser steps than `mini_batches`, but at least two, if computing the prompts' "
+            "common prefix again in the further ones would add over a tenth to the batch's tokens."
+        ),
+    ] = False
     split_groups: Annotated[
         bool,
         Meta(

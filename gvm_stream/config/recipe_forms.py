@@ -116,7 +116,7 @@ def fitted(name: str, keys: dict[str, Any], given: Mapping[str, Any]) -> dict[st
     """Return the `keys` of a form as they go with the `given` ones, whose values need not be valid."""
     own = found if isinstance(found := given.get(OPTIONS), dict) else {}
     if name == CURRENT_FORM:
-        return keys | _fitting_rule(given) | _fitting_loss(given)
+        return keys | _fitting_rule(given) | _fitting_loss(given) | _fitting_steps(given)
     if name == PLANNED_FORM:
         length = given.get("sampling.max_tokens", SamplingSection().max_tokens)
         if isinstance(length, int) and length > MILD_COST_ABOVE_TOKENS and not own.get("unbiased"):
@@ -166,6 +166,12 @@ def _fitting_loss(given: Mapping[str, Any]) -> dict[str, str]:
     """Return the loss `pg` if an option that only it has is given."""
     options = given.get("learner.loss_options")
     return {"learner.loss": "pg"} if isinstance(options, dict) and options.keys() & {"weights", "cap"} else {}
+
+
+def _fitting_steps(given: Mapping[str, Any]) -> dict[str, bool]:
+    """Return the key that saves costly steps, unless their number is given, or a rate that was tuned for it."""
+    free = "learner.mini_batches" not in given and given.get("learner.lr", "auto") == "auto"
+    return {"learner.merge_mini_batches": True} if free else {}
 
 
 def _rounds(given: Mapping[str, Any]) -> dict[str, int]:

@@ -20,6 +20,8 @@ MEASURING = 0.1
 MIN_PARTS = 4
 BY_PREFIX = 0.8
 """Share of the cost of random mini-batches below which groups are dealt by their prefixes."""
+MIN_STEPS, MAX_REPEATED = 2, 0.1
+"""Number of mini-batches that are never merged, and the share of a batch's tokens that further ones may repeat."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,6 +30,16 @@ class MiniBatch:
 
     groups: list[SampleGroup]
     rows: list[Sample]
+
+
+def affordable_steps(rows: Sequence[Sample], max_count: int) -> int:
+    """Return the number of mini-batches for these rows. The weights change between them, so each computes the prefix
+    that all prompts share again."""
+    if len({row.group_id for row in rows}) < 2:
+        return max_count
+    shared = sorted_by_prefix([row.token_ids for row in rows])[1][1:]
+    tokens, prefix = sum(row.length for row in rows) - sum(shared), min(shared)
+    return min(max_count, MIN_STEPS + int(MAX_REPEATED * tokens / prefix)) if prefix else max_count
 
 
 def deal(

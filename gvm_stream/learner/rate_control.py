@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import ForwardBackward
 from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
@@ -42,15 +44,17 @@ class RateControl:
         self._trained: set[int] = set()
         self._pending: UpdateKl | None = None
 
-    def begin_batch(self, batch: int, batches: int, groups: Sequence[SampleGroup]) -> None:
-        """`batches` is the length of the run, as far as it is known."""
+    def begin_batch(self, batch: int, batches: int, groups: Sequence[SampleGroup], updates: int = 0) -> None:
+        """`batches` is the length of the run, as far as it is known. `updates` is the number of this batch's optimiser
+        steps, if it is not `learner.mini_batches`."""
         lengths, learner = [one.num_loss_tokens for group in groups for one in group.rollouts], self._config.learner
         self._batch, self._groups, self._trained, self._found = batch, groups, set(), BatchKl()
         if lengths:
-            rollouts = len(lengths) / learner.mini_batches
+            merged = replace(learner, mini_batches=updates or learner.mini_batches)
+            rollouts = len(lengths) / merged.mini_batches
             bounds = rate_bounds(learner, self._parameters, fmean(lengths), rollouts)
             lag = LagLimit.of(learner, self._config.allocation.max_lag, max(1, fmean(lengths)))
-            self.peak.begin_batch(bounds, target_share(learner, rollouts, batches), lag)
+            self.peak.begin_batch(bounds, target_share(merged, rollouts, batches), lag)
 
     def before_update(self, groups: Sequence[SampleGroup], on_progress: Callable[[], None]) -> None:
         """`groups` are those of the update."""

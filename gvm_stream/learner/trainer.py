@@ -22,7 +22,7 @@ from gvm_stream.learner import random_states
 from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
 from gvm_stream.learner.loss import TrainingObjective
-from gvm_stream.learner.mini_batches import deal, deal_rollouts, parts_of, parts_to_measure
+from gvm_stream.learner.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
 from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
 from gvm_stream.learner.optimizers.filter import GradientFilter
@@ -124,10 +124,12 @@ class Trainer:
         learner = self._config.learner
         measured = bool(learner.measure_every) and step % learner.measure_every == 0
         at_random = measured or learner.gradient_agreement  # both compare the gradients of independent prompts
+        most = learner.mini_batches
+        updates = affordable_steps(plan.rows, most) if learner.merge_mini_batches else most
         if learner.split_groups:
-            dealt = deal_rollouts(decoded, plan, learner.mini_batches, step)
+            dealt = deal_rollouts(decoded, plan, updates, step)
         else:
-            dealt = deal(decoded, plan, learner.mini_batches, step, None if at_random else self._gradient.planner)
+            dealt = deal(decoded, plan, updates, step, None if at_random else self._gradient.planner)
         parts = [
             parts_to_measure(mini_batch, plan, self._gradient.planner, seed=step)
             if measured and not k and not learner.gradient_agreement
@@ -138,7 +140,7 @@ class Trainer:
         variance = self._measure_variance(decoded, plan, step, on_progress) if measured and plan.rows else None
         done: list[_Done] = []
         packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
-        self._control.begin_batch(step, steps or self._config.run.steps, decoded)
+        self._control.begin_batch(step, steps or self._config.run.steps, decoded, updates)
         for mini_batch, prepared in zip(dealt, packed, strict=True):
             if done and done[0].skipped and done[0].skipped.cause == "mismatch":
                 break  # the log-probs of the other mini-batches would be as wrong

@@ -15,6 +15,7 @@ from gvm_stream.learner.trainer import Trainer
 from gvm_stream.models.forward import response_logprobs
 from gvm_stream.models.packing import pack
 from tests.support.samples import sample
+from tests.support.train_groups import int32
 from tests.support.training import (
     PROMPT,
     bits,
@@ -479,6 +480,20 @@ def test_advantages_that_are_measured_are_known_in_every_mini_batch(advantage: s
     result = train(trainer, *(good_and_bad(model, number) for number in range(4)))
     assert trainer.trained_steps == 2
     assert len(result.fates["trained"]) == 8
+
+
+@pytest.mark.parametrize(
+    ("merge", "shared", "steps"), [(True, 0, 4), (True, 2, 4), (True, 4, 3), (True, 20, 2), (False, 20, 4)]
+)
+def test_steps_that_mostly_repeat_a_common_prefix_are_merged(merge: bool, shared: int, steps: int) -> None:
+    model = make_model()
+    groups = [  # 48 tokens beside the prefix
+        msgspec.structs.replace(good_and_bad(model, number), prompt_tokens=int32(*[1] * shared, 2 + number))
+        for number in range(8)
+    ]
+    trainer = Trainer(make_config(LearnerSection(mini_batches=4, merge_mini_batches=merge)), model)
+    assert len(train(trainer, *groups).fates["trained"]) == 16
+    assert trainer.trained_steps == steps
 
 
 def test_there_are_no_more_mini_batches_than_prompts_to_learn_from() -> None:
