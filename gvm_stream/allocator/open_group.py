@@ -27,7 +27,7 @@ class PlannedGroup(NamedTuple):
     """Sampling probability of the prompt relative to a uniform draw, from `Selection.sampling_probs`."""
     target_rule: TargetRule | None = None
     preference: float = 1.0
-    """Curriculum weight at full strength, from `Adaptive.preferences`."""
+    """Curriculum weight at full strength. Only the replay of journals up to revision 4 uses it."""
 
 
 class Missing(msgspec.Struct, frozen=True, tag="missing"):

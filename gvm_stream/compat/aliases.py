@@ -213,7 +213,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "allocator.adaptive.feedback": {
         "TargetShares": "RuleFeedback",
-        "DrawnGroup": "allocator.adaptive.curriculum.DrawnGroup",
+        **_folder("", "compat.first_rule", "CurriculumGain DrawnGroup"),
     },
     "allocator.adaptive.rule": {
         "norm_ratios": "allocator.adaptive.baseline.norm_ratios",

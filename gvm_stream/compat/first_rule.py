@@ -6,26 +6,90 @@ They serve only to replay such journals, whose entries fit no other plans. `repl
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from operator import itemgetter
 from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline
+from gvm_stream.allocator.adaptive.curriculum import curriculum_weights
+from gvm_stream.allocator.adaptive.feedback import CurriculumState
 from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.adaptive.rule import Candidates, Forecast, TargetRule
 from gvm_stream.allocator.adaptive.variance import predicted_variance
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.open_group import OpenGroup, PlannedGroup
-from gvm_stream.allocator.planner import GroupCoefficients
+from gvm_stream.allocator.open_group import OpenBatch, OpenGroup, PlannedGroup
+from gvm_stream.allocator.planner import PRIOR_SAMPLE, GroupCoefficients
 from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.draw import SELECTION_STREAM
 from gvm_stream.allocator.selection.states import prompt_states
 from gvm_stream.allocator.statistics.reward_scale import MIN_ALIKE, MIN_MIXED, TOLERANCE, WINDOW, RecentRewards
+from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
+from gvm_stream.allocator.types import ClosedGroup, Member
 from gvm_stream.reward_signal import SAME_REWARD, GroupRewards, RewardScale
+
+STANDARD_ERRORS = 2.0
+"""Half the width of the measured gain's confidence interval."""
+MAX_REWARD_VARIANCE = 1.0
+"""Greatest variance that a group counts with, so that no outlier decides the gain. A success and a failure have 0.5."""
+GAIN_MEMORY = 2048
+"""Number of groups after which the weight of one in the gain has decayed to 1/e."""
+
+
+class DrawnGroup(NamedTuple):
+    members: Sequence[Member]
+    """Rollouts of the first round, whose number did not depend on their outcomes."""
+    prior: tuple[float, float]
+    sampling_prob: float
+    preference: float
+
+    def reward_variance(self, unit: float) -> float:
+        """Return the sample variance of the rewards in this unit. For one rollout, it is estimated from the squared
+        error of the predicted pass rate, without the part that the prior's uncertainty explains."""
+        if (n := len(self.members)) == 1:
+            a, b = self.prior
+            return (self.members[0].accepted - a / (a + b)) ** 2 * (a + b) / (a + b + 1)
+        rewards = [member.reward - self.members[0].reward for member in self.members]
+        return max(sum([reward * reward for reward in rewards]) - sum(rewards) ** 2 / n, 0) / (n - 1) / unit
+
+
+class CurriculumGain(CurriculumState):
+    """Reward variance per token under the full curriculum, relative to uniform draws. Groups count by the inverse of
+    their sampling probabilities, so the estimate holds at whatever strength they were drawn."""
+
+    def expect(self, stats: PromptStats, preferences: Floats) -> None:
+        variance, tokens = stats.reward_variance(), stats.cost
+        self.expected = float(np.average(preferences, weights=variance) / np.average(preferences, weights=tokens))
+
+    def observe(self, groups: Sequence[DrawnGroup], reward_unit: float) -> None:
+        if not groups:
+            return
+        weight, preference = np.array([(1 / group.sampling_prob, group.preference) for group in groups]).T
+        variance = weight * [min(group.reward_variance(reward_unit), MAX_REWARD_VARIANCE) for group in groups]
+        tokens = weight * [max(group.members[0].tokens, 1) for group in groups]
+        of_gain = variance.sum(), preference @ variance, tokens.sum(), preference @ tokens
+        of_error = weight.sum(), weight @ (preference - 1) ** 2, variance @ variance
+        decay = math.exp(-len(groups) / GAIN_MEMORY)
+        self.sums = (np.multiply([decay] * 6 + [decay**2], self.sums) + np.array([*of_gain, *of_error])).tolist()
+
+    def estimate(self) -> tuple[float, float]:
+        """Return the gain, and the standard error that it would have if the preferences were arbitrary."""
+        variance, preferred_variance, tokens, preferred_tokens, groups, preference_squares, variance_squares = self.sums
+        if not variance_squares:
+            return 1.0, math.inf
+        gain = preferred_variance / variance * tokens / preferred_tokens
+        return gain, math.sqrt(preference_squares / groups * variance_squares) / variance
+
+    @property
+    def strength(self) -> float:
+        """Strength of the curriculum, from the expected gain as far as the measurement allows it."""
+        measured, error = self.estimate()
+        gain = min(max(self.expected, measured - STANDARD_ERRORS * error), measured + STANDARD_ERRORS * error)
+        return round(float(np.interp(gain, (1, 1.5), (0, 1))), 2)
 
 
 class FirstRecentRewards(RecentRewards):
@@ -65,7 +129,7 @@ class FirstAdaptivePlanner(AdaptivePlanner):
         busy: Callable[[int], bool],
         exclude: frozenset[int] = frozenset(),
     ) -> list[PlannedGroup]:
-        if not any(self.feedback.curriculum.sums):
+        if not any(self._gain.sums):
             self._expect_gain(prompts, version)
         wanted = self.draw.candidates_for(self.feedback.prompts or self.settings.prompts_per_step)
         if not len(positions := np.array(prompts.next(wanted, version, busy, exclude), int)):
@@ -120,6 +184,24 @@ class FirstAdaptivePlanner(AdaptivePlanner):
             return found
         return found._replace(coefficients=_coefficients(group.target_rule.baseline, outcomes, found.weights).tolist())
 
+    def observe(
+        self, batch: OpenBatch, groups: Sequence[tuple[OpenGroup, ClosedGroup]], variances: Mapping[int, GroupVariance]
+    ) -> None:
+        super().observe(batch, groups, variances)
+        drawn = [
+            DrawnGroup(closed.members[: group.first], group.prior, group.sampling_prob, group.preference)
+            for group, closed in groups
+            if self.policy.curriculum and group.target_rule and closed.members and not group.assisted
+        ]
+        self._gain.observe(drawn, self.estimates.rewards.unit or 1)
+
+    def _expect_gain(self, prompts: Prompts, version: int) -> None:
+        if self.policy.curriculum and (size := len(prompts.ids)):
+            stats = self.prompt_stats(self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False), version)
+            self._gain.expect(stats, preferences := self._preferences(stats, prompts.strata.of(stats.prompts)[0]))
+            weights = curriculum_weights(preferences, self._strength)
+            self.draw.expect(weights / weights.max())
+
     def _preferences(self, stats: PromptStats, strata: Ints) -> Floats:
         def relative(values: Floats) -> Floats:
             return np.asarray(values * np.bincount(strata)[strata] / np.bincount(strata, values)[strata])
@@ -129,7 +211,13 @@ class FirstAdaptivePlanner(AdaptivePlanner):
 
     @property
     def _strength(self) -> float:
-        return round(float(np.interp(self.feedback.curriculum.plausible, (1, 1.5), (0, 1))), 2)
+        return self._gain.strength
+
+    @property
+    def _gain(self) -> CurriculumGain:
+        if not isinstance(state := self.feedback.curriculum, CurriculumGain):
+            state = self.feedback.curriculum = CurriculumGain(state.sums, state.expected)
+        return state
 
 
 def _coefficients(prior: PriorBaseline, outcomes: GroupRewards, weights: Sequence[float]) -> Floats:

@@ -27,8 +27,10 @@ from benchmarks.quality.adaptive_rule.pools import REASONERS, of_gradients, of_r
 from benchmarks.quality.variance_target.adaptive import batches
 from benchmarks.quality.variance_target.draws import Exact
 from benchmarks.quality.variance_target.frozen import load
+from tests.support.reward_cases import error_per_token
 
 FROZEN = "tiny", "spans", "noisy"
+KINDS = "pass or fail", "scales by task", "length penalty", "rare outliers", "missing verdicts"
 SELECTED = "Phi-4-reasoning", "MATH, Qwen2.5-Math-1.5B-Instruct"
 
 
@@ -39,6 +41,7 @@ def variance(records: Path, keep: Path, seed: int) -> dict[str, float]:
     return {
         "records": geometric_mean(one.expected for one in long),
         "gradients": geometric_mean(one.expected for one in short),
+        "dead": noise(of_rates(records, "Reasoning Gym"), 24, seed).expected,
         "trained": float(np.mean([one.trained for one in long + short])),
     }
 
@@ -54,6 +57,12 @@ def target(records: Path, keep: Path, seed: int) -> dict[str, float]:
     return {"over_target": error / allowed, "rollouts": size}
 
 
+def rewards(records: Path, keep: Path, seed: int) -> dict[str, float]:
+    """Return the greatest squared error per token over that of groups of four, for some kinds of reward."""
+    cases = (0.01, 300, 30.0), (0.5, 5000, 1.0), (0.99, 300, 1.0)
+    return {kind: max(error_per_token(kind, p, seed, n, 20, k) for p, n, k in cases) for kind in KINDS}
+
+
 @cache
 def _exact(keep: Path) -> list[Exact]:
     return [*map(Exact, load(keep / "noisy.frozen"))]
@@ -64,10 +73,10 @@ CONSTANTS: dict[Callable[[Path, Path, int], dict[str, float]], str] = {
         baseline.MIN_ADVANTAGE feedback.PRIOR_ROLLOUTS feedback.PRIOR_NORMS feedback.MAX_CHANGE feedback.UNIT_RATE
         variance.PRIOR_SLOPES variance.PRIOR_PRECISION variance.MAX_SLOPE variance.MIN_RELATIVE variance.MEMORY""",
     selection: """curriculum.COST_POWER curriculum.MIN_PREFERENCE curriculum.MAX_PREFERENCE curriculum.KEPT_SHARE
-        curriculum.STANDARD_ERRORS curriculum.GAIN_MEMORY curriculum.MAX_REWARD_VARIANCE planner.PRIOR_SAMPLE
-        selection.draw.MIN_CANDIDATES selection.draw.MAX_CANDIDATES""",
+        curriculum.MAX_SIGNAL planner.PRIOR_SAMPLE selection.draw.MIN_CANDIDATES selection.draw.MAX_CANDIDATES""",
     target: """rule.FIRST_ROUND rule.GROWTH rule.SMALL_GROUP feedback.CORRECTION_GROUPS feedback.MAX_CORRECTION
         planner.MIN_REWARD_VARIANCE""",
+    rewards: "rule.MAX_BASELINE_ERROR planner.MAX_GRADE_RATIO planner.MAX_MISSING statistics.reward_scale.RARE",
 }
 """The constants that each measure can tell apart. They are halved and doubled."""
 REMOVALS: dict[Callable[[Path, Path, int], dict[str, float]], dict[str, tuple[str, object]]] = {
@@ -80,18 +89,23 @@ REMOVALS: dict[Callable[[Path, Path, int], dict[str, float]], dict[str, tuple[st
         "no learned slopes": ("variance.VarianceModel.observe", lambda *_: None),
     },
     selection: {
-        "full strength throughout": ("curriculum.CurriculumGain.strength", 1.0),
+        "full strength throughout": ("planner.strength_at", lambda gain: 1.0),
         "full strength from a gain of 1.5": ("curriculum.STRENGTH_GAINS", (1, 1.5)),
         "no preference for short responses": ("curriculum.COST_POWER", 0.0),
         "preferences of at most 4": ("curriculum.MAX_PREFERENCE", 4.0),
         "preferences of at least 0.25": ("curriculum.MIN_PREFERENCE", 0.25),
     },
     target: {"no correction": ("feedback.MAX_CORRECTION", 0.0), "one round": ("rule.SMALL_GROUP", math.inf)},
+    rewards: {
+        "no smallest group by the baseline": ("rule.Candidates.with_good_baselines", lambda self: self),
+        "no bound on a prompt's grades": ("planner.MAX_GRADE_RATIO", 1e9),
+        "no skipping": ("rule.MAX_WEIGHT", 1.0),
+    },
 }
 
 
 def _path(name: str) -> str:
-    return f"gvm_stream.allocator.{'' if name.startswith('selection') else 'adaptive.'}{name}"
+    return f"gvm_stream.allocator.{'' if name.startswith(('selection', 'statistics')) else 'adaptive.'}{name}"
 
 
 def variants(measure: Callable[..., object]) -> Iterator[tuple[str, int, AbstractContextManager[object]]]:

@@ -1,4 +1,4 @@
-"""Feedback from committed batches to the rule: its variance model, its forecasts and its curriculum's strength."""
+"""Feedback from committed batches to the rule: its variance model and its forecasts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from gvm_stream.allocator.adaptive.curriculum import CurriculumGain
 from gvm_stream.allocator.adaptive.rule import TargetProgress
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, VarianceModel
 from gvm_stream.allocator.estimates.table import Estimates
@@ -26,6 +25,13 @@ MAX_CHANGE = 4.0
 UNIT_RATE = 0.1
 
 
+class CurriculumState(msgspec.Struct):
+    sums: list[float] = msgspec.field(default_factory=lambda: [0.0] * 7)
+    """Statistics that only the replay of journals up to revision 4 uses."""
+    expected: float = 1.0
+    """Gain of the full curriculum, as estimated for the newest batch."""
+
+
 class RuleFeedback(msgspec.Struct):
     model: VarianceModel = msgspec.field(default_factory=VarianceModel)
     correction: float = 0.0
@@ -41,7 +47,7 @@ class RuleFeedback(msgspec.Struct):
     """Number of prompts that the newest batch asked for."""
     miss_unit: float = 0.0
     """Running mean of a batch's variance with fixed groups. It is the unit of a pooled deviation from the target."""
-    curriculum: CurriculumGain = msgspec.field(default_factory=CurriculumGain)
+    curriculum: CurriculumState = msgspec.field(default_factory=CurriculumState)
     rollouts: float = 0.0
     missing: float = 0.0
     """Discounted numbers of the rollouts that have ended, and of those without a verdict."""

@@ -19,11 +19,11 @@ import msgspec
 import numpy as np
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline, norm_ratios
-from gvm_stream.allocator.adaptive.curriculum import DrawnGroup, curriculum_weights
+from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expected_gain, strength_at
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.rule import Adaptive, Candidates, Forecast, TargetProgress, TargetRule
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
-from gvm_stream.allocator.arrays import Floats, Ints
+from gvm_stream.allocator.arrays import Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.open_group import Missing, OpenBatch, OpenGroup, PlannedGroup
@@ -97,8 +97,8 @@ class AdaptivePlanner(GroupPlanner):
             prior = PriorBaseline(known.a, known.b, levels.failure, levels.gap, ratios[i], levels.pass_or_fail)
             rule = TargetRule(known, slopes, own_scale, fewest, most, rounds and not control, offset, prior)
             required = int(positions[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
-            between, preference = importance**2 * float(between_prompts[i]), float(candidates.preference[i])
-            groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule, preference))
+            between = importance**2 * float(between_prompts[i])
+            groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
         return groups
 
     def reward_levels(self) -> RewardLevels:
@@ -127,20 +127,20 @@ class AdaptivePlanner(GroupPlanner):
             prior_strength=np.array([one.a + one.b for one in evidence]),
             prior_share=np.ones(len(k)) if levels.binary else levels.gap**2 * of_outcome / of_reward,
             sensitivity=k / (1 - (1 - k) * stats.posterior.mean()),
-            preference=self._preferences(stats, strata),
+            preference=self.policy.preferences(self._without_odd_rewards(stats), strata),
             strength=self._strength,
             min_rollouts=np.full(len(k), min(max(stats.min_rollouts, 1 if alone else 2), stats.max_rollouts)),
             max_rollouts=stats.max_rollouts,
         )
         return found.with_good_baselines() if self.capabilities.sets_prompt_count and self.feedback.rollouts else found
 
-    def _preferences(self, stats: PromptStats, strata: Ints) -> Floats:
-        """Return the policy's preferences, in which rare odd rewards do not count as signal."""
-        return self.policy.preferences(replace(stats, grades=None) if self.reward_levels().binary else stats, strata)
+    def _without_odd_rewards(self, stats: PromptStats) -> PromptStats:
+        """Return the estimates for the curriculum, in which rare odd rewards do not count as signal."""
+        return replace(stats, grades=None) if self.reward_levels().binary else stats
 
     @property
     def _strength(self) -> float:
-        return self.feedback.curriculum.strength
+        return strength_at(self.feedback.curriculum.expected)
 
     def _scale_and_count(self, forecast: Forecast, stats: PromptStats) -> tuple[float, int]:
         """Return the scale of the rule and the number of prompts in the batch, and set `relative_target`."""
@@ -164,11 +164,11 @@ class AdaptivePlanner(GroupPlanner):
 
     def _expect_gain(self, prompts: Prompts, version: int) -> None:
         """Predict the curriculum's gain from the estimates, which show it long before it can be measured."""
-        size, gain = len(prompts.ids), self.feedback.curriculum
-        if self.policy.curriculum and size:
+        if self.policy.curriculum and (size := len(prompts.ids)):
             sample = self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False)
-            stats = self.prompt_stats(sample, version)
-            gain.expect(stats, preferences := self._preferences(stats, prompts.strata.of(sample)[0]))
+            stats = self._without_odd_rewards(self.prompt_stats(sample, version))
+            preferences = self.policy.preferences(stats, prompts.strata.of(sample)[0])
+            self.feedback.curriculum.expected = expected_gain(stats, preferences)
             weights = curriculum_weights(preferences, self._strength)
             self.draw.expect(weights / weights.max())
 
@@ -184,13 +184,6 @@ class AdaptivePlanner(GroupPlanner):
     ) -> None:
         ended = [entry for group, _ in groups for entry in group.entries if entry]
         self.feedback.count_verdicts(len(ended), sum(isinstance(entry, Missing) for entry in ended))
-        if self.policy.curriculum:
-            drawn = [
-                DrawnGroup(closed.members[: group.first], group.prior, group.sampling_prob, group.preference)
-                for group, closed in groups
-                if group.target_rule and closed.members and not group.shadow and not group.assisted
-            ]
-            self.feedback.curriculum.observe(drawn, self.estimates.rewards.unit or 1)
         if batch.relative_target:
             self.feedback.observe(batch.relative_target, with_progress(groups, variances), pooled=True)
 

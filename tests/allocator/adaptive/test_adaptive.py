@@ -4,7 +4,6 @@ import random
 from collections import Counter
 from dataclasses import replace
 from statistics import fmean
-from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -12,7 +11,6 @@ import pytest
 
 from gvm_stream.allocator import BatchAllocator, Features, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
 from gvm_stream.allocator.adaptive import curriculum
-from gvm_stream.allocator.adaptive.curriculum import CurriculumGain, DrawnGroup
 from gvm_stream.allocator.statistics.posterior import Posterior
 from tests.support.allocator_host import run_steps, scored, tell
 
@@ -113,39 +111,33 @@ def test_dead_prompts_get_few_of_the_tokens():
     assert sum(g.tokens for g in groups if pool.rate(g) != 0.5) < 0.12 * sum(group.tokens for group in groups)
 
 
-def gain_of(rates, preferences, sizes, strength, groups, seed):
-    """The estimate from groups on kinds of prompts whose pass rates are Beta(2 rate, 2 - 2 rate)."""
-    rng, probs, gain, drawn = np.random.default_rng(seed), 1 + strength * (preferences - 1), CurriculumGain(), []
-    for i in rng.choice(len(rates), groups, p=probs / len(rates)):
-        prior = 2 * rates[i], 2 - 2 * rates[i]
-        outcomes = rng.random(sizes[i]) < rng.beta(*prior)
-        members = [SimpleNamespace(accepted=won, reward=5.0 + 3 * won, tokens=10 + 10 * i) for won in outcomes]
-        drawn.append(DrawnGroup(members, prior, probs[i], preferences[i]))
-    gain.observe(drawn, reward_unit=9)
-    return gain
-
-
-@pytest.mark.parametrize("strength", [0, 1])
-def test_the_gain_of_the_full_curriculum_is_measured_at_any_strength_and_group_size(strength):
-    rates, preferences, tokens = np.array([[0.5, 0.1, 0.95], [2.25, 0.5, 0.25], [10, 20, 30]])
-    signal = rates * (1 - rates)
-    exact = (preferences @ signal / (preferences @ tokens)) / (signal.sum() / tokens.sum())
-    assert gain_of(rates, preferences, [3, 1, 2], strength, 12_000, 0).estimate()[0] == pytest.approx(exact, rel=0.04)
+def test_the_gain_is_that_of_signal_per_token():
+    rates, preferences, tokens = np.array([[0.5, 0.1, 0.9], [2, 0.5, 0.5], [10, 20, 30]])
+    stats = Pool(rates).allocator.planner.prompt_stats(np.arange(3), 0)
+    stats = replace(stats, posterior=Posterior.exactly(rates), cost=tokens)
+    assert curriculum.expected_gain(stats, preferences) == pytest.approx((0.59 / 45) / (0.43 / 60), rel=1e-3)
 
 
 def test_a_gain_that_was_expected_before_training_counts_until_it_is_refuted():
-    preferences = np.array([0.25, 2.5, 0.25])
-    early, late = (gain_of([0.2] * 3, preferences, [2] * 3, 1, groups, 0) for groups in (0, 6000))
-    early.expected = late.expected = 2.0
-    assert early.strength == 1
-    assert late.plausible < 1.15
+    pool = Pool([0.5] * 150, prompts_per_step=32)
+    pool.allocator.describe([*map(str, range(150))], Features(pass_rate=[0.02, 0.5, 0.98] * 50))
+    pool.groups(0, after=1)
+    assert pool.allocator.census().curriculum_strength == 1
+    pool.groups(0, after=40)
+    assert pool.allocator.census().curriculum_strength < 0.2
 
 
-def test_one_outlier_reward_does_not_decide_the_gain():
-    gain = gain_of([0.5, 0.01, 0.99], np.array([2.5, 0.25, 0.25]), [2] * 3, 1, 600, 0)
-    members = [SimpleNamespace(reward=reward, tokens=10) for reward in (0, -1e4)]
-    gain.observe([DrawnGroup(members, (1, 1), 0.25, 0.25)], reward_unit=9)
-    assert gain.strength == 1
+@pytest.mark.parametrize("noise", [0, 0.05])
+def test_one_outlier_reward_does_not_decide_the_gain(noise):
+    pool, odd = Pool([0.5, 0.0, 0.0, 1.0] * 24, noise=noise, min_rollouts=2), [-1e4]
+
+    def outcome(item):
+        due = odd and item.step >= 15 and not pool.rates[int(item.prompt)]
+        return scored(odd.pop(), version=item.step) if due else pool.outcome(item)
+
+    run_steps(pool.allocator, 25, outcome)
+    assert not odd
+    assert pool.allocator.census().curriculum_strength == 1
 
 
 def test_pass_rates_that_are_given_in_several_calls_select_the_first_batch():
@@ -155,9 +147,11 @@ def test_pass_rates_that_are_given_in_several_calls_select_the_first_batch():
     assert fmean(pool.rate(group) == 0.5 for group in pool.groups(1, after=0)) > 0.65
 
 
-def test_arbitrary_preferences_rarely_gain_strength_by_chance():
-    found = [gain_of([0.2] * 3, np.array([0.25, 2.5, 0.25]), [2] * 3, 0, 60, seed).strength for seed in range(100)]
-    assert fmean(map(bool, found)) <= 0.06
+def test_arbitrary_labels_give_the_curriculum_no_strength():
+    pool = Pool([0.2] * 2000)
+    pool.allocator.describe([*map(str, range(2000))], Features(labels={"kind": [*"abcde"] * 400}))
+    pool.groups(0, after=30)
+    assert pool.allocator.census().curriculum_strength < 0.1
 
 
 def test_without_a_curriculum_the_weights_undo_the_skipping():
