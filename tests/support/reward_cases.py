@@ -74,6 +74,10 @@ def error_per_token(kind: str, rate: float, seed: int, prompts: int, batches: in
         groups = allocator.batch(step)
         for group in groups if step >= batches // 4 else ():
             i, size, weight = int(group.prompt), len(group.members), group.weight
+            if size < 2 and group.shadow:  # it has lost the other verdicts, so its tokens give no gradient
+                assert not any(member.coefficient for member in group.members)
+                found[1] += size
+                continue
             baseline = allocator._scheduler.groups[group.group].target_rule.baseline
             moments = _moments(kind, i % 4 > 0) @ [1 - rates[i], rates[i]]
             ours, fours = _error(moments, size, baseline), _error(moments, 4, PriorBaseline(1, 1, 0, 0))

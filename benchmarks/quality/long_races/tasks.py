@@ -13,7 +13,7 @@ from benchmarks.common import sources
 from benchmarks.common import tasks as real
 from benchmarks.common.sources import Row
 from benchmarks.quality.long_races.noisy import warm_up as with_words
-from benchmarks.quality.long_races.noisy import with_dead_prompts
+from benchmarks.quality.long_races.noisy import with_dead_prompts, without_dead_prompts
 from benchmarks.quality.long_races.rewards import same_result, same_text
 from benchmarks.quality.long_races.supervised import cut_and_warmed_up
 from examples.arithmetic import chains
@@ -121,6 +121,7 @@ TASKS = {
     "arithmetic": Task(arithmetic, same_result, 80, SMALL, ARITHMETIC_MODEL),
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
+    "noisy_alive": NOISY._replace(pool=without_dead_prompts),
     "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, {}, real.MODEL, sampled_prompts=64),
     "calls": Task(calls, CALLS.reward, CALLS.max_tokens, {}, real.MODEL, sampled_prompts=64),
 }

@@ -126,7 +126,7 @@ class AdaptivePlanner(GroupPlanner):
             prompt_cost=stats.group_cost,
             prior_strength=np.array([one.a + one.b for one in evidence]),
             prior_share=np.ones(len(k)) if levels.binary else levels.gap**2 * of_outcome / of_reward,
-            sensitivity=k / (1 - (1 - k) * stats.posterior.mean()),
+            sensitivity=np.minimum(np.sqrt(k) / (1 - (1 - k) * stats.posterior.mean()), 1),
             preference=self.policy.preferences(self._without_odd_rewards(stats), strata),
             strength=self._strength,
             min_rollouts=np.full(len(k), min(max(stats.min_rollouts, 1 if alone else 2), stats.max_rollouts)),

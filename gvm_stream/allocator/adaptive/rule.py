@@ -130,7 +130,7 @@ class Candidates(NamedTuple):
     prior_share: Floats
     """Share of the reward variance whose baseline has the prior. The rest has the leave-one-out baseline."""
     sensitivity: Floats
-    """Factor by which an error of the pass rate enters the baseline."""
+    """Effect of an error of the pass rate on the gradient's standard deviation, relative to that with equal norms."""
     preference: Floats
     strength: float
     min_rollouts: Ints
