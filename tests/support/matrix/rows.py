@@ -122,6 +122,7 @@ EXTRA = [
     Row("Qwen3", "bfloat16", "vllm", ranks=2, policy="adaptive", extra="pace"),
     Row("Gemma-3", weights="lora", ranks=2, extra="pace"),
     Row("Qwen3", "bfloat16", weights="lora", ranks=2, policy="adaptive", extra="keep"),
+    Row("Qwen2", "bfloat16", "vllm", "lora", ranks=2, policy="adaptive", reward="shaped", extra="merge"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
@@ -314,7 +315,9 @@ def write_config(row: Row, folder: Path) -> Path:
     if row.extra == "auto_lr":
         config["learner"] |= {"lr": "auto", "schedule": "linear"}
         del config["learner"]["muon_lr"]
-    if row.extra == "prefix":
+    if row.extra == "merge":
+        config["learner"] |= {"mini_batches": 4, "merge_mini_batches": True}
+    if row.extra in ("prefix", "merge"):
         config["data"] |= {"system": "+".join(map(str, range(40))), "max_prompt_tokens": 160}
     if row.extra == "encoder":
         config["learner"]["train_vision_encoder"] = True
