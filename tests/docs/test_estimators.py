@@ -64,6 +64,6 @@ def test_opob_gains_what_is_reported_where_grad_sq_norms_differ(row: tuple[str, 
 
 
 @pytest.mark.parametrize(("k", "advantages"), [(1, [0.67, -0.67]), (0.08, [1, -0.14])])
-def test_the_advantages_of_the_mixed_prompt_in_the_manual(k, advantages):
+def test_the_advantages_of_a_success_and_a_failure_in_the_manual(k, advantages):
     coefficients = PriorBaseline(1, 1, 0, 1, k).coefficients([1, 0], [True, False], [0.5, 0.5])
     assert 2 * coefficients == pytest.approx(advantages, abs=0.005)

@@ -23,7 +23,8 @@ from gvm_stream.reward_signal import SAME_REWARD
 
 MIN_ADVANTAGE = 0.1
 """Distance from 0 or 1 within which a baseline is rounded to it. A group with the expected outcomes then has no
-gradient, and the learner skips it."""
+gradient, and the learner skips it. Near 1, the rounding is random and keeps the mean. Otherwise a model with a high
+pass rate would get only negative advantages, which wreck it if rollouts are off-policy."""
 
 
 def norm_ratios(stats: PromptStats) -> Floats:
@@ -47,6 +48,8 @@ class PriorBaseline(msgspec.Struct, frozen=True):
     binary: bool = False
     """True if nearly all rewards are one of these two. The rest then has no baseline, so that an odd reward changes no
     other advantage."""
+    offset: float = 1.0
+    """Random number from 0 to 1, for the rounding of a baseline near 1."""
 
     def coefficients(self, rewards: Sequence[float], successes: Sequence[bool], weights: Sequence[float]) -> Floats:
         """Return the weighted advantages w (r - baseline) [n] of a complete group, in launch order."""
@@ -72,7 +75,9 @@ class PriorBaseline(msgspec.Struct, frozen=True):
         unexplained = (of_others * (1 - of_others) - explained) * (total + 1 + others) / (total + 2)
         slope = others * explained / step / (unexplained + others * explained)
         low, high = mean - slope * of_others, mean + slope * (1 - of_others)
-        return 0.0 if low < MIN_ADVANTAGE else low, 1.0 if high > 1 - MIN_ADVANTAGE else high
+        if high > 1 - MIN_ADVANTAGE:
+            high = 1 - MIN_ADVANTAGE * (1 - high > self.offset * MIN_ADVANTAGE)
+        return 0.0 if low < MIN_ADVANTAGE else low, high
 
 
 def _mean_of_others(values: Floats, weights: Floats) -> Floats:

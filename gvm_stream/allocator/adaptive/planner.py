@@ -94,7 +94,8 @@ class AdaptivePlanner(GroupPlanner):
             control = place < drawn.shadows or stats.rng.random() < control_share * self.capabilities.curriculum
             fewest = math.ceil(control_size + offset) if control else int(candidates.min_rollouts[i])
             own_scale, most = scale * weight / float(keep_probs[i]), fewest if control else stats.max_rollouts
-            prior = PriorBaseline(known.a, known.b, levels.failure, levels.gap, ratios[i], levels.pass_or_fail)
+            rewards = levels.failure, levels.gap, ratios[i], levels.pass_or_fail
+            prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
             rule = TargetRule(known, slopes, own_scale, fewest, most, rounds and not control, offset, prior)
             required = int(positions[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
             between = importance**2 * float(between_prompts[i])

@@ -95,3 +95,12 @@ def test_a_response_without_a_verdict_ranks_with_the_mean_of_its_prompt_and_not_
     for kind in range(2):  # a left-out response has the advantage 0, so the others must average 0
         totals = [sum(member.coefficient for member in g.members) for g in groups if number(g) % 2 == kind]
         assert fmean(totals) == pytest.approx(0, abs=0.02)
+
+
+def test_the_rare_failures_of_solved_prompts_are_balanced_by_few_of_their_successes():
+    made, rng = adaptive(), Random(0)
+    batches = run_steps(made, 60, lambda item: scored(rng.random() < 0.96, energy=1))[10:]
+    members = [member for groups in batches for group in groups for member in group.members]
+    up, down = (sum(max(sign * member.coefficient, 0) for member in members) for sign in (1, -1))
+    assert 0.8 < up / down < 1.6
+    assert fmean(member.coefficient != 0 for member in members) < 0.6
