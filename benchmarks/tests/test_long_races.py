@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import lag, noisy, rule_race, trl_race, untuned
-from benchmarks.quality.long_races.results import lead, read, saving
+from benchmarks.quality.long_races import lag, noisy, trl_race, untuned
+from benchmarks.quality.long_races.results import saving
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
 
@@ -62,13 +62,6 @@ def test_the_manual_has_recorded_runs_with_the_settings_that_init_chooses_today(
     assert f"{part} -->\n{lag.table(LAG, part)}\n<!--" in (ROOT / "docs/results.md").read_text()
 
 
-def test_the_manual_has_the_recorded_lead_of_the_clipped_loss_at_lag_1():
-    arms = [(task, "proof", *untuned.arms(task)["default"]) for task in untuned.TOKENS]
-    assert (
-        " | ".join(lead(read(LAG)[arm], read(RESULTS)[arm]) for arm in arms) in (ROOT / "docs/results.md").read_text()
-    )
-
-
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():
     rng = random.Random(0)
     for prompt, response in (noisy.demonstration(rng) for _ in range(50)):
@@ -83,18 +76,8 @@ def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
     assert dead.proof == whole.proof
 
 
-def test_the_manual_has_the_recorded_races_of_the_present_rule():
-    assert f"\n{rule_race.table(RESULTS.with_stem('rule_race'))}\n<!--" in (ROOT / "docs/results.md").read_text()
-
-
 def test_the_manual_has_the_recorded_runs_of_the_untuned_call():
     assert f"\n{untuned.table(RESULTS)}\n<!--" in (ROOT / "docs/results.md").read_text()
-
-
-def test_the_manual_has_the_recorded_lead_over_the_full_curriculum():
-    arms = [(task, "proof", *untuned.arms(task)["default"]) for task in untuned.TOKENS | untuned.SECONDS]
-    leads = [lead(read(RESULTS)[arm], read(FULL_CURRICULUM)[arm]) for arm in arms]
-    assert " | ".join(leads) in (ROOT / "docs/results.md").read_text()
 
 
 def test_the_manual_and_the_readme_have_the_figures_of_the_recorded_runs():

@@ -16,8 +16,7 @@ from typing import NamedTuple
 
 from benchmarks.quality.long_races.results import Runs, interval, lead, mean, read
 from benchmarks.quality.long_races.table import markdown
-from benchmarks.quality.long_races.trial import UNTUNED, Trial
-from benchmarks.quality.long_races.untuned import GRPO, SEEDS
+from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
 from benchmarks.speed.long_responses.schedules import QWEN3_8B
 from benchmarks.speed.long_responses.simulation import PROMPTS
 from gvm_stream.config.recipe_forms import CURRENT_FORM

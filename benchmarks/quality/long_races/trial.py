@@ -13,7 +13,9 @@ from gvm_stream.config.resolve import with_options
 FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
 ORACLE = "benchmarks.quality.long_races.oracle:Oracle"
+SEEDS = range(201, 206)
 UNTUNED = "train"
+GRPO = 'run.recipe="grpo" learner.kl_coefficient=0'
 COMMON = {
     "producer.engine": "transformers",
     "learner.kl_coefficient": 0.0,

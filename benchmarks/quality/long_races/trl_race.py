@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.quality.long_races import untuned
 from benchmarks.quality.long_races.results import Runs, interval, mean, read, saving
 from benchmarks.quality.long_races.table import ENDS, ends, markdown, ratio
+from benchmarks.quality.long_races.trial import SEEDS as ALL_SEEDS
 from benchmarks.quality.long_races.trial import UNTUNED, Trial
 
-SEEDS = untuned.SEEDS[:3]
+SEEDS = ALL_SEEDS[:3]
 Arm = tuple[int, str]
 """A budget in tokens, and the `Trial.arm`."""
 

@@ -1,68 +1,88 @@
 """The untuned call of `train` against its baselines. Every arm measures its own learning rate.
 
-python -m benchmarks.quality.long_races.untuned [--equal-time] > QUEUE
+python -m benchmarks.quality.long_races.untuned [--equal-time SECONDS] > QUEUE
 python -m benchmarks.quality.long_races.untuned --table KEEP/results.jsonl
 """
 
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.quality.long_races.results import lead, read
+from benchmarks.quality.long_races import lag
+from benchmarks.quality.long_races.results import Runs, lead, mean, read
 from benchmarks.quality.long_races.table import ENDS, ends, markdown
-from benchmarks.quality.long_races.trial import UNTUNED, Trial
+from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
 
+FORMER = Path(__file__).parents[2] / "results/former_rule.jsonl"
+"""Runs of the default with the rule of commit 0c76aed3."""
 TOKENS = {"arithmetic": 70_000, "spans": 12_000, "roles": 9_000}
-"""Budget of the default on each small task. GRPO gets three times as much."""
-SECONDS = dict.fromkeys(("slots", "calls"), 720)
-"""Budget of every arm with SmolLM2. A queue that has one core to itself spends as many CPU seconds."""
-SEEDS = range(201, 206)
-PAIRS = "allocation.rollouts_per_prompt=2 allocation.min_rollouts=2 allocation.max_rollouts=2"
-GRPO = 'run.recipe="grpo" learner.kl_coefficient=0'
+"""Budget of the default on each small task."""
+TIMED = "slots", "calls"
 UNIFORM = 'run.recipe="recommended-4" allocation.policy="uniform" allocation.estimates="learned"'
 
+Race = dict[str, tuple[str, int, str]]
+"""Task, budget in tokens and keys, by the name of the arm."""
 
-def arms(task: str) -> dict[str, tuple[int, str]]:
-    """Return the budget in tokens and the keys of each arm."""
-    if tokens := TOKENS.get(task):
-        return {
-            "default": (tokens, UNTUNED),
-            "groups of two": (tokens, f"{UNTUNED} {PAIRS}"),
-            "grpo": (3 * tokens, f"{UNTUNED} {GRPO}"),
+
+def by_tokens() -> Iterator[Race]:
+    one_gpu, whole, half = lag.chosen(1), lag.TOKENS, lag.TOKENS // 2
+    yield {
+        "default": ("noisy_dead", half, one_gpu),
+        "oracle": ("noisy_alive", half, one_gpu),
+        "grpo, twice the tokens": ("noisy_dead", whole, f"{one_gpu} {GRPO}"),
+    }
+    yield {"default": ("noisy", whole, one_gpu), "grpo": ("noisy", whole, f"{one_gpu} {GRPO}")}
+    for task, tokens in TOKENS.items():
+        yield {
+            "start": (task, 0, "start"),
+            "default": (task, tokens, UNTUNED),
+            "grpo": (task, tokens, f"{UNTUNED} {GRPO}"),
+            "grpo, thrice the tokens": (task, 3 * tokens, f"{UNTUNED} {GRPO}"),
         }
-    timed = f"{UNTUNED} run.max_seconds={SECONDS[task]}"
-    return {"default": (0, timed), "uniform": (0, f"{timed} {UNIFORM}"), "grpo": (0, f"{timed} {GRPO}")}
 
 
-def trials(*, equal_time: bool) -> list[Trial]:
-    tasks, seeds = (SECONDS, SEEDS[:3]) if equal_time else (TOKENS, SEEDS)
-    starts = [Trial(task, seeds[0], 0, "start") for task in tasks]
-    return starts + [Trial(task, seed, *arm) for seed in seeds for task in tasks for arm in arms(task).values()]
+def by_time(seconds: int) -> Iterator[Race]:
+    """A queue that has one core to itself spends as many CPU seconds on each run."""
+    timed = f"{UNTUNED} run.max_seconds={seconds}"
+    arms = {"start": "start", "default": timed, "uniform": f"{timed} {UNIFORM}", "grpo": f"{timed} {GRPO}"}
+    return ({name: (task, 0, keys) for name, keys in arms.items()} for task in TIMED)
+
+
+def trials(seconds: int | None) -> list[Trial]:
+    races, seeds = ([*by_time(seconds)], SEEDS[:3]) if seconds else ([*by_tokens()], SEEDS)
+    arms = [(seed, *arm) for seed in seeds for race in races for arm in race.values()]
+    return [Trial(task, seed, n, keys) for seed, task, n, keys in arms if keys != "start" or seed == seeds[0]]
 
 
 def table(results: Path) -> str:
-    found = read(results)
+    def rows(race: Race) -> Iterator[list[str]]:
+        found = {name: _runs(results, *arm) for name, arm in race.items()}
+        for name, runs in (found | {"0c76aed3": _runs(FORMER, *race["default"])}).items():
+            if runs:
+                compared = name not in ("start", "default") and runs.keys() & found["default"].keys()
+                batches = f"{mean(runs, 'batches'):.0f}" * (name != "start")
+                yield [race["default"][0], name, batches, *ends(runs), lead(found["default"], runs) if compared else ""]
 
-    def rows(task: str) -> Iterator[list[str]]:
-        own = found.get((task, "proof", *arms(task)["default"]), {})
-        for name, arm in ({"start": (0, "start")} | arms(task)).items():
-            if runs := found.get((task, "proof", *arm)):
-                compared = name not in ("start", "default") and own.keys() & runs.keys()
-                yield [task, name, *ends(runs), lead(own, runs) if compared else ""]
+    header = "Task", "Arm", "Batches", *ENDS, "Lead of the default"
+    return markdown(header, (row for race in (*by_tokens(), *by_time(0)) for row in rows(race)))
 
-    header = "Task", "Arm", *ENDS, "Lead of the default"
-    return markdown(header, (row for task in TOKENS | SECONDS for row in rows(task)))
+
+def _runs(results: Path, task: str, tokens: int, keys: str) -> Runs:
+    """Return the runs of an arm, whatever their time limit was."""
+    found = {(*race, re.sub(r"(?<=max_seconds=)\d+", "0", arm)): runs for (*race, arm), runs in read(results).items()}
+    return found.get((task, "proof", tokens, keys), {})
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     mode = arguments.add_mutually_exclusive_group()
-    mode.add_argument("--equal-time", action="store_true", help="print the queue of SmolLM2")
+    mode.add_argument("--equal-time", type=int, nargs="?", const=720, metavar="SECONDS", help="the queue of SmolLM2")
     mode.add_argument("--table", type=Path, metavar="RESULTS")
     options = arguments.parse_args()
-    print(table(options.table) if options.table else "\n".join(map(str, trials(equal_time=options.equal_time))))
+    print(table(options.table) if options.table else "\n".join(map(str, trials(options.equal_time))))
 
 
 if __name__ == "__main__":
