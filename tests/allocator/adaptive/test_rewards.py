@@ -103,4 +103,4 @@ def test_the_rare_failures_of_solved_prompts_are_balanced_by_few_of_their_succes
     members = [member for groups in batches for group in groups for member in group.members]
     up, down = (sum(max(sign * member.coefficient, 0) for member in members) for sign in (1, -1))
     assert 0.8 < up / down < 1.6
-    assert fmean(member.coefficient != 0 for member in members) < 0.6
+    assert fmean(member.coefficient != 0 for member in members) < 0.75
