@@ -83,13 +83,18 @@ class RecentRewards(msgspec.Struct):
         )
 
     def usual(self) -> RewardLevels:
-        """Return the levels of the rewards, without the share `RARE` at either end."""
-        by_outcome = self._by_outcome()
+        """Return the levels of the rewards, without the share `RARE` at either end. Rare rewards count all the same if
+        they show a much smaller gap, as the successes of a hard task with a small scale do."""
+        failures, successes = by_outcome = self._by_outcome()
         rare = int(RARE * sum(map(len, by_outcome)))
         ranges = [_trimmed_range(rewards, rare) for rewards in by_outcome if rewards] or [(0.0, 0.0)]
-        gap = max(ranges[-1][0] - ranges[0][1], 0.0)
-        mean_gap = fmean(by_outcome[1]) - fmean(by_outcome[0]) if gap else 0.0
-        return RewardLevels(ranges[0][1], gap, all(low == high for low, high in ranges), mean_gap)
+        failure, success, binary = ranges[0][1], ranges[-1][0], all(low == high for low, high in ranges)
+        if success <= failure:
+            return RewardLevels(failure, 0.0, binary, 0.0)
+        highest, lowest = max(r for r in failures if r < success), min(r for r in successes if r > failure)
+        if MAX_SCALE_RATIO * (lowest - highest) < success - failure:
+            failure, success, binary = highest, lowest, False
+        return RewardLevels(failure, max(success - failure, 0.0), binary, fmean(successes) - fmean(failures))
 
     def scale(self, batch: Sequence[GroupRewards], min_mixed: int = MIN_MIXED) -> RewardScale:
         """Return the scale for a batch. One with only successes or only failures has no gap, so that a reward which

@@ -104,3 +104,19 @@ def test_the_rare_failures_of_solved_prompts_are_balanced_by_few_of_their_succes
     up, down = (sum(max(sign * member.coefficient, 0) for member in members) for sign in (1, -1))
     assert 0.8 < up / down < 1.6
     assert fmean(member.coefficient != 0 for member in members) < 0.75
+
+
+@pytest.mark.parametrize(("rate", "failure"), [(0.1, 0), (0.1, -100), (0.9, -100)])
+def test_a_small_task_with_a_rare_outcome_gets_no_baseline_of_a_larger_scale(rate, failure):
+    made, rng = adaptive(), Random(0)
+
+    def outcome(item):
+        if number(item) % 50:
+            return scored(100 if rng.random() < 0.5 else failure)
+        return scored(rng.random() < rate)
+
+    small = [group for groups in run_steps(made, 40, outcome) for group in groups if not number(group) % 50]
+    known = max(next(g.step for g in small if g.successes), next(g.step for g in small if g.failures))
+    later = [group for group in small if known < group.step < known + 20]
+    assert len(later) > 3
+    assert max(abs(advantage) for group in later for advantage in advantages(group)) < 2
