@@ -1,13 +1,12 @@
 """The untuned call of `train` against its baselines. Every arm measures its own learning rate.
 
-python -m benchmarks.quality.long_races.untuned [--equal-time SECONDS] > QUEUE
+python -m benchmarks.quality.long_races.untuned [--smollm2] > QUEUE
 python -m benchmarks.quality.long_races.untuned --table KEEP/results.jsonl
 """
 
 from __future__ import annotations
 
 import argparse
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,7 +19,8 @@ FORMER = Path(__file__).parents[2] / "results/former_rule.jsonl"
 """Runs of the default with the rule of commit 0c76aed3."""
 TOKENS = {"arithmetic": 70_000, "spans": 12_000, "roles": 9_000}
 """Budget of the default on each small task."""
-TIMED = "slots", "calls"
+BATCHES, TIMED = {"slots": 49, "calls": 13}, f"{UNTUNED} run.max_seconds=720"
+"""Budgets with SmolLM2. The batches are those that uniform groups made in that time."""
 UNIFORM = 'run.recipe="recommended-4" allocation.policy="uniform" allocation.estimates="learned"'
 
 Race = dict[str, tuple[str, int, str]]
@@ -44,15 +44,16 @@ def by_tokens() -> Iterator[Race]:
         }
 
 
-def by_time(seconds: int) -> Iterator[Race]:
-    """A queue that has one core to itself spends as many CPU seconds on each run."""
-    timed = f"{UNTUNED} run.max_seconds={seconds}"
-    arms = {"start": "start", "default": timed, "uniform": f"{timed} {UNIFORM}", "grpo": f"{timed} {GRPO}"}
-    return ({name: (task, 0, keys) for name, keys in arms.items()} for task in TIMED)
+def with_smollm2() -> Iterator[Race]:
+    for task, batches in BATCHES.items():
+        counted = f"{UNTUNED} run.steps={batches}"
+        arms = {"start": "start", "default": counted, "uniform": f"{counted} {UNIFORM}"}
+        arms |= {"uniform, 12 minutes": f"{TIMED} {UNIFORM}", "grpo, 12 minutes": f"{TIMED} {GRPO}"}
+        yield {name: (task, 0, keys) for name, keys in arms.items()}
 
 
-def trials(seconds: int | None) -> list[Trial]:
-    races, seeds = ([*by_time(seconds)], SEEDS[:3]) if seconds else ([*by_tokens()], SEEDS)
+def trials(*, smollm2: bool) -> list[Trial]:
+    races, seeds = ([*with_smollm2()], SEEDS[:3]) if smollm2 else ([*by_tokens()], SEEDS)
     arms = [(seed, *arm) for seed in seeds for race in races for arm in race.values()]
     return [Trial(task, seed, n, keys) for seed, task, n, keys in arms if keys != "start" or seed == seeds[0]]
 
@@ -60,29 +61,29 @@ def trials(seconds: int | None) -> list[Trial]:
 def table(results: Path) -> str:
     def rows(race: Race) -> Iterator[list[str]]:
         found = {name: _runs(results, *arm) for name, arm in race.items()}
-        for name, runs in (found | {"0c76aed3": _runs(FORMER, *race["default"])}).items():
+        task, tokens, keys = race["default"]
+        found["0c76aed3"] = _runs(FORMER, task, tokens, TIMED if task in BATCHES else keys)
+        for name, runs in found.items():
             if runs:
                 compared = name not in ("start", "default") and runs.keys() & found["default"].keys()
                 batches = f"{mean(runs, 'batches'):.0f}" * (name != "start")
-                yield [race["default"][0], name, batches, *ends(runs), lead(found["default"], runs) if compared else ""]
+                yield [task, name, batches, *ends(runs), lead(found["default"], runs) if compared else ""]
 
     header = "Task", "Arm", "Batches", *ENDS, "Lead of the default"
-    return markdown(header, (row for race in (*by_tokens(), *by_time(0)) for row in rows(race)))
+    return markdown(header, (row for race in (*by_tokens(), *with_smollm2()) for row in rows(race)))
 
 
 def _runs(results: Path, task: str, tokens: int, keys: str) -> Runs:
-    """Return the runs of an arm, whatever their time limit was."""
-    found = {(*race, re.sub(r"(?<=max_seconds=)\d+", "0", arm)): runs for (*race, arm), runs in read(results).items()}
-    return found.get((task, "proof", tokens, keys), {})
+    return read(results).get((task, "proof", tokens, keys), {})
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     mode = arguments.add_mutually_exclusive_group()
-    mode.add_argument("--equal-time", type=int, nargs="?", const=720, metavar="SECONDS", help="the queue of SmolLM2")
+    mode.add_argument("--smollm2", action="store_true", help="print the queue of SmolLM2")
     mode.add_argument("--table", type=Path, metavar="RESULTS")
     options = arguments.parse_args()
-    print(table(options.table) if options.table else "\n".join(map(str, trials(options.equal_time))))
+    print(table(options.table) if options.table else "\n".join(map(str, trials(smollm2=options.smollm2))))
 
 
 if __name__ == "__main__":
