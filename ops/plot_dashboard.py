@@ -19,7 +19,7 @@ from matplotlib.figure import Figure
 OVERVIEW = Path(__file__).parent / "grafana" / "overview.json"
 PANELS = (
     "Tokens a second",
-    "Variance against target",
+    "Variance against equal groups",
     "Rollouts a prompt",
     "Reasons for stopping",
     "Reward",
@@ -60,12 +60,18 @@ def plot(server: str) -> Figure:
     figure = Figure(figsize=(11, 5.2), dpi=130, layout="constrained")
     figure.supxlabel("seconds", fontsize="medium")
     for title, axes in zip(PANELS, figure.subplots(2, 3, sharex=True).flat, strict=True):
+        band = []
         for target in panels[title]["targets"]:
             query = target["expr"].replace('=~"$run"', f"={json.dumps(run)}").replace("$__rate_interval", RATE_INTERVAL)
             for series in ask(server, "query_range", query=query, **span):
                 times, values = np.array(series["values"], dtype=float).T
-                if np.nan_to_num(values).any():
+                if target["legendFormat"] in ("low", "high"):
+                    band.append((times - start, values))
+                elif np.nan_to_num(values).any():
                     axes.plot(times - start, values, label=legend(target["legendFormat"], series["metric"]))
+        if len(band) == 2:
+            axes.set_ylim(axes.get_ylim())  # the first intervals are wide
+            axes.fill_between(*band[0], band[1][1], color="grey", alpha=0.25, linewidth=0)
         axes.set_title(title, loc="left", fontweight="bold", fontsize="medium")
         axes.set_ylim(0, 1.35 * axes.get_ylim()[1])  # room for the legend
         axes.spines[["top", "right"]].set_visible(False)

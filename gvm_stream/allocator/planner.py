@@ -29,7 +29,7 @@ from gvm_stream.allocator.selection.states import prompt_states
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
 from gvm_stream.allocator.statistics.reward_scale import RecentRewards, RewardFloor
-from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
+from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, Exit, Scored
 from gvm_stream.reward_signal import GroupRewards, RewardScale
 
@@ -242,6 +242,18 @@ class GroupPlanner(ABC):
     def curriculum_strength(self) -> float | None:
         """Strength of the curriculum of `adaptive`, from 0 to 1; None if there is none."""
         return None
+
+    repeated_signal = staticmethod(SampledGroup.repeated_signal)
+    """Estimate of a prompt's squared gradient. The replay of journals up to revision 4 has another."""
+
+    @property
+    def variance_calibration(self) -> float:
+        """Real sampling variance over that by the squared norms, both relative to equal groups, as plans assume it."""
+        return 1.0
+
+    def calibrate_variance(self, ratio: float) -> None:  # noqa: B027
+        """Take a measurement of `variance_calibration`. Only the adaptive rule needs one: with a leave-one-out
+        baseline, errors of the squared norms mostly cancel."""
 
     def _rng(self, step: int, purpose: int, earlier: int = 0) -> np.random.Generator:
         key = self._seed, step, purpose

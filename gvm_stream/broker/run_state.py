@@ -279,6 +279,7 @@ class RunState:
             census=allocator.census(),
             meter=allocator.monitor.variance_meter,
         )
+        allocator.planner.calibrate_variance(self.record.variance.calibration())
         if collapse is not None and not again:
             fall = f"from {collapse.first:.2g} to {collapse.last:.2g} nats per token"
             log.warning("the policy's entropy has collapsed, %s. %s %s", fall, MEANING, ADVICE)

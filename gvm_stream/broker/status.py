@@ -306,7 +306,7 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
     for limit, value in per_prompt(budget).items():
         metrics.set("gvm_budget_per_prompt", value, label=limit)
     _export_difficulty(allocator, broker.version, metrics)
-    _export_census(allocator.census(), metrics)
+    _export_census(allocator.census(), state.record.spent_tokens, metrics)
     metrics.set("gvm_prompts_effective", allocator.monitor.effective_prompts())
     rows = state.categories.table()
     for key in ("prompt_share", "rollout_share", "accuracy"):
@@ -314,10 +314,13 @@ def export(broker: Broker, metrics: Metrics, now: float, elapsed: float) -> None
         metrics.set_all(f"gvm_category_{key}", known)
 
 
-def _export_census(census: Census, metrics: Metrics) -> None:
+def _export_census(census: Census, spent_tokens: dict[str, int], metrics: Metrics) -> None:
     for state, prompts in census.prompts.items():
         metrics.set("gvm_prompts_by_state", prompts, label=state)
         metrics.total("gvm_tokens_skipped", census.skipped_tokens[state], label=state)
+        metrics.total("gvm_tokens_by_state", spent_tokens.get(state, 0), label=state)
+    if census.curriculum_strength is not None:
+        metrics.set("gvm_curriculum_strength", census.curriculum_strength)
     if census.calibration_error is not None:
         metrics.set("gvm_calibration_error", census.calibration_error)
     if census.variance_target is not None:

@@ -28,7 +28,7 @@ from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.selection.draw import SELECTION_STREAM
 from gvm_stream.allocator.selection.states import prompt_states
 from gvm_stream.allocator.statistics.reward_scale import MIN_ALIKE, MIN_MIXED, TOLERANCE, WINDOW, RecentRewards
-from gvm_stream.allocator.statistics.sampling_variance import GroupVariance
+from gvm_stream.allocator.statistics.sampling_variance import GroupVariance, SampledGroup
 from gvm_stream.allocator.types import ClosedGroup, Member
 from gvm_stream.reward_signal import SAME_REWARD, GroupRewards, RewardScale
 
@@ -194,6 +194,10 @@ class FirstAdaptivePlanner(AdaptivePlanner):
             if self.policy.curriculum and group.target_rule and closed.members and not group.assisted
         ]
         self._gain.observe(drawn, self.estimates.rewards.unit or 1)
+
+    @staticmethod
+    def repeated_signal(group: SampledGroup, norms: Floats, tokens: Floats) -> float:
+        return float(group.gap**2 * group.repeats(norms, tokens) @ norms) / len(norms)
 
     def _expect_gain(self, prompts: Prompts, version: int) -> None:
         if self.policy.curriculum and (size := len(prompts.ids)):

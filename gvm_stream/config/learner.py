@@ -315,8 +315,8 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
         int,
         Meta(
             ge=0,
-            description="Number of batches between measurements of the gradient's variance. Each costs a quarter "
-            "of a batch under the policy `adaptive`, and two batches under another variance target. 0 means never.",
+            description="Number of batches between measurements of the gradient's noise. It also sets the share of the "
+            "run's time for measuring the sampling variance, which is 0.3 divided by it. 0 turns both off.",
         ),
     ] = 10
     max_grad_norm: Annotated[

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 from statistics import fmean
@@ -14,6 +15,9 @@ from gvm_stream.errors import plain
 from gvm_stream.wire.messages import RelativeVariance, Status
 from gvm_stream.wire.report import RunReport
 
+WIDEST_MARGIN = 0.5
+"""Half an interval, relative to its figure, beyond which the figure is left out."""
+MEASURING_OFF = "learner.measure_every is 0"
 MORE_PROMPTS = (
     "Most of the gradient's variance is between prompts, where more rollouts do not help. For the same tokens, take "
     "more prompts (allocation.prompts_per_step) and a higher target."
@@ -26,20 +30,48 @@ def sizes(sampling: BatchSampling) -> str:
     return f"{sampling.mean:.1f} rollouts per prompt ({sampling.fewest} to {sampling.most})"
 
 
-def stops(sampling: BatchSampling) -> str:
-    return ", ".join(f"{n:,} {STOPS.get(stop, plain(stop))}" for stop, n in Counter(sampling.stops).most_common())
+def stops(sampling: BatchSampling, variance: RelativeVariance | None) -> str:
+    labels = stop_labels(variance)
+    return ", ".join(f"{n:,} {labels.get(stop, plain(stop))}" for stop, n in Counter(sampling.stops).most_common())
+
+
+def stop_labels(variance: RelativeVariance | None) -> dict[str, str]:
+    return STOPS | {"variance_target": "needed size reached"} if variance and not variance.target else STOPS
+
+
+def with_interval(value: float | None, margin: float | None, scale: float | None) -> str:
+    """Return a figure with its 95 % interval. It is empty if that is too wide for the figure, and for the `scale` that
+    it is compared with."""
+    if value is None or margin is None or not 0 < margin <= WIDEST_MARGIN * max(value, scale or 0.0):
+        return ""
+    decimals = max(2, 1 - math.floor(math.log10(max(value, margin))))
+    return f"{value:.{decimals}f} ± {max(margin, 10**-decimals):.{decimals}f}"
+
+
+def measured(variance: RelativeVariance) -> str:
+    return with_interval(variance.measured, variance.margin, variance.target)
+
+
+def between_prompts(variance: RelativeVariance) -> str:
+    return measured(variance) and with_interval(variance.between_prompts, variance.between_margin, variance.measured)
+
+
+def why_unmeasured(variance: RelativeVariance) -> str:
+    if variance.measured is None:
+        return "no group with different rewards has been measured"
+    groups = f"{variance.groups:,} measured group{'s' * (variance.groups != 1)}" if variance.groups else "its sample"
+    return f"the interval from {groups} is too wide"
 
 
 def variances(variance: RelativeVariance, *, between: bool = True) -> str:
-    """Return the figures that are known. The measurement has its 95 % interval."""
-    text = f"target {variance.target:g}"
-    if variance.predicted is not None:
-        text += f", predicted {variance.predicted:.2g}"
-    if variance.measured is not None:
-        margin = "(few samples)" if variance.margin is None else f"± {variance.margin:.2g}"
-        text += f", measured {variance.measured:.2g} {margin}"
-        text += f", between prompts {variance.between_prompts or 0:.2g}" * between
-    return text
+    """Return the figures that are known."""
+    figures = {
+        "target": variance.target and f"{variance.target:g}",
+        "predicted": variance.predicted is not None and f"{variance.predicted:.2g}",
+        "measured": measured(variance),
+        "between prompts": between and between_prompts(variance),
+    }
+    return ", ".join(f"{name} {text}" for name, text in figures.items() if text) or "not known yet"
 
 
 def advice(variance: RelativeVariance | None) -> str:
@@ -67,8 +99,18 @@ def _selection(report: RunReport) -> str:
     if not (strengths := [found for census in counted if (found := census.get("curriculum_strength")) is not None]):
         return "preferred prompts with mixed outcomes"
     if not any(strengths):
-        return "no curriculum, since no gain was measured"
+        return "no curriculum, since no gain was predicted"
     return f"curriculum at {fmean(strengths):.0%} strength on average"
+
+
+def _spent(report: RunReport) -> str:
+    counted = (census for row in report["history"]["steps"] if (census := row.get("census")))
+    spent = sum((Counter(census.get("spent_tokens", {})) for census in counted), Counter())
+    return f"; such prompts got {1 - spent['active'] / spent.total():.0%} of the tokens" if spent.total() else ""
+
+
+def measures(report: RunReport) -> bool:
+    return bool(report["config"]["learner"]["measure_every"])
 
 
 def overall_variance(report: RunReport) -> RelativeVariance | None:
@@ -86,15 +128,19 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         most=max(one.most for one in batches),
         stops=sum((Counter(one.stops) for one in batches), Counter()),
     )
-    yield "allocation", sizes(whole) + f"; groups: {stops(whole)}" * bool(whole.stops.keys() - {"all_ended", "control"})
+    variance, adaptive = overall_variance(report), whole.stops.keys() - {"all_ended", "control"}
+    yield "allocation", sizes(whole) + f"; groups: {stops(whole, variance)}" * bool(adaptive)
     if report["allocation"].get("selects_prompts") and (census := report["history"]["steps"][-1].get("census")):
         counts = Counter(census["prompts"])
         rare = f"{counts['solved']:,} solved and {counts['hopeless']:,} hopeless"
-        yield "selection", f"{_selection(report)}; at the end, {rare} of {counts.total():,}"
+        yield "selection", f"{_selection(report)}; at the end, {rare} of {counts.total():,}{_spent(report)}"
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"
-    if variance := overall_variance(report):
+    if variance:
         uniform = max(report["config"]["allocation"]["rollouts_per_prompt"], 2)
-        yield "gradient variance", f"{variances(variance, between=False)}, relative to fixed groups of {uniform:g}"
+        text = f"{variances(variance, between=False)}, relative to fixed groups of {uniform:g}"
+        if not measured(variance):
+            text += f"; no measurement: {why_unmeasured(variance) if measures(report) else MEASURING_OFF}"
+        yield "gradient variance", text
         if text := advice(variance):
             yield "advice", text

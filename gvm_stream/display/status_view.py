@@ -69,7 +69,8 @@ def _figures(status: Status) -> Table:
         table.add_row("not spent", f"{not_spent(census)} on skipped prompts; others took their place")
         table.add_row("estimates", calibration(census) + plan_of(status, census))
         if census.sampling:
-            table.add_row("groups", f"{allocation.sizes(census.sampling)}; {allocation.stops(census.sampling)}")
+            stops = allocation.stops(census.sampling, status.variance)
+            table.add_row("groups", f"{allocation.sizes(census.sampling)}; {stops}")
     if status.variance:
         table.add_row("variance", f"{allocation.variances(status.variance)}. {allocation.advice(status.variance)}")
     if status.price is not None:

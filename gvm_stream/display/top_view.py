@@ -230,7 +230,7 @@ def _allocation(status: Status) -> list[Text]:
     sampling = status.census.sampling if status.census else None
     rows = {
         "variance": status.variance and allocation.variances(status.variance),
-        "groups": sampling and f"{allocation.newest_batch(status)}; {allocation.stops(sampling)}",
+        "groups": sampling and f"{allocation.newest_batch(status)}; {allocation.stops(sampling, status.variance)}",
     }
     return [
         Text.assemble((f"{label:10}", "dim"), text, no_wrap=True, overflow="ellipsis")

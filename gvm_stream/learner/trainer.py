@@ -29,7 +29,7 @@ from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.rate_control import RateControl
-from gvm_stream.learner.sampling_variance import measure_variance, responses_to_measure
+from gvm_stream.learner.sampling_variance import VarianceMeasurement
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.success_replay import SuccessReplay
 from gvm_stream.learner.variance import GradientNoise
@@ -39,7 +39,7 @@ from gvm_stream.models.loading import compute_device
 from gvm_stream.models.packing import computed_tokens, shared_tokens
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import Sample, SampleGroup
-from gvm_stream.wire.messages import MeasuredVariance, NoiseStats, StepStats, TrainGroup
+from gvm_stream.wire.messages import NoiseStats, StepStats, TrainGroup
 from gvm_stream.wire.samples import decode_group
 
 log = logging.getLogger(__name__)
@@ -102,6 +102,7 @@ class Trainer:
         self._optimizers = make_optimizers(model, config.learner)
         self._rates = LearningRates(config)
         self._control = RateControl(config, self._gradient, self._guard, self._ranks)
+        self._variance = VarianceMeasurement(config, self._gradient, self._guard, self._ranks)
         self._average = make_average(model, config.learner)
         self._replay = self._empty_replay()
         self.trained_steps = 0
@@ -137,7 +138,9 @@ class Trainer:
             for k, mini_batch in enumerate(dealt)
         ]
         parts = self._replay.added_to(parts, decoded, step)
-        variance = self._measure_variance(decoded, plan, step, on_progress) if measured and plan.rows else None
+        planned = time.monotonic()
+        variance = self._variance.measure(decoded, step, on_progress) if plan.rows else None
+        variance_seconds = time.monotonic() - planned
         done: list[_Done] = []
         packed = self._guard.run(lambda: self._gradient.prepare(parts, on_progress))
         self._control.begin_batch(step, steps or self._config.run.steps, decoded, updates)
@@ -195,6 +198,7 @@ class Trainer:
             lr_warning=self._control.peak.warning,
             sampler_kl=metrics.sampler_kl,
             replay_share=self._replay.last_share,
+            variance_seconds=variance_seconds if variance else 0.0,
         )
         grad_sq_norms = {}
         if learner.energies == "lm_head" and not skipped:
@@ -259,21 +263,6 @@ class Trainer:
         those that get many rollouts."""
         values = [[*map(figure, group.rollouts)] for group in groups if group.rollouts]
         return _mean([*(map(_mean, values) if self._config.allocation.has_target else chain(*values))])
-
-    def _measure_variance(
-        self, groups: Sequence[SampleGroup], plan: BatchPlan, step: int, on_progress: Callable[[], None]
-    ) -> MeasuredVariance | None:
-        if not (responses := responses_to_measure(self._config, step, plan.rows, self._gradient.planner)):
-            return None
-
-        def backward(sample: Sample) -> None:
-            with fast_products(self._device, self._config.model.dtype, self._model):
-                self._gradient.add_score(sample, on_progress)
-
-        sizes = responses, max(self._config.allocation.rollouts_per_prompt, 2)
-        return self._guard.run(
-            lambda: measure_variance(groups, *sizes, self._model, backward, step, self._ranks.proceed)
-        )
 
     def _mini_batch(
         self,

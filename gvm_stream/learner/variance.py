@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 import numpy as np
@@ -77,7 +77,7 @@ class GradientSketch:
         self.device = self._parameters[0].device
         self._sharded = isinstance(self._parameters[0], DTensor)
         self._seed = seed
-        count = 2 * min(CHUNK, max(parameter.numel() for parameter in self._parameters))
+        count = 2 * min(CHUNK, sum(parameter.numel() for parameter in self._parameters))
         self._signs = _signs(count, torch.Generator(self.device).manual_seed(seed)).float()
         """Random signs of the sketch. Each chunk reads them from a random offset, and has a random sign of its own."""
 
@@ -87,17 +87,28 @@ class GradientSketch:
         rng = random.Random(self._seed)
         sketch = torch.zeros(BUCKETS, device=self.device)
         first = 0
-        for parameter in self._parameters:
-            gradient = parameter.grad
-            for chunk in torch.split(local_part(parameter if gradient is None else gradient).flatten(), CHUNK):
-                offset, sign = rng.randrange(len(self._signs) - len(chunk) + 1), rng.choice((-1, 1))
-                if gradient is not None:
-                    signed = chunk * self._signs[offset : offset + len(chunk)]
-                    if rest := -len(chunk) % BUCKETS:
-                        signed = torch.nn.functional.pad(signed, (0, rest))
-                    sketch.add_(signed.view(-1, BUCKETS).sum(0).roll(first % BUCKETS), alpha=sign)
-                first += chunk.numel()
+        for chunk in self._chunks():
+            offset, sign = rng.randrange(len(self._signs) - len(chunk) + 1), rng.choice((-1, 1))
+            signed = chunk * self._signs[offset : offset + len(chunk)]
+            if rest := -len(chunk) % BUCKETS:
+                signed = torch.nn.functional.pad(signed, (0, rest))
+            sketch.add_(signed.view(-1, BUCKETS).sum(0).roll(first % BUCKETS), alpha=sign)
+            first += len(chunk)
         return sketch
+
+    def _chunks(self) -> Iterator[Tensor]:
+        """Yield the gradient in chunks. Small tensors are joined, since each operation has a fixed cost."""
+        joined, size = list[Tensor](), 0
+        for parameter in self._parameters:
+            own, gradient = local_part(parameter), parameter.grad
+            flat = own.new_zeros(1).expand(own.numel()) if gradient is None else local_part(gradient).flatten()
+            for part in flat.split(CHUNK) if len(flat) > CHUNK else [flat]:
+                if size + len(part) > CHUNK:
+                    yield torch.cat(joined) if len(joined) > 1 else joined[0]
+                    joined, size = [], 0
+                joined.append(part)
+                size += len(part)
+        yield torch.cat(joined)
 
     def products(self, sketches: list[Tensor]) -> Floats:
         """Return the inner products [K, K] of the gradients with these sketches. All ranks must call it."""

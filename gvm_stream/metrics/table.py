@@ -22,7 +22,7 @@ from gvm_stream.verify.verdict import Cause
 Role = Literal["allocator", "producer", "learner"]
 ROLES: tuple[Role, ...] = get_args(Role)
 
-VARIANCES = ("target", "predicted", "measured", "between_prompts")
+VARIANCES = ("target", "predicted", "measured", "between_prompts", "measured_low", "measured_high", "forecast")
 
 UNKNOWN = math.nan
 """Start value of a gauge whose value must be measured first. 0 would be a false measurement, and an absent series would
@@ -269,8 +269,9 @@ TABLE: tuple[Spec, ...] = (
         "allocator",
         "gauge",
         "gvm_relative_variance",
-        "Variance of the gradient over the sampling variance of equal groups: the target, the allocator's prediction, "
-        "the learner's measurement, and the further variance between prompts. NaN without a variance target.",
+        "Variance of the gradient over the sampling variance of equal groups: a given target, the allocator's "
+        "prediction, the learner's measurement with the bounds of its 95 % interval, and the further variance between "
+        "prompts. Without a target, `forecast` is what the adaptive rule expected to predict. NaN where there is none.",
         "of",
         VARIANCES,
         start=UNKNOWN,
@@ -333,8 +334,24 @@ TABLE: tuple[Spec, ...] = (
     Spec(
         "allocator",
         "counter",
+        "gvm_tokens_by_state",
+        "Generated tokens of the committed batches, by the state of their prompt after the batch.",
+        "state",
+        STATES,
+        unit="tokens",
+    ),
+    Spec(
+        "allocator",
+        "gauge",
+        "gvm_curriculum_strength",
+        "How strongly the adaptive rule prefers prompts with mixed outcomes, from 0 to 1. NaN without a curriculum.",
+        start=UNKNOWN,
+    ),
+    Spec(
+        "allocator",
+        "counter",
         "gvm_tokens_skipped",
-        "Expected tokens of the groups that `elimination` has passed over, by the state of their prompt.",
+        "Expected tokens of the groups that prompt selection has passed over, by the state of their prompt.",
         "state",
         STATES,
         unit="tokens",
@@ -350,7 +367,7 @@ TABLE: tuple[Spec, ...] = (
         "allocator",
         "gauge",
         "gvm_gradient_variance_target",
-        "What `gvm_gradient_variance_predicted` should be, under a variance target or by the plan of `elimination`.",
+        "Planned value of `gvm_gradient_variance_predicted`. Unless a variance target is given, it is a forecast.",
         start=UNKNOWN,
     ),
     Spec(

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
+from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.allocator.types import Scored, Unscorable
 from gvm_stream.config import Config
 from gvm_stream.metrics import Metrics
 from gvm_stream.processes.attempts import report_working
 from gvm_stream.producers.delivery import Delivery
 from gvm_stream.producers.engines.base import Completion, Request
-from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.producers.groups import ComparisonWatch, Ended
 from gvm_stream.producers.holds import Holds
 from gvm_stream.sample import is_evaluation

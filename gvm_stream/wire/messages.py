@@ -302,8 +302,8 @@ class NoiseStats(Message, frozen=True, kw_only=True):
 
 
 class MeasuredVariance(Message, frozen=True, kw_only=True):
-    """Variances of the summed gradient of some groups (learner/sampling_variance.py). Each estimate may be below 0, so
-    add them over batches before dividing."""
+    """Estimates of the variances of a batch's summed gradient, from some of its groups (learner/measured_groups.py).
+    Each may be below 0, so add them over batches, times `weight`, before dividing."""
 
     sampling: float
     """The part from sampling rollouts for the given prompts."""
@@ -311,14 +311,22 @@ class MeasuredVariance(Message, frozen=True, kw_only=True):
     """The same variance with equal groups of `allocation.rollouts_per_prompt`."""
     between_prompts: float
     """The part from drawing the prompts."""
+    predicted: tuple[float, float, float, float] | None = None
+    """`sampling` and `uniform` as the log-probs predict them: estimated from the same groups, and then for all."""
+    weight: float = 1.0
+    """Expected number of measured groups, over the usual predicted variance of a batch."""
+    groups: int = 0
+    """Number of measured groups."""
 
 
 class RelativeVariance(Message, frozen=True, kw_only=True):
     """Variances of the gradient in the unit of the target: the sampling variance of equal groups is 1."""
 
-    target: float
+    target: float | None
+    """None unless one is given."""
     predicted: float | None
-    """Sampling variance by the allocator's coefficients and squared norms."""
+    """Sampling variance by the allocator's coefficients and squared norms. Under a target, the adaptive rule calibrates
+    it by the measurements."""
     measured: float | None = None
     """Sampling variance by the learner's gradients."""
     margin: float | None = None
@@ -327,6 +335,20 @@ class RelativeVariance(Message, frozen=True, kw_only=True):
     """Variance from drawing the prompts, which rollouts cannot lower."""
     mostly_between: bool = False
     """Whether that exceeds the sampling variance by more than a standard error."""
+    forecast: float | None = None
+    """Without a target, what the rule expected `predicted` to be. It steers nothing."""
+    between_margin: float | None = None
+    """Half the 95 % interval of `between_prompts`."""
+    groups: int = 0
+    """Number of groups that were measured."""
+
+    @property
+    def measured_low(self) -> float | None:
+        return None if self.measured is None or self.margin is None else max(self.measured - self.margin, 0.0)
+
+    @property
+    def measured_high(self) -> float | None:
+        return None if self.measured is None or self.margin is None else self.measured + self.margin
 
 
 class StepStats(Message, frozen=True, kw_only=True):
@@ -377,7 +399,7 @@ class StepStats(Message, frozen=True, kw_only=True):
     warning: str = ""
     """Fast paths that the learner has turned off or could not check, with the reasons."""
     variance: MeasuredVariance | None = None
-    """None without a variance target, and for batches on which it is not measured."""
+    """None under a policy without a variance target, and for batches without a gradient."""
     update_kl: float | None = None
     """KL(before || after) of one optimiser step, per token of responses that it did not train on; None for batches on
     which it is not measured."""
@@ -391,6 +413,8 @@ class StepStats(Message, frozen=True, kw_only=True):
     """Share of the batch's positive advantages that replayed responses have."""
     sampler_kl: float = 0.0
     """KL(sampler || policy) per response token trained on, estimated as half the squared log-ratio."""
+    variance_seconds: float = 0.0
+    """The part of `seconds` that went into measuring `variance`."""
 
 
 class StepDone(Message, tag="step", frozen=True, kw_only=True):

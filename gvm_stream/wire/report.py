@@ -87,18 +87,25 @@ class NoiseReport(TypedDict):
 class VarianceReport(TypedDict):
     """Variances of the gradient in the unit of the target: the sampling variance of equal groups is 1."""
 
-    target: float
-    """`allocation.variance_target`, or `allocation.relative_variance`."""
+    target: float | None
+    """`allocation.variance_target`, or `allocation.relative_variance`; null if neither is given."""
+    forecast: NotRequired[float | None]
+    """Without a target, what the adaptive rule expected `predicted` to be. It steers nothing."""
     predicted: float | None
-    """Sampling variance by the allocator's coefficients and squared norms."""
+    """Sampling variance by the allocator's coefficients and squared norms. Under a target, the adaptive rule calibrates
+    it by the measurements."""
     measured: float | None
     """Sampling variance by the learner's gradients."""
     margin: float | None
     """Half the 95 % interval of `measured`; null with fewer than three measurements."""
     between_prompts: float | None
     """Variance from drawing the prompts, which rollouts cannot lower."""
+    between_margin: NotRequired[float | None]
+    """Half the 95 % interval of `between_prompts`."""
     mostly_between: bool
-    """Whether that exceeds the sampling variance by more than a standard error."""
+    """Whether `between_prompts` exceeds the sampling variance by more than a standard error."""
+    groups: NotRequired[int]
+    """Number of groups that were measured."""
 
 
 class SamplingReport(TypedDict):
@@ -167,8 +174,11 @@ class LearnerReport(TypedDict):
     """Most bytes that torch has held so far on the GPU of the learner's first rank; 0 on a CPU."""
     warning: NotRequired[str]
     """Fast paths that the learner has turned off or could not check, with the reasons."""
-    variance: NotRequired[dict[str, float] | None]
-    """One measurement under a variance target, in squared gradient: `sampling`, `uniform` and `between_prompts`."""
+    variance: NotRequired[dict[str, Any] | None]
+    """The batch's term in the [measured variance](allocation.md#reading-the-variance), in squared gradient: `sampling`,
+    `uniform` and `between_prompts`, estimated from so many `groups`. It says little by itself."""
+    variance_seconds: NotRequired[float]
+    """Part of `seconds` that went into measuring it."""
     update_kl: NotRequired[float | None]
     """KL divergence of [one update](training.md#the-learning-rate) in nats per token; null if it was not measured."""
     update_kl_target: NotRequired[float | None]
@@ -190,6 +200,8 @@ class CensusReport(TypedDict):
     """Number of training prompts that are `active`, `solved` and `hopeless`."""
     skipped_tokens: dict[str, int]
     """Expected tokens of the prompts skipped so far, by their state at the time."""
+    spent_tokens: NotRequired[dict[str, int]]
+    """Tokens of this batch, by the state of their prompts after it."""
     calibration_error: float | None
     """Mean absolute difference between predicted and observed pass rates."""
     curriculum_strength: NotRequired[float | None]
@@ -197,7 +209,7 @@ class CensusReport(TypedDict):
     variance: float | None
     """Variance of the batch's gradient, estimated from the gradient norms of its rollouts."""
     variance_target: float | None
-    """Target of that variance, as configured or as planned by prompt selection."""
+    """Planned value of that variance. It is a forecast unless a target is given."""
     sampling: NotRequired[SamplingReport]
     """Sizes of the batch's groups, and why they stopped."""
 

@@ -23,6 +23,7 @@ DID_NOT_HAPPEN = {
     "gvm_heldout_fallen": "the model gets no worse",
     "gvm_batches_repeated": "the learner came back",
     "gvm_connections_refused": "a stranger knocks",
+    "gvm_curriculum_strength": "the policy is adaptive",
     "gvm_gpu_memory_bytes": "there is a GPU",
     "gvm_gpu_memory_used_bytes": "there is a GPU",
     "gvm_engine_preemptions": "the key-value cache is full",

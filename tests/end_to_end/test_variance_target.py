@@ -13,6 +13,7 @@ import gvm_stream
 from gvm_stream.broker.history.variance import pooled
 from gvm_stream.cli import main
 from gvm_stream.display import status_view, terminal, top_view
+from gvm_stream.display.allocation import summary_rows
 from gvm_stream.display.report.sampling import target_verdicts
 from gvm_stream.wire.messages import MeasuredVariance
 from tests.support import ROOT
@@ -39,9 +40,10 @@ def test_one_keyword_sets_the_target_and_every_reader_says_why_prompts_stopped(t
     )
     assert result.report["allocation"]["variance"]["predicted"] == pytest.approx(0.5, rel=0.4)
     summary = " ".join(capsys.readouterr().out.split())
-    assert re.search(r"rollouts per prompt .* \d+ variance target met.* target 0.5, predicted .*, measured", summary)
+    assert re.search(r"rollouts per prompt .* \d+ variance target met.* target 0.5, predicted ", summary)
+    assert any(row["stats"]["variance"] for row in result.report["history"]["steps"])
     page = (result.run_dir / "report.html").read_text()
-    for text in (REASON, "Variance and its target", "between prompts", "Reasons for stopping", "variance target met"):
+    for text in (REASON, "Variance and its target", "Reasons for stopping", "variance target met"):
         assert re.search(text, page)
     for command in ("prompts", "rollouts"):
         for form in ([], ["--json"]):
@@ -70,34 +72,64 @@ def test_progress_status_and_top_say_what_the_allocator_did(keys):
     assert (stage.metrics.registry.get_sample_value("gvm_relative_variance", {"of": "target"}) == 0.5) == bool(keys)
 
 
+def report_of(sampling, uniform, between, *, chosen=False, measure_every=10):
+    columns = np.broadcast_arrays(np.array(sampling, float), uniform, between)
+    found = [
+        MeasuredVariance(sampling=s, uniform=u, between_prompts=b, groups=2)
+        for s, u, b in np.transpose(columns).tolist()
+    ]
+    census = {"sampling": {"rollouts": 4, "fewest": 1, "most": 3, "stops": {"variance_target": 2}}}
+    return {
+        "allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.45, found, chosen=chosen))},
+        "config": {"allocation": {"rollouts_per_prompt": 2}, "learner": {"measure_every": measure_every}},
+        "history": {"steps": [{"step": 0, "stats": {}, "census": census}]},
+    }
+
+
 @pytest.mark.parametrize(
     ("sampling", "between", "answer", "advised"),
     [
         ((0.5, 0.51, 0.49), (2, 2.5, 3), "Yes", True),
-        ((0.3, 0.5, 0.7), (0.1, 0.6, 2), "Within the measurement's error", False),
+        ((0.2, 0.5, 0.8), (0.1, 0.6, 0.7), "Within the measurement's error", False),
         ((0.9, 0.95, 1), (0.2, 0.2, 0.2), "No", False),
-        ((0.5, 0.5), (3, 3), "Too few measurements", False),
     ],
 )
 def test_verdict_and_advice_go_by_the_error_of_the_measurements(sampling, between, answer, advised):
-    found = [MeasuredVariance(sampling=s, uniform=1, between_prompts=b) for s, b in zip(sampling, between, strict=True)]
-    (verdict,) = target_verdicts({"allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.5, found))}})
+    (verdict,) = target_verdicts(report_of(8 * sampling, 1, 8 * between))
     assert (verdict.answer, "prompts_per_step" in verdict.advice) == (answer, advised)
 
 
 @pytest.mark.parametrize(
-    ("sampling", "uniform"),
+    ("sampling", "uniform", "reason"),
     [
-        ((710, 390, 67, -680, -2100), (710, 1100, 4900, 2700, 120_000)),
-        ((390, 240_000, -670, 11_000, 3700, 39_000, 13), (940, 50_000, 1400, 3200, 8500, 14_000, 0)),
+        ((710, 390, 67, -680, -2100), (710, 1100, 4900, 2700, 120_000), "10 measured groups is too wide"),
+        ((390, 240_000, -670, 11_000, 3700, 39_000, 13), (940, 50_000, 1400, 3200, 8500, 14_000, 0), "is too wide"),
+        ((0.5, 0.5), 1, "4 measured groups is too wide"),
+        ((0, 0, 0), 1, "6 measured groups is too wide"),
+        ((1, 1, 1), 0, "no group with different rewards"),
     ],
-    ids=["seems met", "seems missed"],
+    ids=["seems met", "seems missed", "two", "equal", "all solved"],
 )
-def test_one_large_measurement_decides_no_verdict(sampling, uniform):
-    """The figures are from two runs of the arithmetic example."""
-    found = [MeasuredVariance(sampling=s, uniform=u, between_prompts=0) for s, u in zip(sampling, uniform, strict=True)]
-    (verdict,) = target_verdicts({"allocation": {"variance": msgspec.to_builtins(pooled(0.5, 0.5, found))}})
-    assert verdict.answer == "Within the measurement's error"
+@pytest.mark.parametrize("chosen", [False, True])
+def test_a_measurement_whose_interval_says_nothing_is_left_out_with_the_reason(sampling, uniform, reason, chosen):
+    """The first two are from runs of the arithmetic example."""
+    (verdict,) = target_verdicts(report := report_of(sampling, uniform, 0, chosen=chosen))
+    assert verdict.answer == "Too few measurements"
+    for text in (dict(summary_rows(report))["gradient variance"], str(verdict)):
+        assert (reason in text, "±" in text) == (True, False)
+
+
+def test_a_run_that_does_not_measure_says_so():
+    (verdict,) = target_verdicts(report := report_of((), 1, 0, measure_every=0))
+    assert verdict.answer == "Not measured"
+    assert "learner.measure_every is 0" in dict(summary_rows(report))["gradient variance"]
+
+
+def test_without_a_given_target_no_figure_is_called_one():
+    (verdict,) = target_verdicts(report := report_of(12 * (0.3, 0.4), 1, 0, chosen=True))
+    rows = dict(summary_rows(report))
+    assert rows["gradient variance"] == "predicted 0.45, measured 0.35 ± 0.04, relative to fixed groups of 2"
+    assert (verdict.answer, "target" in f"{rows} {verdict}") == ("Yes", False)
 
 
 @pytest.mark.parametrize("count", [5, 10, 30])

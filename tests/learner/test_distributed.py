@@ -36,6 +36,7 @@ from tests.support import forks
 from tests.support.families import save_family
 from tests.support.gate import Gate
 from tests.support.kl_reference import ESTIMATORS, steps_with_reference
+from tests.support.measured_variance import exact_pairs, measured_pairs
 from tests.support.scripted_feed import ScriptedFeed
 from tests.support.stream_processes import (
     CONFIG,
@@ -73,6 +74,8 @@ ONE_IMAGE = {
     "frozen": {"images": [3], "methods": ["gvm_stream.methods.pgpo:Pgpo"]},
     "trained": {"images": [3], "train_vision_encoder": True, "gradient_checkpointing": True},
 }
+MEASURED = (("float32", 0), ("bfloat16", 2))
+"""Types and LoRA ranks with which the variance is measured."""
 TOKENIZER = str(ROOT / "examples" / "arithmetic" / "model")
 
 
@@ -220,6 +223,8 @@ def as_a_rank(task: str, folder: Path) -> None:
         torch.save({when: reductions(when, ranks) for when in ("step", "pass")}, folder / f"reductions-{ranks.rank}.pt")
         torch.save(measured_rates(ranks), folder / f"rates-{ranks.rank}.pt")
         torch.save(first_update_kl(ranks, "bfloat16"), folder / f"kl-{ranks.rank}.pt")
+        variances = [measured_pairs(ranks, *how) for how in MEASURED]
+        torch.save(variances, folder / f"variances-{ranks.rank}.pt")
         torch.save(published_in_place(ranks), folder / f"in-place-{ranks.rank}.pt")
         for estimator in ESTIMATORS:
             weights = steps_with_reference(ranks, folder / "start", estimator)
@@ -254,6 +259,11 @@ def test_two_ranks_measure_the_learning_rate_of_one(two_ranks: Path) -> None:
     first, second = (torch.load(two_ranks / f"rates-{rank}.pt") for rank in range(2))
     assert first == second == pytest.approx(measured_rates(Ranks()), rel=0.02)
     assert first[-1] > 10 * first[0]
+
+
+def test_two_ranks_measure_the_variance_of_the_whole_gradient(two_ranks: Path) -> None:
+    first, second = (torch.load(two_ranks / f"variances-{rank}.pt") for rank in range(2))
+    assert first == second == [pytest.approx(exact_pairs(lora_rank), rel=0.02) for _, lora_rank in MEASURED]
 
 
 def test_two_ranks_in_bfloat16_measure_the_kl_of_their_master_weights(two_ranks: Path) -> None:

@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from pkgutil import resolve_name
 from statistics import geometric_mean
@@ -53,8 +54,9 @@ def selection(records: Path, keep: Path, seed: int) -> dict[str, float]:
 
 def target(records: Path, keep: Path, seed: int) -> dict[str, float]:
     """Return the variance over a given target of 0.5, and the rollouts per prompt that it takes."""
-    error, allowed, _, size = np.mean([row for more in (0, 1) for row in batches(_exact(keep), 0.5, seed + more)], 0)
-    return {"over_target": error / allowed, "rollouts": size}
+    played = [one for more in (0, 1) for one in islice(batches(_exact(keep), 0.5, seed + more, calibrate=False), 40)]
+    error, uniform, size = np.mean([(one.error, one.uniform, one.rollouts / len(one.groups)) for one in played], 0)
+    return {"over_target": error / uniform / 0.5, "rollouts": size}
 
 
 def rewards(records: Path, keep: Path, seed: int) -> dict[str, float]:

@@ -12,7 +12,7 @@ from benchmarks.quality.variance_target.frozen import Responses
 from gvm_stream.allocator import ClosedGroup, Disposition, Features, OnlineAllocator, Scored, Settings
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.coefficients import raft, rloo
-from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
+from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 
 UNIFORM = 8
 EPOCHS = 5

@@ -51,6 +51,8 @@ class RuleFeedback(msgspec.Struct):
     rollouts: float = 0.0
     missing: float = 0.0
     """Discounted numbers of the rollouts that have ended, and of those without a verdict."""
+    calibration: float = 1.0
+    """Variance of real gradients over that by the squared norms. A given target is divided by it."""
 
     @property
     def missing_share(self) -> float:

@@ -48,6 +48,8 @@ on solved prompts, and half of that is not worth twice the rollouts."""
 MAX_GRADE_RATIO = 2.0
 """Greatest factor by which a prompt's variance of graded rewards counts as larger or smaller than the usual one. A few
 groups cannot tell a noisy prompt from one that has happened to get an outlier."""
+MAX_CALIBRATION = 4.0
+"""Greatest factor by which measurements change the variance that the log-probs predict."""
 MAX_MISSING = 4
 """Number of rollouts without a verdict for each scored one at which a group gives up its variance target."""
 
@@ -149,7 +151,8 @@ class AdaptivePlanner(GroupPlanner):
         count, correction = settings.prompts_per_step, math.exp(feedback.correction)
         unit = 1 / (settings.reference_rollouts - 1)
         if target := settings.variance_target:
-            self.relative_target = target * max(1.0, MIN_REWARD_VARIANCE / float(stats.reward_variance().mean()))
+            target *= max(1.0, MIN_REWARD_VARIANCE / float(stats.reward_variance().mean()))
+            self.relative_target = target / feedback.calibration
             return forecast.scale_for_variance(self.relative_target * unit / correction), count
         planned = count * settings.budget.rollouts / feedback.overrun
         if self.capabilities.sets_prompt_count:
@@ -211,6 +214,13 @@ class AdaptivePlanner(GroupPlanner):
     @property
     def curriculum_strength(self) -> float | None:
         return self._strength if self.policy.curriculum else None
+
+    @property
+    def variance_calibration(self) -> float:
+        return self.feedback.calibration if self.settings.variance_target else 1.0
+
+    def calibrate_variance(self, ratio: float) -> None:
+        self.feedback.calibration = min(max(ratio, 1 / MAX_CALIBRATION), MAX_CALIBRATION)
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"shares": msgspec.to_builtins(self.feedback), "selector": self.draw.state_dict()}

@@ -30,12 +30,21 @@ class Census(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Sampling statistics of the newest committed batch."""
     curriculum_strength: float | None = None
     """Strength of the curriculum of `adaptive`, from 0 to 1; None if there is none."""
+    spent_tokens: dict[str, int] = {}
+    """Tokens of the newest committed batch, by the state of their prompts after it."""
 
 
 def count_states(planner: GroupPlanner, size: int, version: int) -> dict[str, int]:
     states = planner.states(counted(size), version)
     ends = np.rint(np.bincount(states, minlength=len(STATES)).cumsum() * size / max(len(states), 1))
     return dict(zip(STATES, np.diff(ends, prepend=0).astype(int).tolist(), strict=True))
+
+
+def tokens_by_state(planner: GroupPlanner, prompts: Ints, tokens: Ints, version: int) -> dict[str, int]:
+    if not len(prompts):
+        return {}
+    sums = np.bincount(planner.states(prompts, version), tokens, len(STATES))
+    return dict(zip(STATES, sums.astype(int).tolist(), strict=True))
 
 
 @lru_cache(maxsize=2)

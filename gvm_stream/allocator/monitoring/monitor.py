@@ -14,7 +14,7 @@ from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.allocator.costs import Costs, TimeModel
 from gvm_stream.allocator.monitoring.by_acceptance import ByAcceptance
 from gvm_stream.allocator.monitoring.calibration import Calibration
-from gvm_stream.allocator.monitoring.census import Census, count_states
+from gvm_stream.allocator.monitoring.census import Census, count_states, tokens_by_state
 from gvm_stream.allocator.monitoring.explain import Explanation, explain
 from gvm_stream.allocator.monitoring.gain import Gain, GainMeter
 from gvm_stream.allocator.monitoring.sampling import BatchSampling, VarianceMeter
@@ -44,6 +44,8 @@ class Monitor:
         self.variance_target: float | None = None
         self.variance_meter = VarianceMeter()
         self.sampling: BatchSampling | None = None
+        self._spent = np.zeros((2, 0), np.int64)
+        """The prompt and the tokens of each group of the newest committed batch."""
 
     def observe_batch(
         self, batch: OpenBatch, complete: Iterable[tuple[OpenGroup, ClosedGroup]], late_norm: LateNorm
@@ -58,7 +60,7 @@ class Monitor:
             error = sum([member.coefficient**2 * norm for member, norm in zip(closed.members, norms, strict=True)])
             error = group.weight**2 * error / unit
             if target and norms:
-                variances[group.number] = _variances(group, closed, norms, planner.settings.reference_rollouts)
+                variances[group.number] = _variances(group, closed, norms, planner)
             variance += error
             drawn.append((closed, group.sampling_prob, 0.0))
             if group.shadow and group.target_rule and norms:  # it stands for a leave-one-out group
@@ -83,7 +85,8 @@ class Monitor:
         self.variance_target = batch.variance_target
         given, by_rule = planner.settings.variance_target, planner.capabilities.meets_target
         shown = given if by_rule and given else target  # not the higher one of a solved pool
-        self.variance_meter.observe(shown, [*variances.values()], chosen=by_rule and not given)
+        chosen, calibration = by_rule and not given, planner.variance_calibration
+        self.variance_meter.observe(shown, [*variances.values()], chosen=chosen, calibration=calibration)
         if target and (given or by_rule) and batch.groups:
             uniform = sum(sum(one.uniform) for one in variances.values())
             self.variance_target = target * uniform / unit / len(batch.groups) ** 2
@@ -91,6 +94,7 @@ class Monitor:
 
     def observe_stops(self, groups: Sequence[tuple[OpenGroup, ClosedGroup]]) -> None:
         """Note the sizes and exits of all groups of a committed batch, and those that they have replaced."""
+        self._spent = np.array([(group.prompt, group.tokens) for group, _ in groups], np.int64).reshape(-1, 2).T
         stops, sizes = Counter(closed.stop for _, closed in groups), [len(group.entries) for group, _ in groups]
         replaced = [group.first for group, _ in groups for _ in range(group.tried)]
         self.sampling = BatchSampling(
@@ -115,6 +119,7 @@ class Monitor:
             variance_target=self.variance_target,
             sampling=self.sampling,
             curriculum_strength=self._planner.curriculum_strength,
+            spent_tokens=tokens_by_state(self._planner, *self._spent, version=version),
         )
 
     def effective_prompts(self) -> float:
@@ -172,12 +177,12 @@ def _norms(group: OpenGroup, closed: ClosedGroup, late_norm: LateNorm) -> list[f
     return norms
 
 
-def _variances(group: OpenGroup, closed: ClosedGroup, norms: list[float], uniform_size: float) -> GroupVariance:
+def _variances(group: OpenGroup, closed: ClosedGroup, norms: list[float], planner: GroupPlanner) -> GroupVariance:
     rows = [(member.coefficient, member.reward, member.accepted, member.weight) for member in closed.members]
     coefficients, rewards, won, weights = np.array(rows, float).T
     baseline = group.target_rule and group.target_rule.baseline
     sampled = SampledGroup(coefficients, rewards, won > 0, closed.prior, weights, baseline.gap if baseline else 0.0)
     squared, signal = np.array(norms, float), 0.0
     if baseline and baseline.norm_ratio < 1 and closed.successes > 1:  # under a low baseline, S is a large part
-        signal = sampled.repeated_signal(squared, np.array([member.tokens for member in closed.members]))
-    return sampled.by_norms(squared, uniform_size, closed.weight, signal)
+        signal = planner.repeated_signal(sampled, squared, np.array([member.tokens for member in closed.members]))
+    return sampled.by_norms(squared, planner.settings.reference_rollouts, closed.weight, signal)

@@ -34,14 +34,19 @@ class VarianceMeter(msgspec.Struct):
     variance: float = 0.0
     uniform: float = 0.0
     chosen: bool = False
-    """True if each batch has a target of its own. `target` is then their mean, weighted like the variances."""
+    """True if no target is given. `target` is then the mean forecast of the batches, weighted like the variances."""
     allowed: float = 0.0
     """Sum of the variances that the targets allow."""
+    newest: tuple[float, float] = (0.0, 0.0)
+    """The terms of the newest batch in `variance` and `uniform`, before calibration."""
 
-    def observe(self, target: float | None, groups: Sequence[GroupVariance], *, chosen: bool = False) -> None:
+    def observe(
+        self, target: float | None, groups: Sequence[GroupVariance], *, chosen: bool = False, calibration: float = 1.0
+    ) -> None:
         same = chosen == self.chosen and (chosen or target == self.target)
         keep, uniform = math.exp(-len(groups) / MEMORY) * same, sum(sum(group.uniform) for group in groups)
-        self.variance = keep * self.variance + sum(group.variance for group in groups)
+        self.newest = sum(group.variance for group in groups), uniform
+        self.variance = keep * self.variance + calibration * self.newest[0]
         self.uniform = keep * self.uniform + uniform
         self.allowed, self.chosen = keep * self.allowed + (target or 0.0) * uniform, chosen
         self.target = self.allowed / self.uniform if chosen and self.uniform else target

@@ -7,8 +7,8 @@ of n rollouts has the variance
 
 for two independent rollouts. Groups of any size and design estimate these terms, because sum_j c_j f(y_j) estimates the
 covariance of the reward with any f. The allocator has only norms, and sees S only in repeated responses. The learner
-has inner products. A single rollout cannot tell S, and its prior says how often a second one would have had another
-reward.
+has inner products. A single rollout tells only the part of S that comes from a second one with the same response. Its
+prior says how often a second one would have had another reward.
 """
 
 from __future__ import annotations
@@ -52,9 +52,8 @@ class SampledGroup(NamedTuple):
     """`Member.weight`; None or 0 if the coefficients have the leave-one-out baseline."""
     gap: float = 0.0
     """Reward of a success over a failure."""
-
-    def has_variance(self, uniform_size: float) -> bool:
-        return bool(self.coefficients.any() or self._uniform_factors(uniform_size).any())
+    probability: float = 0.0
+    """Probability of the first response. Only `by_products` of a single rollout needs it."""
 
     def by_norms(self, norms: Floats, uniform_size: float, weight: float, signal: float = 0.0) -> GroupVariance:
         """Return the group's variances, from squared norms alone. `signal` is an estimate of S."""
@@ -62,12 +61,16 @@ class SampledGroup(NamedTuple):
         variance = float(weight**2 * self.coefficients**2 @ norms) - weight**2 * signal / len(norms)
         return GroupVariance(variance, uniform.tolist(), weight, float(norms.mean()))
 
-    def repeated_signal(self, norms: Floats, tokens: Floats) -> float:
-        """Return the part of S = E[r r' g.g'] that comes from successes which are the same response, as far as equal
-        lengths and norms show that."""
-        size, norms, tokens = len(norms), norms[self.successes], tokens[self.successes]
+    def repeats(self, norms: Floats, tokens: Floats) -> Floats:
+        """Return for each success the share of the other rollouts that are the same response, as far as equal lengths
+        and norms show that; 0 for a failure."""
         same = (abs(norms[:, None] - norms) <= SAME_NORM * norms) & (tokens[:, None] == tokens)
-        return float(self.gap**2 * (same.sum(0) - 1) @ norms) / max(size * (size - 1), 1)
+        return np.asarray(self.successes * (self.successes @ same.astype(float) - 1) / max(len(norms) - 1, 1))
+
+    def repeated_signal(self, norms: Floats, tokens: Floats) -> float:
+        """Return the part of S = E[A A' g.g'] that comes from repeated successes with the advantages A. Responses that
+        only seem equal lose their own variance, and no more."""
+        return float(len(norms) * self.coefficients**2 * self.repeats(norms, tokens) @ norms)
 
     def by_products(self, products: Floats, uniform_size: float) -> tuple[float, float]:
         """Return the variances of this group and of a uniform one, given the scores' inner products [n, n]."""
@@ -78,9 +81,17 @@ class SampledGroup(NamedTuple):
         else:
             signal = -self._pair_weight() * (np.subtract.outer(self.rewards, self.rewards) ** 2 * products).sum() / 2
         uniform = self._uniform_factors(n) @ norms - signal * (n - 2) / (n * (n - 1))
+        if len(c) == 1:
+            signal = self._signal_of_one() * norms[0]
         if len(c) >= INDEPENDENT_TERMS and self.weights is not None and self.weights.any():
             return _variance_of_terms(self.coefficients, self.weights, products), float(uniform)
         return float(self.coefficients @ products @ self.coefficients - signal), float(uniform)
+
+    def _signal_of_one(self) -> float:
+        """Return the factor of a single rollout's squared norm in S. A likely success takes probability from the other
+        responses, and the pass rate rises by the share of these that fail."""
+        failing = min(self.prior[1] / sum(self.prior) / max(1 - self.probability, 1e-9), 1.0)
+        return float(self.probability * self.successes[0] * max(self.gap * failing, abs(self.coefficients[0])) ** 2)
 
     def _leave_one_out(self) -> Floats:
         if self.weights is None or not self.weights.any():

@@ -187,6 +187,8 @@ class Record(msgspec.Struct):
     """`EvalRound.by_prompt` of the first valid evaluation."""
     heldout_floor: RewardFloor = msgspec.field(default_factory=RewardFloor)
     variance: VarianceHistory = msgspec.field(default_factory=VarianceHistory)
+    spent_tokens: dict[str, int] = {}
+    """Sums of `Census.spent_tokens`."""
     reward_since: int = 0
     """Number of batches that had an earlier reward."""
     scored_at: tuple[int, float] | None = None
@@ -274,6 +276,8 @@ class Record(msgspec.Struct):
         figures = generated, rollouts, done.stats, census, parts, variance
         self.steps.append(StepRow(done.step, done.version, done.trained, round(seconds, 3), *figures))
         self.groups += done.stats.groups
+        for state, tokens in census.spent_tokens.items() if census else ():
+            self.spent_tokens[state] = self.spent_tokens.get(state, 0) + tokens
         if self.collapsed or not done.stats.entropy:
             return None
         trend = entropy_trend(stats.entropy for stats in self._first_and_last())

@@ -1,19 +1,24 @@
-"""Puts the allocator's prediction and the learner's measurements of the gradient's variance into one unit."""
+"""Pools the learner's measurements of the gradient's variance, and calibrates the allocator's prediction by them."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from statistics import fmean
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.monitoring.sampling import VarianceMeter
 from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
 
-RECENT = 10
-"""Number of measurements that are pooled for the current value, since a single one is noisy."""
+RECENT_GROUPS, RECENT_BATCHES = 512, 256
+"""The current value pools the fewest batches that have so many measured groups, but no more than so many batches."""
+MIN_MEASUREMENTS = 3
+PRIOR_ERROR = 0.5
+"""Standard deviation of the logarithm of the real variance over its prediction, before any measurement."""
 
 
 class VarianceHistory(msgspec.Struct):
@@ -23,7 +28,9 @@ class VarianceHistory(msgspec.Struct):
     predicted: list[float] = []
     measured: list[MeasuredVariance] = []
     chosen: list[float] = []
-    """The targets of the batches, if the allocator has chosen them."""
+    """The forecasts of the batches, if no target is given."""
+    compared: list[tuple[MeasuredVariance, tuple[float, float]]] = []
+    """Recent measurements under any target, each with the allocator's `VarianceMeter.newest`."""
 
     def add(self, meter: VarianceMeter, measured: MeasuredVariance | None) -> RelativeVariance | None:
         """Count a batch, and return the current variance."""
@@ -34,46 +41,88 @@ class VarianceHistory(msgspec.Struct):
             return None
         self.chosen += [self.target] * meter.chosen
         self.predicted += [] if meter.relative is None else [meter.relative]
+        if measured and measured.predicted:
+            if not self.compared:
+                self.measured = []  # those of 0c76aed3 have another unit
+            self.compared.append((measured, meter.newest))
+            self.compared = self.compared[-_recent([one for one, _ in self.compared]) :]
         self.measured += [measured] if measured else []
-        return pooled(self.target, meter.relative, self.measured[-RECENT:], chosen=meter.chosen)
+        return pooled(self.target, meter.relative, self.measured[-_recent(self.measured) :], chosen=meter.chosen)
 
     def overall(self) -> RelativeVariance | None:
-        predicted = sum(self.predicted) / len(self.predicted) if self.predicted else None
+        predicted = fmean(self.predicted) if self.predicted else None
         target = fmean(self.chosen) if self.chosen else self.target
         return pooled(target, predicted, self.measured, chosen=bool(self.chosen)) if target else None
+
+    def calibration(self) -> float:
+        """Return the real variance over the allocator's prediction in the recent batches. It is shrunk towards 1 by its
+        standard error, and rounded, so that a replay on another machine makes the same plans."""
+        measured = [one for one, _ in self.compared]
+        if sum(one.groups > 0 for one in measured) < MIN_MEASUREMENTS:
+            return 1.0
+        of_allocator = np.array([np.multiply(one.weight, sums) for one, sums in self.compared]).T
+        ratio, error = _ratio(*(columns := _columns(measured)), *of_allocator[::-1])
+        if not ratio > 0:
+            return 1.0
+        error = max(error, ratio / _effective_count(columns[1]))
+        return round(math.exp(math.log(ratio) / (1 + (error / ratio / PRIOR_ERROR) ** 2)), 3)
 
 
 def pooled(
     target: float, predicted: float | None, measured: Sequence[MeasuredVariance], *, chosen: bool = False
 ) -> RelativeVariance:
-    """A `chosen` target allows for the variance between prompts already."""
-    target = float(f"{target:.2g}") if chosen else target
-    if not sum(one.uniform for one in measured) > 0:
-        return RelativeVariance(target=target, predicted=predicted)
-    sampling, uniform, between = np.array([(one.sampling, one.uniform, one.between_prompts) for one in measured]).T
-    ratio, margin = _ratio(sampling, uniform, target)
-    excess, of_excess = _ratio(between - sampling, uniform, target)
-    return RelativeVariance(
-        target=target,
-        predicted=predicted,
-        measured=max(ratio, 0.0),
-        margin=margin,
-        between_prompts=max(ratio + excess, 0.0),
-        mostly_between=not chosen and of_excess is not None and excess > of_excess / 2,
+    """Return the variance of some batches. A `chosen` target is only a forecast, and allows for the variance between
+    prompts already."""
+    found = RelativeVariance(
+        target=None if chosen else target, predicted=predicted, forecast=target if chosen else None
+    )
+    if not measured:
+        return found
+    sampling, uniform, *controls = _columns(measured)
+    ratio, error = _ratio(sampling, uniform, *controls)
+    if math.isnan(ratio):
+        return found
+    found = replace(found, measured=max(ratio, 0.0), groups=sum(one.groups for one in measured))
+    if np.count_nonzero(abs(sampling) + abs(uniform)) < MIN_MEASUREMENTS:
+        return found
+    count = _effective_count(uniform)
+    quantile = 1.96 + 2.4 / max(count - 2, 1)  # Student's t within 2 %
+    of_prompts = np.array([one.weight * one.between_prompts for one in measured])
+    between, of_between = _ratio(of_prompts, uniform, *controls)
+    excess, of_excess = _ratio(of_prompts - sampling, uniform, *controls)
+    return replace(
+        found,
+        margin=quantile * max(error, target / count),  # a few equal terms do not show that all are equal
+        between_prompts=max(between, 0.0),
+        between_margin=quantile * of_between,
+        mostly_between=not chosen and excess > quantile * of_excess / 2,
     )
 
 
-def _ratio(above: Floats, below: Floats, target: float) -> tuple[float, float | None]:
-    """Return a ratio of sums, and half its 95 % interval by the delta method.
+def _effective_count(terms: Floats) -> float:
+    """Return Kish's effective number of terms. It is small if a few rare gradients make up their sum."""
+    return float(1 / np.square(terms / abs(terms).sum()).sum())
 
-    The terms are heavy-tailed. One that dominates the sums sets the ratio, so its residual is nearly 0, and the plain
-    interval is narrowest where it should be widest. The variance therefore counts one further residual: the largest
-    excess of a term over its mean. A term of the denominator counts as if its ratio had been twice the `target`.
-    """
-    ratio, count = float(above.sum() / below.sum()), len(above)
-    if count < 3:
-        return ratio, None
-    quantile = 1.96 + 2.4 / (count - 2)  # Student's t within 2 %
-    largest = max(terms.max() - terms.mean() for terms in (above, 2 * target * below))
-    error = np.hypot((above - ratio * below).std(ddof=1) * count**0.5, largest)
-    return ratio, quantile * float(error / below.sum())
+
+def _recent(measured: Sequence[MeasuredVariance]) -> int:
+    groups = np.cumsum([one.groups for one in reversed(measured[-RECENT_BATCHES:])])
+    return min(int(np.searchsorted(groups, RECENT_GROUPS)) + 1, RECENT_BATCHES)
+
+
+def _columns(measured: Sequence[MeasuredVariance]) -> list[Floats]:
+    """Return the terms of `_ratio` for the measured variance. The control variate multiplies each of the two measured
+    sums by its prediction for all groups over that for the measured ones."""
+    rows = [(one.sampling, one.uniform, *(one.predicted or (1, 1, 1, 1))) for one in measured]
+    sampling, uniform, drawn, drawn_uniform, every, every_uniform = np.array(rows).T * [one.weight for one in measured]
+    return [sampling, uniform, every, drawn, drawn_uniform, every_uniform]
+
+
+def _ratio(first: Floats, *others: Floats) -> tuple[float, float]:
+    """Return sum(first) / sum(others[0]) * sum(others[1]) / sum(others[2]) and so on, and its standard error by the
+    jackknife over batches. Both are NaN unless the other sums are above 0."""
+    terms, powers = np.array(others), np.resize([-1, 1], len(others))
+    if not ((sums := terms.sum(1)) > 0).all():
+        return math.nan, math.nan
+    rest = np.maximum(sums[:, None] - terms, sums[:, None] / len(first))
+    without = (first.sum() - first) * np.exp(powers @ np.log(rest))
+    return float(first.sum() * np.exp(powers @ np.log(sums))), float(without.std() * math.sqrt(len(first) - 1))

@@ -38,15 +38,15 @@ def census_charts(report: RunReport) -> list[Chart]:
         note = "Expected tokens of the prompts skipped so far. Others took their place, so this is no saving."
         charts.append(chart("Tokens not spent", by_state("skipped_tokens"), note))
     if any(strengths := [row.get("curriculum_strength") for row in rows]):
-        note = "How strongly prompts with mixed outcomes are preferred, from 0 to 1. It follows the measured gain."
+        note = "How strongly prompts with mixed outcomes are preferred, from 0 to 1. It follows the predicted gain."
         charts.append(chart("Curriculum strength", [Series("strength", floats(strengths))], note))
     if any(row["variance_target"] is not None for row in rows) and not report["allocation"].get("variance"):
         variances = [
             Series("variance", floats(row["variance"] for row in rows)),
-            Series("target", floats(row["variance_target"] for row in rows)),
+            Series("planned", floats(row["variance_target"] for row in rows)),
         ]
         note = "Gradient variance of a batch, estimated from per-rollout gradient norms, and what its plan expected."
-        charts.append(chart("Variance and its target", variances, note))
+        charts.append(chart("Variance and its plan", variances, note))
     return charts
 
 

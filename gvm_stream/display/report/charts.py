@@ -277,8 +277,8 @@ def _draw(
     points = [(across(a), up(b), i) for i, (a, b) in enumerate(zip(x, curve.y, strict=True)) if math.isfinite(b)]
     colour = f"s{index % 6}"  # as many as page.css has
     few = len(points) <= FEW_POINTS
-    for px, _, i in points:
-        if few and curve.error and math.isfinite(curve.error[i]):
+    for px, _, i in points[:: max(math.ceil(len(points) / FEW_POINTS), 1)]:
+        if curve.error and math.isfinite(curve.error[i]):
             low, high = up(max(up.low, curve.y[i] - curve.error[i])), up(min(up.high, curve.y[i] + curve.error[i]))
             _add(svg, "line", f"error {colour}", x1=px, x2=px, y1=low, y2=high)
     path = "".join(

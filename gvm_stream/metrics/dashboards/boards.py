@@ -10,6 +10,7 @@ from gvm_stream.metrics.dashboards.panels import (
     quantiles,
     recent,
     side_by_side,
+    with_band,
 )
 from gvm_stream.metrics.dashboards.parts import ENGINES, LEARNER, STREAM
 from gvm_stream.metrics.dashboards.shared import (
@@ -32,12 +33,17 @@ from gvm_stream.metrics.dashboards.shared import (
     spent,
 )
 
-AGAINST_TARGET = graph(
-    "Variance against target",
-    "Sampling variance of the gradient; equal groups have 1. Only more prompts lower the variance between prompts. "
-    "Empty for a policy without a variance target.",
-    "none",
-    Curve("gvm_relative_variance", "{{of}}"),
+RELATIVE_VARIANCE = with_band(
+    graph(
+        "Variance against equal groups",
+        "Sampling variance of the gradient; equal groups have 1. The band is the 95 % interval of the measurement. A "
+        "target is drawn if one is given. Only more prompts lower the variance between prompts.",
+        "none",
+        Curve('gvm_relative_variance{of=~"measured|predicted|between_prompts"}', "{{of}}"),
+        Curve('gvm_relative_variance{of="target"} > 0', "target"),
+    ),
+    Curve('gvm_relative_variance{of="measured_low"}', "low"),
+    Curve('gvm_relative_variance{of="measured_high"}', "high"),
 )
 
 OWN_TARGETS = 'up{job="gvm-stream"} or (up and on (job, instance) last_over_time(gvm_process_ended[1d]))'
@@ -50,7 +56,7 @@ OVERVIEW = dashboard(
     {
         "At a glance": side_by_side(
             SPEED,
-            AGAINST_TARGET,
+            RELATIVE_VARIANCE,
             graph("Rollouts a prompt", "Of the groups that closed.", "none", Curve(mean("gvm_group_rollouts"), "mean")),
             graph(
                 "Reasons for stopping",
@@ -137,7 +143,7 @@ ALLOCATION = dashboard(
                 Curve("gvm_pace_share", "{{side}}"),
                 stacked=True,
             ),
-            AGAINST_TARGET,
+            RELATIVE_VARIANCE,
             graph(
                 "Variance of a batch over its plan",
                 "From squared gradient norms and coefficients. Empty without a variance target or prompt selection.",
@@ -165,6 +171,19 @@ ALLOCATION = dashboard(
                 "none",
                 Curve("gvm_prompts_by_state", "{{state}}"),
                 stacked=True,
+            ),
+            graph(
+                "Tokens on active, solved and hopeless prompts",
+                "Share of the generated tokens, by the state of their prompt after the batch.",
+                SHARE,
+                shares_by("state", "gvm_tokens_by_state_total"),
+                stacked=True,
+            ),
+            graph(
+                "Curriculum strength",
+                "How strongly prompts with mixed outcomes are preferred. It follows the predicted gain.",
+                SHARE,
+                Curve("gvm_curriculum_strength", "strength"),
             ),
             graph(
                 "Tokens not spent",

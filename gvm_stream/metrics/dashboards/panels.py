@@ -34,6 +34,7 @@ from grafana_foundation_sdk.models.common import (
 from grafana_foundation_sdk.models.dashboard import (
     DashboardCursorSync,
     DataSourceRef,
+    DynamicConfigValue,
     Threshold,
     ThresholdsMode,
     VariableRefresh,
@@ -91,6 +92,16 @@ def graph(title: str, about: str, unit: str, *series: Curve, stacked: bool = Fal
         panel.stacking(StackingConfig().mode(StackingMode.NORMAL).group("A"))
     for index, each in enumerate(series):
         panel.with_target(_query(each, index))
+    return panel
+
+
+def with_band(panel: Timeseries, low: Curve, high: Curve) -> Timeseries:
+    """Return the graph with a grey band between two further curves."""
+    faint = {"custom.lineWidth": 0, "color": {"mode": "fixed", "fixedColor": "gray"}}
+    filled = faint | {"custom.fillBelowTo": low.legend, "custom.fillOpacity": 25}
+    for index, (curve, style) in enumerate(((low, faint), (high, filled)), len(panel.build().targets or ())):
+        properties = [DynamicConfigValue(id_val=key, value=value) for key, value in style.items()]
+        panel.with_target(_query(curve, index)).override_by_name(curve.legend, properties)
     return panel
 
 

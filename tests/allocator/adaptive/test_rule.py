@@ -141,6 +141,14 @@ def test_repeated_successes_tell_the_variance_without_a_baseline_from_norms_alon
     assert found == pytest.approx(exact)
 
 
+@pytest.mark.parametrize("size", [2, 3, 8])
+def test_successes_that_only_seem_equal_get_no_negative_variance_under_a_high_baseline(size):
+    """Responses of random words have equal norms if they are equally long."""
+    ones = np.ones(size)
+    group = SampledGroup(0.2 * ones / size, ones, ones > 0, (8, 2), ones / size, 1.0)
+    assert group.by_norms(ones, 2, 1, group.repeated_signal(ones, ones)).variance == pytest.approx(0)
+
+
 @pytest.mark.parametrize(("size", "uniform_size"), [(2, 5), (3, 2), (6, 4)])
 @pytest.mark.parametrize("rewards", [(1, 0, 0), (3, 3, -1)])
 def test_groups_of_one_size_tell_their_own_variance_and_that_of_another_size(size, uniform_size, rewards):

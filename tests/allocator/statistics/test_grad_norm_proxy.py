@@ -5,7 +5,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from gvm_stream.producers.grad_norm_proxy import grad_sq_norm_proxy
+from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 
 
 def test_certain_tokens_have_no_grad_sq_norm_and_unlikely_ones_have_one_each() -> None:
