@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import trl
 from datasets import Dataset
-from transformers import AutoTokenizer
+from transformers import AutoTokenizer, TrainerCallback
 
-from gvm_stream.allocator import Rollouts, Settings
+from gvm_stream.allocator import FixedGroups, Rollouts, Settings
 from gvm_stream.integrations.trl import GRPOTrainer
 from gvm_stream.learner.main import KEPT_BYTES
 from gvm_stream.models.precision import fast_products
@@ -35,6 +37,22 @@ class Spent(NamedTuple):
     """Generated tokens, with the end tokens."""
     steps: int
     """Optimiser steps."""
+    allocator_share: float
+    """Share of the training's CPU time that the allocator took."""
+    gain: float | None
+    """The last `allocation/gain` in the trainer's logs."""
+
+
+class TokenBudget(TrainerCallback):
+    """Ends the run when the share `spent()` of its budget reaches 1, and lets the rate decay linearly until then."""
+
+    def __init__(self, spent: Callable[[], float]) -> None:
+        self._spent = spent
+
+    def on_step_end(self, args: Any, state: Any, control: Any, optimizer: Any, **_: object) -> None:  # noqa: ANN401
+        control.should_training_stop = self._spent() >= 1
+        for group in optimizer.param_groups:
+            group["lr"] = args.learning_rate * min(state.global_step / args.warmup_steps, 1) * (1 - self._spent())
 
 
 def train(
@@ -44,13 +62,15 @@ def train(
     max_tokens: int,
     folder: Path,
     fields: Mapping[str, Any],
-    allocation: Mapping[str, Any] | None = None,
+    allocation: Mapping[str, Any] | str | None = None,
+    tokens: int = 0,
 ) -> Spent:
     """Train on rows with `prompt`, `answer` and `kind`, and save model and tokenizer in `folder`.
 
-    `fields` are those of `GRPOConfig`, and override `FIELDS`. With `allocation`, even if it is empty, the policy
-    `elimination` selects the prompts with these options. As in gvm-stream, a truncated response gets no reward, and the
-    process keeps freed memory and uses the faster library for matrix products.
+    `fields` are those of `GRPOConfig`, and override `FIELDS`. `allocation` is the trainer's argument, or the options of
+    the policy `elimination`. A budget in `tokens` takes the place of `max_steps`, and the rate decays within it. As in
+    gvm-stream, a truncated response gets no reward, and the process keeps freed memory and uses the faster library for
+    matrix products.
     """
     tokenizer, lengths = AutoTokenizer.from_pretrained(model, padding_side="left"), []
 
@@ -67,16 +87,39 @@ def train(
 
     data = [{"prompt": prompt(row["prompt"]), "answer": row["answer"], "kind": row["kind"]} for row in rows]
     fields = {**FIELDS, "model_init_kwargs": {"dtype": "float32"}, **fields}
+    fields |= {"max_steps": 100_000} if tokens else {}
     config = trl.GRPOConfig(str(folder), max_completion_length=max_tokens, **fields)
     arguments = str(model), rewards, config, Dataset.from_list(data)
     if allocation is None:
         trainer = trl.GRPOTrainer(*arguments, processing_class=tokenizer)
+    elif isinstance(allocation, str):
+        trainer = GRPOTrainer(*arguments, processing_class=tokenizer, allocation=allocation)
     else:
         size, options = config.num_generations, dict(allocation)
         settings = Settings(policy="elimination", options=options, budget=Rollouts(rollouts=size), min_rollouts=size)
         trainer = GRPOTrainer(*arguments, processing_class=tokenizer, allocation=settings, label_columns=["kind"])
+    if tokens:
+        trainer.add_callback(TokenBudget(lambda: sum(lengths) / tokens))
+    allocating = _timed(trainer._groups) if allocation is not None else []
     keep_freed_memory(KEPT_BYTES)
+    started = time.process_time()
     with fast_products(config.device, "bfloat16" if config.bf16 else "float32", trainer.model):
         trainer.train()
+    share = sum(allocating) / (time.process_time() - started)
     trainer.save_model()
-    return Spent(sum(lengths), trainer.state.global_step)
+    logged = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
+    return Spent(sum(lengths), trainer.state.global_step, share, logged.get("allocation/gain"))
+
+
+def _timed(groups: FixedGroups) -> list[float]:
+    """Return a list that gets the CPU time of each call that the trainer makes to its allocator."""
+    seconds = []
+
+    def call(method: Callable[..., object], *arguments: object, **options: object) -> object:
+        started, result = time.process_time(), method(*arguments, **options)
+        seconds.append(time.process_time() - started)
+        return result
+
+    for name in ("step", "finish", "metrics"):
+        setattr(groups, name, partial(call, getattr(groups, name)))
+    return seconds

@@ -5,7 +5,7 @@ The group sizes follow from results of earlier batches alone, so the gradient of
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from threading import Lock
 from typing import Any, NamedTuple
@@ -14,20 +14,25 @@ import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 
+from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
+from gvm_stream.allocator.adaptive_batches import AdaptiveBatches
 from gvm_stream.allocator.arrays import Bools, Floats, Ints
 from gvm_stream.allocator.budget import Rollouts
 from gvm_stream.allocator.coefficients import FIXED
 from gvm_stream.allocator.costs import Costs, check_costs, check_prompt_tokens
 from gvm_stream.allocator.estimates.features import Features
+from gvm_stream.allocator.monitoring.logged import logged_metrics
+from gvm_stream.allocator.monitoring.monitor import Monitor
 from gvm_stream.allocator.open_group import PlannedGroup
 from gvm_stream.allocator.outcome_check import check_arrays, check_some_prompts
+from gvm_stream.allocator.planner import GroupPlanner
 from gvm_stream.allocator.prompts import Prompts
 from gvm_stream.allocator.published.coefficients import down_sample
 from gvm_stream.allocator.published.planner import PolicyPlanner
 from gvm_stream.allocator.published.selectors import WeightedDraw
 from gvm_stream.allocator.selection.draw import Selection
 from gvm_stream.allocator.settings import Settings, policy_in_words, refuse_online_settings, warn_without_outcomes
-from gvm_stream.allocator.types import PromptId
+from gvm_stream.allocator.types import PromptId, Scored
 
 STATE_FORMAT = 1
 RECENT = 512
@@ -47,6 +52,25 @@ class CommittedBatch(NamedTuple):
     then count alike, however many rollouts they have."""
 
 
+class _Rollouts(NamedTuple):
+    """The arguments of a commit. Arrays are [N]."""
+
+    rewards: Floats
+    tokens: Ints
+    successes: Bools
+    grad_sq_norms: Floats | None
+    version: int
+
+    def outcome(self, row: int) -> Scored | None:
+        if np.isnan(reward := float(self.rewards[row])):
+            return None
+        norm = None if self.grad_sq_norms is None else float(self.grad_sq_norms[row])
+        tokens, success = int(self.tokens[row]), bool(self.successes[row])
+        return Scored(
+            reward=reward, tokens=tokens, seconds=0, oldest_version=self.version, energy=norm, success=success
+        )
+
+
 class BatchAllocator:
     """Tells a training loop with its own batches which prompts to sample, and how many rollouts each should get.
 
@@ -55,7 +79,7 @@ class BatchAllocator:
     ```python
     from gvm_stream.allocator import BatchAllocator, Settings
 
-    allocator = BatchAllocator(Settings(policy="elimination"), seed=0)
+    allocator = BatchAllocator(Settings(policy="adaptive"), seed=0)
     candidates = ["a", "b", "c", "d"]
     for step in range(3):
         prompts = [candidates[i] for i in allocator.select(candidates, count=2)]  # optional
@@ -71,16 +95,24 @@ class BatchAllocator:
 
     Args:
         settings: The allocation policy, the budget and the limits. The settings that plan steps (`steps`,
-            `prompts_per_step`, `shadow_uniform`) or repeat failed attempts are not used.
+            `prompts_per_step`) or repeat failed attempts are not used. Only `adaptive` has control groups.
         seed: Seed of all random choices.
         costs: Costs in seconds, as for `set_costs`.
+        leave_one_out: True if the trainer has its own baseline, or drops groups with equal rewards. `adaptive` then
+            takes no baseline from the estimated pass rate, and so plans no groups of one. Other policies never do.
 
     Raises:
         ValueError: For a policy that picks from all prompts or changes its plan during a group, and for `retire_alpha`.
     """
 
-    def __init__(self, settings: Settings, *, seed: int, costs: Costs | None = None) -> None:
+    def __init__(
+        self, settings: Settings, *, seed: int, costs: Costs | None = None, leave_one_out: bool = False
+    ) -> None:
         refuse_online_settings(settings)
+        if settings.capabilities.meets_target:  # the caller sets the number of prompts
+            least = max(settings.min_rollouts, 1 + leave_one_out)
+            fixed = {"design": "planned", "options": settings.options | {"keep_size": True}, "min_rollouts": least}
+            settings = msgspec.structs.replace(settings, **fixed)
         capabilities = settings.capabilities
         if capabilities.changes_plan or capabilities.picks_prompts or capabilities.sets_prompt_count:
             raise ValueError(f"{policy_in_words(settings)} decides more than the sizes of groups: use OnlineAllocator")
@@ -88,6 +120,8 @@ class BatchAllocator:
             raise ValueError(f"retire_alpha = {settings.retire_alpha}: only OnlineAllocator can leave out prompts")
         warn_without_outcomes(settings, stacklevel=3)
         self.settings, self._seed, self._lock = settings, seed, Lock()
+        self.leave_one_out = leave_one_out or not capabilities.meets_target
+        """False if the baseline of the advantages may be the estimated pass rate."""
         self.version = 0
         """Newest policy version seen so far."""
         self._recent: dict[int, None] = {}
@@ -162,14 +196,16 @@ class BatchAllocator:
         Args:
             count: Number of prompts to be selected.
         """
+        if isinstance(self._planner, AdaptivePlanner):
+            return self._planner.draw.candidates_for(count)
         return self._planner.selector.candidates_for(count)
 
     def select(
         self, candidates: Sequence[PromptId], count: int | None = None, *, strata: Sequence[str] | None = None
     ) -> Ints:
-        """Choose the prompts to sample. Only `elimination` prefers some to others.
+        """Choose the prompts to sample. Only `adaptive` and `elimination` prefer some to others.
 
-        In the unbiased form, `commit` applies the weight from the last time that a prompt was selected.
+        `commit` applies the importance weight from the last time that a prompt was selected.
 
         Args:
             candidates: Ids of the prompts to choose from.
@@ -190,8 +226,13 @@ class BatchAllocator:
         if strata is not None and (count is None or len(strata) != offered):
             raise ValueError(f"{len(strata)} strata with count = {count}, expected {offered} and a count")
         with self._lock:
-            asked, selector = np.array(self._positions(candidates), np.int64), self._planner.selector
-            if not isinstance(selector, WeightedDraw) or count == 0 or not offered:
+            asked = np.array(self._positions(candidates), np.int64)
+            of = np.unique([""] * offered if strata is None else list(map(str, strata)), return_inverse=True)[1]
+            if count == 0 or not offered:
+                return np.arange(0)
+            if rule := self._adaptive:
+                return rule.thin(asked, self.version) if count is None else rule.select(asked, count, of, self.version)
+            if not isinstance(selector := self._policy_planner.selector, WeightedDraw):
                 return np.arange(offered)[:count]
             self._draws += 1
             rng = np.random.default_rng((self._seed, self._draws, 5))
@@ -199,7 +240,6 @@ class BatchAllocator:
                 self._offered = (asked.tolist() + self._offered)[: max(RECENT, offered)]
                 drawn = selector.thin(self._planner.prompt_stats(np.array(self._offered), self.version, rng), offered)
             else:
-                of = np.unique([""] * offered if strata is None else list(map(str, strata)), return_inverse=True)[1]
                 drawn = selector.select(self._planner.prompt_stats(asked, self.version, rng), count, of)
             if selector.elimination.unbiased:
                 self._weights.update(zip(asked[drawn.indices].tolist(), drawn.weights.tolist(), strict=True))
@@ -230,6 +270,8 @@ class BatchAllocator:
             return np.zeros(0, np.int64)
         with self._lock:
             asked = self._positions(prompts)
+            if self._adaptive:
+                return self._adaptive.sizes(asked, total, self.version)
             if total is not None:
                 plan = self._plan(asked, Rollouts(rollouts=total / count))
                 return np.array([group.rollouts for group in plan])
@@ -276,28 +318,21 @@ class BatchAllocator:
             of, mean = np.array(self._positions(prompts), np.int64), self.settings.budget.rollouts
             order = np.argsort(of, kind="stable")
             different, starts = np.unique(of[order], return_index=True)
-            factors = self._planner.prompt_stats(different, sampled).weight * self._selection_weights(
-                different.tolist()
-            )
-            groups = np.split(order, starts)[1:]
-            for position, weight, rows in zip(different.tolist(), factors.tolist(), groups, strict=True):
-                scored = rows[~np.isnan(reward[rows])]
-                won = succeeded[scored]
-                if len(scored):
-                    advantages[scored] = mean * weight * self._coefficients(reward[scored], won)
-                    weights[scored] = mean * weight / len(scored)
-                norms = [] if grad_sq_norm is None else grad_sq_norm[scored].tolist()
-                self._estimates.observe_group(
-                    position,
-                    successes=won.tolist(),
-                    rewards=reward[scored].tolist(),
-                    tokens=int(length[rows].sum()),
-                    completed=len(rows),
-                    version=sampled,
-                    grad_sq_norms=list(zip(won.tolist(), length[scored].tolist(), norms, strict=False)),
-                )
+            groups = dict(zip(different.tolist(), np.split(order, starts)[1:], strict=True))
+            rollouts = _Rollouts(reward, length, succeeded, grad_sq_norm, sampled)
+            learn = self._learn_by_rule if self._adaptive else self._learn
+            for rows, (weight, coefficients) in zip(groups.values(), learn(groups, rollouts), strict=True):
+                if len(scored := rows[~np.isnan(reward[rows])]):
+                    advantages[scored], weights[scored] = mean * weight * coefficients, mean * weight / len(scored)
             self.version = max(self.version, sampled + (version is None))
         return CommittedBatch(advantages, weights)
+
+    def metrics(self) -> dict[str, float]:
+        """Return named figures for a trainer's logs: the prompts by their state. `adaptive` adds the group sizes of the
+        last commit, and the measured gain."""
+        with self._lock:
+            monitor = self._adaptive.monitor if self._adaptive else Monitor(self._planner, self._prompts)
+            return logged_metrics(monitor.census(self.version), monitor.gain()) if self._prompts.ids else {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain data with bytes in it, for pickle, msgpack or `torch.save`."""
@@ -310,12 +345,12 @@ class BatchAllocator:
                 "version": self.version,
                 "costs": msgspec.to_builtins(self._planner.costs),
                 "selection": {
-                    "selector": self._planner.selector.state_dict() or None,
+                    "selector": None if self._adaptive else self._policy_planner.selector.state_dict() or None,
                     "draws": self._draws,
                     "offered": list(self._offered),
                     "weights": list(self._weights.items()),
                 },
-            }
+            } | ({"adaptive": self._adaptive.state_dict()} if self._adaptive else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a saved state.
@@ -338,18 +373,53 @@ class BatchAllocator:
             self._prompts.add(state["ids"])
             self._estimates.load_state_dict(state["estimates"])
             self._recent, self.version = dict.fromkeys(state["recent"]), state["version"]
-            if (saved := state.get("selection")) and saved["selector"] and self.settings.capabilities.draws_prompts:
-                self._planner.selector.load_state_dict(saved["selector"])
+            if self._adaptive:
+                if "adaptive" in state:
+                    self._adaptive.load_state_dict(state["adaptive"])
+            elif (saved := state.get("selection")) and saved["selector"] and self.settings.capabilities.draws_prompts:
+                (selector := self._policy_planner.selector).load_state_dict(saved["selector"])
                 self._draws, self._offered = saved["draws"], list(saved["offered"])
-                self._weights = dict(saved["weights"]) if self._planner.selector.elimination.unbiased else {}
+                self._weights = dict(saved["weights"]) if selector.elimination.unbiased else {}
 
     def _begin(self) -> None:
         self._estimates = self.settings.make_estimates()
         self._prompts = Prompts(self._seed, self._estimates.grow, self._estimates.reset)
-        # The gain is measured by groups that `OnlineAllocator` plans.
-        without_controls = msgspec.structs.replace(self.settings, shadow_uniform=0.0)
-        self._planner = PolicyPlanner(without_controls, self._estimates, self._seed)
         self._draws, self._offered, self._weights = 0, [], {}
+        self._planner: GroupPlanner
+        self._adaptive: AdaptiveBatches | None = None
+        if self.settings.capabilities.meets_target:
+            self._planner = planner = AdaptivePlanner(self.settings, self._estimates, self._seed)
+            planner.leave_one_out = self.leave_one_out
+            self._adaptive = AdaptiveBatches(planner, self._prompts, self._seed)
+        else:  # their gain is measured by groups that `OnlineAllocator` plans
+            without_controls = msgspec.structs.replace(self.settings, shadow_uniform=0.0)
+            self._planner = self._policy_planner = PolicyPlanner(without_controls, self._estimates, self._seed)
+
+    def _learn(self, groups: dict[int, Ints], rollouts: _Rollouts) -> Iterator[tuple[float, Floats]]:
+        """Yield the weight of each prompt, and the coefficients of its scored rows."""
+        reward, length, succeeded, grad_sq_norm, version = rollouts
+        factors = self._planner.prompt_stats(np.array([*groups], np.int64), version).weight
+        factors = factors * self._selection_weights([*groups])
+        for (position, rows), weight in zip(groups.items(), factors.tolist(), strict=True):
+            won = succeeded[scored := rows[~np.isnan(reward[rows])]]
+            norms = [] if grad_sq_norm is None else grad_sq_norm[scored].tolist()
+            self._estimates.observe_group(
+                position,
+                successes=won.tolist(),
+                rewards=reward[scored].tolist(),
+                tokens=int(length[rows].sum()),
+                completed=len(rows),
+                version=version,
+                grad_sq_norms=list(zip(won.tolist(), length[scored].tolist(), norms, strict=False)),
+            )
+            yield weight, self._coefficients(reward[scored], won) if len(scored) else np.zeros(0)
+
+    def _learn_by_rule(self, groups: dict[int, Ints], rollouts: _Rollouts) -> Iterator[tuple[float, Floats]]:
+        assert self._adaptive
+        outcomes = {position: [*map(rollouts.outcome, rows)] for position, rows in groups.items()}
+        tokens = [int(rollouts.tokens[rows].sum()) for rows in groups.values()]
+        for group in self._adaptive.commit(outcomes, tokens, rollouts.version) if groups else ():
+            yield group.weight, np.array([member.coefficient for member in group.members])
 
     def _selection_weights(self, positions: list[int]) -> Floats:
         return np.array([self._weights.get(position, 1.0) for position in positions])
@@ -359,7 +429,7 @@ class BatchAllocator:
         if self._weights:
             weights = self._selection_weights(positions)
             selection = Selection(np.arange(len(positions)), 1 / weights, weights, shadows=0)
-        return self._planner.plan(positions, self.version, self.version, budget, selection)
+        return self._policy_planner.plan(positions, self.version, self.version, budget, selection)
 
     def _positions(self, prompts: Sequence[PromptId]) -> list[int]:
         known = self._prompts.position

@@ -7,10 +7,13 @@ rounded to multiples of n with the same sum.
 A mean over groups would count that prompt k times. Each of its groups therefore has the weight 1/k, so the number of
 groups never re-weights a prompt: all groups of a prompt have the same mean gradient, and k is fixed before the first
 rollout.
+
+The adaptive rule also chooses how many prompts share a step, so only their rollouts add up to the same number.
 """
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
@@ -20,10 +23,12 @@ import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 
+from gvm_stream.allocator.adaptive.planner import AdaptivePlanner
 from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.budget import AnyBudget, Rollouts
 from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.estimates.features import Features
+from gvm_stream.allocator.monitoring.logged import logged_metrics
 from gvm_stream.allocator.online import OnlineAllocator
 from gvm_stream.allocator.outcome_check import check_arrays
 from gvm_stream.allocator.policies import Policy, PromptStats
@@ -54,7 +59,7 @@ class FixedGroups:
     import numpy as np
     from gvm_stream.allocator import FixedGroups, Rollouts, Settings
 
-    settings = Settings(prompts_per_step=2, budget=Rollouts(rollouts=8), min_rollouts=4)
+    settings = Settings(policy="adaptive", prompts_per_step=2, budget=Rollouts(rollouts=8))
     groups = FixedGroups(settings, n=4, prompts=["a", "b", "c", "d"], seed=0)
     for step in range(3):
         prompts = groups.step()  # a prompt is repeated for each of its groups
@@ -69,8 +74,8 @@ class FixedGroups:
     `time_gain`. A warning says if a part of the policy has no effect: its number of prompts, or its second stage.
 
     Args:
-        settings: The allocation policy, a budget in `Rollouts`, and the limits. `min_rollouts`, `max_rollouts` and
-            `budget.rollouts` must be multiples of `n`.
+        settings: The allocation policy, a budget in `Rollouts`, and the limits. `adaptive` rounds these to fit
+            `n`. With other policies, `min_rollouts`, `max_rollouts` and `budget.rollouts` must be multiples of `n`.
         n: Number of rollouts in each of the trainer's groups.
         prompts: Ids of all training prompts.
         seed: Seed of all random choices.
@@ -89,25 +94,28 @@ class FixedGroups:
             raise ValueError(f"a group of {n} rollouts was asked for, expected at least 1")
         if not isinstance(settings.budget, Rollouts):
             raise ValueError("groups of a fixed size need a budget in rollouts, which is the same in every step")
+        self._adaptive = settings.capabilities.meets_target
+        self.n, self.groups_per_step = n, max(round(settings.prompts_per_step * settings.budget.rollouts / n), 1)
+        if self._adaptive:
+            settings = _rounded(settings, n, self.groups_per_step)
         sizes = {
             "min_rollouts": settings.min_rollouts,
             "budget.rollouts": settings.budget.rollouts,
             "max_rollouts": settings.max_rollouts,
         }
         for name, size in sizes.items():
-            if size % n:
+            if size % n and not self._adaptive:
                 raise ValueError(f"{name} = {size:g} must be a multiple of the group size {n}")
         if len(prompts) < settings.prompts_per_step:
             raise ValueError(f"{len(prompts)} prompts are fewer than prompts_per_step = {settings.prompts_per_step}")
         _check_policy(settings)
         if settings.budget.rollouts < 2:  # a shadow group may have two rollouts
             settings = msgspec.structs.replace(settings, shadow_uniform=0.0)
-        self.allocator = OnlineAllocator(
-            settings, seed=seed, policy=Multiples(of=settings.make_policy(), n=n), costs=costs
-        )
+        policy = None if self._adaptive else Multiples(of=settings.make_policy(), n=n)
+        self.allocator = OnlineAllocator(settings, seed=seed, policy=policy, costs=costs)
+        if isinstance(self.allocator.planner, AdaptivePlanner):
+            self.allocator.planner.exact_total = n * self.groups_per_step, n
         self.allocator.add(prompts)
-        self.n = n
-        self.groups_per_step = round(settings.prompts_per_step * settings.budget.rollouts) // n
         self._sampling: deque[tuple[int, list[WorkItem]]] = deque()
         """(policy version, work items) of the steps that are not finished, group by group."""
 
@@ -147,7 +155,7 @@ class FixedGroups:
         if not items:
             return []
         min_prompts, found = allocator.settings.prompts_per_step, len({item.prompt for item in items})
-        if found < min_prompts:
+        if found < min_prompts and not self._adaptive:
             raise ValueError(
                 f"only {found} of {min_prompts} prompts can be sampled: the others are retired or quarantined"
             )
@@ -199,8 +207,8 @@ class FixedGroups:
         step = items[0].step
         closed = allocator.batch(step)
         assert closed is not None, "all rollouts of a planned step have been told"
-        mean_groups = self.groups_per_step / allocator.settings.prompts_per_step
         groups_of = Counter(item.group for item in items[:: self.n])
+        mean_groups = self.groups_per_step / len(groups_of)
         weight_of = {group.group: mean_groups * group.weight / groups_of[group.group] for group in closed}
         scale = mean_groups * self.n
         advantage_of = {m.rollout_id: scale * group.weight * m.coefficient for group in closed for m in group.members}
@@ -209,6 +217,10 @@ class FixedGroups:
             np.array([advantage_of.get(item.rollout_id, 0.0) for item in items]).reshape(shape),
             np.array([weight_of.get(item.group, 0.0) for item in items[:: self.n]]),
         )
+
+    def metrics(self) -> dict[str, float]:
+        """Return named figures for a trainer's logs: group sizes, prompts by their state, and the measured gain."""
+        return logged_metrics(self.allocator.census(), self.allocator.gain)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain data with bytes in it, for pickle, msgpack or `torch.save`."""
@@ -228,11 +240,20 @@ class FixedGroups:
         self._sampling.clear()
 
 
+def _rounded(settings: Settings, n: int, groups: int) -> Settings:
+    """Return settings of the adaptive rule for a step of so many groups of n."""
+    fewest = min(math.ceil(settings.min_rollouts / n), groups)
+    prompts = min(settings.prompts_per_step, groups // fewest)
+    most = max(settings.max_rollouts // n, math.ceil(groups / prompts))
+    limits = {"min_rollouts": n * fewest, "max_rollouts": n * most, "budget": Rollouts(rollouts=n * groups / prompts)}
+    return msgspec.structs.replace(settings, design="planned", prompts_per_step=prompts, **limits)
+
+
 def _check_policy(settings: Settings) -> None:
     capabilities, policy = settings.capabilities, policy_in_words(settings)
     if capabilities.design != "planned" or capabilities.refills or capabilities.max_draws > 1:
         raise ValueError(f"{policy} changes its plan within a step, which fixed groups cannot")
-    if capabilities.sets_prompt_count:
+    if capabilities.sets_prompt_count and not capabilities.meets_target:
         warnings.warn(
             f"{policy} decides how many prompts share a step, which has no effect with fixed groups: every step has "
             f"prompts_per_step = {settings.prompts_per_step} prompts",

@@ -45,7 +45,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     Args:
         policy: Name of the allocation policy, or `module:Class` for your own `Policy`. `adaptive` selects
-            prompts, and samples each until its variance target is met. `neyman` only sizes groups,
+            prompts, and samples each until its variance target is met, or plans its size for a trainer that needs that.
+            `neyman` only sizes groups,
             `elimination` selects prompts and plans their sizes, and `uniform` treats all prompts alike.
         options: Hyper-parameters of the policy. Those that are left out have their published defaults.
         design: One of the designs of the policy; None selects its default.
@@ -338,10 +339,9 @@ def warn_without_outcomes(settings: Settings, stacklevel: int) -> None:
 def refuse_online_settings(settings: Settings) -> None:
     if settings.carry_over:
         raise ValueError("carry_over = true needs outcomes one by one: use OnlineAllocator or stream_batches")
-    if settings.capabilities.meets_target:
+    if settings.capabilities.meets_target and settings.design == "sequential":
         raise ValueError(
-            "policy = 'adaptive' needs outcomes one by one: use OnlineAllocator or stream_batches, or the policy "
-            "'elimination', which selects prompts and plans their groups"
+            "design = 'sequential' needs outcomes one by one: use OnlineAllocator or stream_batches, or leave it out"
         )
     if target := settings.variance_target:
         raise ValueError(

@@ -130,7 +130,7 @@ class FirstAdaptivePlanner(AdaptivePlanner):
         exclude: frozenset[int] = frozenset(),
     ) -> list[PlannedGroup]:
         if not any(self._gain.sums):
-            self._expect_gain(prompts, version)
+            self.expect_gain(prompts, version)
         wanted = self.draw.candidates_for(self.feedback.prompts or self.settings.prompts_per_step)
         if not len(positions := np.array(prompts.next(wanted, version, busy, exclude), int)):
             return []
@@ -199,7 +199,7 @@ class FirstAdaptivePlanner(AdaptivePlanner):
     def repeated_signal(group: SampledGroup, norms: Floats, tokens: Floats) -> float:
         return float(group.gap**2 * group.repeats(norms, tokens) @ norms) / len(norms)
 
-    def _expect_gain(self, prompts: Prompts, version: int) -> None:
+    def expect_gain(self, prompts: Prompts, version: int) -> None:
         if self.policy.curriculum and (size := len(prompts.ids)):
             stats = self.prompt_stats(self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False), version)
             self._gain.expect(stats, preferences := self._preferences(stats, prompts.strata.of(stats.prompts)[0]))

@@ -29,6 +29,15 @@ def sum_then_normalize(advantages: Floats, rewards: Floats, prompts: Ints, scale
     return found / _moments(rewards, prompts if scale_rewards == "group" else np.zeros_like(prompts))[1]
 
 
+def with_common_scale(advantages: Floats, rewards: Floats, gap: float, scale_rewards: str) -> Floats:
+    """Scale the advantages of the adaptive rule, whose groups are too small for standard deviations of their own. The
+    divisor is that of the batch, and at least that of a prompt with the pass rate 1/2 and this `gap` between rewards.
+    So a batch with equal rewards keeps its small advantages."""
+    if scale_rewards == "none":
+        return advantages
+    return advantages / np.maximum(_moments(rewards, np.zeros(len(rewards), np.int64))[1], gap / 2)
+
+
 def normalize_then_sum(parts: Floats, weights: Floats, prompts: Ints) -> Floats:
     """Return advantages that still have to be multiplied by the allocator's weights."""
     total = summed(np.array([_standardized(part, prompts) for part in parts]), weights)

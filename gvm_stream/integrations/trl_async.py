@@ -27,6 +27,17 @@ import trl  # noqa: E402
 from trl.trainer.async_grpo_trainer import AsyncRolloutLoop, Rollout, RolloutGroup  # noqa: E402
 from trl.trainer.utils import get_callable_name  # noqa: E402
 
+OF_BATCH = "allocation/rollouts", "allocation/token_share"
+"""Metrics of the newest batch. The others are of the whole run so far."""
+
+
+def named_settings(allocation: Settings | str | None) -> Settings | None:
+    if allocation is None or isinstance(allocation, Settings):
+        return allocation
+    if allocation != "adaptive":
+        raise ValueError(f'allocation = {allocation!r:.60}, expected "adaptive" or a gvm_stream.allocator.Settings')
+    return Settings(policy=allocation)
+
 
 class Vacant:
     """The environment of an empty place."""
@@ -41,7 +52,9 @@ class Loop(AsyncRolloutLoop):
     def __init__(self, *args: Any, state: dict[str, Any] | None = None, address: str = "", **options: Any) -> None:
         """The allocator begins with `state`. Whoever connects to the Unix socket `address` gets its present state."""
         super().__init__(*args, **options)
-        self._allocator = BatchAllocator(self.config.allocation, seed=self.config.seed)
+        self._allocator = BatchAllocator(self.config.allocation, seed=self.config.seed, leave_one_out=True)
+        """TRL drops groups with equal rewards, so the baseline must give these no advantage."""
+        self._logged_version = -1
         self._group_ids, self._left = count(), dict[int, int]()
         self._last_row = self._sampled_epoch = -1
         self._success = Success(self.config.allocation, getattr(self.config, "success", None))
@@ -103,7 +116,12 @@ class Loop(AsyncRolloutLoop):
     def compute_advantages(self, group: RolloutGroup) -> Any:
         ids, tokens = [str(group.row_index)] * len(group.rewards), [len(ids) for ids in group.completions_ids]
         won = self._success.of(group.rewards, self._parts)
-        return self._allocator.commit(ids, group.rewards, tokens, successes=won, version=group.model_version).advantages
+        committed = self._allocator.commit(ids, group.rewards, tokens, successes=won, version=group.model_version)
+        metrics = self._allocator.metrics() if self._logged_version < group.model_version else {}
+        of_run = {name: value for name, value in metrics.items() if not name.startswith(OF_BATCH)}
+        self._logged_version = max(self._logged_version, group.model_version)
+        self._push_metrics(of_run | {"allocation/rollouts/mean": float(len(ids))})
+        return committed.advantages
 
 
 class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
@@ -115,7 +133,6 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
     from datasets import load_dataset
     from trl import AsyncGRPOConfig
     from trl.rewards import accuracy_reward
-    from gvm_stream.allocator import Rollouts, Settings
     from gvm_stream.integrations.trl import AsyncGRPOTrainer
 
     if __name__ == "__main__":
@@ -124,7 +141,7 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
             reward_funcs=accuracy_reward,
             args=AsyncGRPOConfig(num_generations=16),
             train_dataset=load_dataset("json", data_files="train.jsonl", split="train"),  # prompt, solution
-            allocation=Settings(policy="elimination", budget=Rollouts(rollouts=8)),
+            allocation="adaptive",
         )
         trainer.train()
     ```
@@ -134,8 +151,8 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         reward_funcs: One or several reward functions, as in TRL.
         args: TRL's configuration. `num_generations` is the largest group size.
         *more: Further positional arguments of TRL's trainer.
-        allocation: Settings of the allocator. Its budget is the mean number of rollouts of a prompt. Without
-            `allocation`, that is half of `num_generations`.
+        allocation: `"adaptive"` for the adaptive rule, or the `Settings` of an allocator, whose budget is the mean
+            group size. Without `Settings`, that is half of `num_generations`. None is the policy `neyman`.
         label_columns: Columns with categories, such as task or level. Learned estimates use them beside the text of the
             prompts.
         success: Name of the reward function that says whether a rollout is a success; None for the total reward.
@@ -153,14 +170,17 @@ class AsyncGRPOTrainer(trl.AsyncGRPOTrainer):
         reward_funcs: Any = None,
         args: trl.AsyncGRPOConfig | None = None,
         *more: Any,
-        allocation: Settings | None = None,
+        allocation: Settings | str | None = None,
         label_columns: Sequence[str] = (),
         success: str | None = None,
         **options: Any,
     ) -> None:
         args = args or trl.AsyncGRPOConfig()
         max_rollouts = args.num_generations
-        settings = allocation or Settings(budget=Rollouts(rollouts=max(max_rollouts / 2, 2)), max_rollouts=max_rollouts)
+        usual = {"budget": Rollouts(rollouts=max(max_rollouts / 2, 2)), "max_rollouts": max_rollouts}
+        settings = named_settings(allocation) or Settings()
+        if not isinstance(allocation, Settings):
+            settings = structs.replace(settings, **usual)
         if label_columns and not settings.learns:
             raise ValueError(
                 f'label_columns = {label_columns} has no effect on plain counts: set estimates = "learned"'

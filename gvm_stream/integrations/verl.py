@@ -6,8 +6,8 @@
     algorithm.adv_estimator=gvm_stream
 
 `actor_rollout_ref.rollout.n` is the mean number of rollouts of a prompt. `trainer.v1.sampler.sampler_kwargs` takes
-other fields of `gvm_stream.allocator.Settings`, such as `max_rollouts`. With `policy=elimination`, the trainer reads
-more prompts than it needs, and the allocator selects among them.
+other fields of `gvm_stream.allocator.Settings`, such as `max_rollouts`. With `policy=adaptive` or `elimination`, the
+trainer reads more prompts than it needs, and the allocator selects among them.
 
 verl makes all three in one process, which has one allocator: the manager asks it how many rollouts the next prompts
 should get, the sampler tells it the rewards of each batch, and the estimator makes the advantages. Where verl
@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
+from statistics import mean
 from typing import Any, ClassVar
 
 import numpy as np
@@ -49,7 +50,7 @@ from verl.trainer.ppo.v1.replay_buffer import ReplayBuffer, ReplayBufferAsync  #
 from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path  # noqa: E402
 from verl.utils.tensordict_utils import index_select_tensor_dict  # noqa: E402
 
-from gvm_stream.integrations.verl_options import OWN_ESTIMATOR, read_options  # noqa: E402
+from gvm_stream.integrations.verl_options import OWN_ESTIMATOR, needs_leave_one_out, read_options  # noqa: E402
 
 
 class Run:
@@ -63,6 +64,8 @@ class Run:
     """Weight of the rollouts of each group in the newest batch."""
     won: ClassVar[dict[tuple[str, int], bool]] = {}
     """Whether each rollout of the newest batch is a success, by its group and number."""
+    advantage_of: ClassVar[dict[str, Floats]] = {}
+    """Advantages of each group's rollouts, if their baseline is the estimated pass rate of the adaptive rule."""
     keys: ClassVar[Sequence[str]] = ()
     """Keys of the rows whose advantages are being made. verl does not pass them to an estimator."""
 
@@ -124,10 +127,10 @@ def save_checkpoint(save: Callable[[], None], trainer: Any) -> None:
 def batch_multiple(multiple: Callable[[int], int], config: Any, usual: int, dp_size: int) -> int:
     """Let mini-batches grow and shrink with the groups of this batch. With their `usual` size, one rollout more than
     usual would be filled up to a further step of the optimizer."""
-    actor, mean = config.actor, config.rollout.n
+    actor, size = config.actor, config.rollout.n
     micro = 1 if actor.use_dynamic_bsz else actor.ppo_micro_batch_size_per_gpu or 1
-    unit = math.lcm(dp_size * micro, mean) // mean
-    actor.ppo_mini_batch_size = unit * math.ceil(usual * len(Run.won) / (len(Run.weight_of) * mean * unit))
+    unit = math.lcm(dp_size * micro, size) // size
+    actor.ppo_mini_batch_size = unit * math.ceil(usual * len(Run.won) / (len(Run.weight_of) * size * unit))
     return multiple(dp_size)
 
 
@@ -153,7 +156,7 @@ class Manager(AgentLoopManagerTQ):
 
     ```text
     +actor_rollout_ref.rollout.agent.agent_loop_manager_class=gvm_stream.integrations.verl.Manager
-    +trainer.v1.sampler.sampler_kwargs.policy=elimination
+    +trainer.v1.sampler.sampler_kwargs.policy=adaptive
     algorithm.adv_estimator=gvm_stream
     ```
 
@@ -171,7 +174,8 @@ class Manager(AgentLoopManagerTQ):
         super().__init__(config, *args, **options)
         self._mean, trainer = config.actor_rollout_ref.rollout.n, config.trainer
         settings, Run.success = read_options(config)
-        Run.allocator, Run.prompt_of = BatchAllocator(settings, seed=config.data.get("seed") or 0), {}
+        seed, Run.prompt_of, Run.advantage_of = config.data.get("seed") or 0, {}, {}
+        Run.allocator = BatchAllocator(settings, seed=seed, leave_one_out=needs_leave_one_out(config))
         folder = trainer.resume_from_path if trainer.resume_mode == "resume_path" else None
         if trainer.resume_mode == "auto":
             folder = find_latest_ckpt_path(trainer.default_local_dir)
@@ -235,12 +239,14 @@ class Learning(ReplayBuffer):
         batch, metrics = super().sample(global_steps, partition_id, batch_size)
         if partition_id == "train":
             sizes = [len(rollouts) for rollouts in rollouts_of(batch.keys).values()]
-            metrics |= {"allocation/rollouts/min": min(sizes), "allocation/rollouts/max": max(sizes)}
+            metrics |= {name: value for name, value in Run.allocator.metrics().items() if "token_share" not in name}
+            metrics |= {f"allocation/rollouts/{of.__name__}": of(sizes) for of in (min, max, mean)}
         return batch, metrics
 
     def _materialize_batch(self, partition_id: str, uids: list[str], snapshot: Any) -> KVBatchMeta:
         if partition_id == "train":
-            Run.weight_of, Run.won = self._commit(uids)
+            Run.weight_of, Run.won, advantage_of = self._commit(uids)
+            Run.advantage_of = {} if Run.allocator.leave_one_out else advantage_of
         return super()._materialize_batch(partition_id, uids, snapshot)
 
     def _clear_groups(self, partition_id: str, uids: set[str]) -> None:
@@ -248,18 +254,18 @@ class Learning(ReplayBuffer):
             self._commit(uids)
         super()._clear_groups(partition_id, uids)
 
-    def _commit(self, uids: Iterable[str]) -> tuple[dict[str, float], dict[tuple[str, int], bool]]:
-        """Return the weights of these groups and the successes of their rollouts, as `Run` holds them."""
+    def _commit(self, uids: Iterable[str]) -> tuple[dict[str, float], dict[tuple[str, int], bool], dict[str, Floats]]:
+        """Return the weights of these groups, and the successes and advantages of their rollouts, as `Run` has them."""
         # A group from a checkpoint without the allocator's state counts as a prompt of its own.
         names, tags = {uid: Run.prompt_of.pop(uid, uid) for uid in uids}, self.partitions["train"]
         keys = [key for key in tags if key.split("_")[0] in names]
         if not keys:
-            return {}, {}
+            return {}, {}, {}
         rewards, successes = read_rewards(keys)
-        weight_of, won = {}, {}
+        weight_of, won, advantage_of = {}, {}, {}
         for group, rollouts in rollouts_of(keys).items():  # one by one, because a batch may have a prompt twice
             last = [rows[-1] for rows in rollouts.values()]
-            _, weights = Run.allocator.commit(
+            advantage_of[group], weights = Run.allocator.commit(
                 [names[group]] * len(last),
                 rewards[last],
                 [sum(tags[keys[row]]["response_len"] for row in rows) for rows in rollouts.values()],
@@ -268,7 +274,7 @@ class Learning(ReplayBuffer):
             )
             weight_of[group] = float(weights.max())
             won.update({(group, number): bool(successes[rows[-1]]) for number, rows in rollouts.items()})
-        return weight_of, won
+        return weight_of, won, advantage_of
 
 
 class Sampler(Learning):
@@ -312,10 +318,11 @@ def advantages(
         coefficients = FIXED[settings.coefficient](rewards, won)
         if settings.keep is not None:
             coefficients = down_sample(coefficients, rewards, settings.keep, won)
-        for rows, coefficient in zip(rollouts.values(), coefficients, strict=True):
-            found[rows] = Run.weight_of[group] * len(rollouts) * coefficient
-    advantage = torch.from_numpy(found).to(token_level_rewards)[:, None] * response_mask
-    return advantage, advantage
+        own = Run.advantage_of.get(group, Run.weight_of[group] * len(rollouts) * coefficients)
+        for rows, advantage in zip(rollouts.values(), own, strict=True):
+            found[rows] = advantage
+    by_token = torch.from_numpy(found).to(token_level_rewards)[:, None] * response_mask
+    return by_token, by_token
 
 
 require_overridden(Learning)

@@ -24,7 +24,8 @@ def read_options(config: Any) -> tuple[Settings, Success]:
     part, mean = chosen.pop("success", None), config.actor_rollout_ref.rollout.n
     if unknown := chosen.keys() - set(Settings.__struct_fields__):
         raise ValueError(f"{KWARGS} has no {', '.join(sorted(unknown))}")
-    for name in sorted(chosen.keys() & LEFT_TO_VERL):
+    used = {"shadow_uniform"} if chosen.get("policy") == "adaptive" else set()
+    for name in sorted(chosen.keys() & LEFT_TO_VERL - used):
         warnings.warn(f"{KWARGS}.{name} = {chosen[name]} has no effect: verl plans the steps", stacklevel=1)
     try:
         settings = msgspec.convert({"budget": {"type": "rollouts", "rollouts": mean}, **chosen}, Settings)
@@ -34,6 +35,13 @@ def read_options(config: Any) -> tuple[Settings, Success]:
         if refused:
             raise ValueError(f"{key} = {OmegaConf.select(config, key)} is incompatible with the allocator: {expected}")
     return settings, Success(settings, part, f"{KWARGS}.success", f"{KWARGS}.success_threshold")
+
+
+def needs_leave_one_out(config: Any) -> bool:
+    """Return whether verl has its own baseline, changes the rewards later, or drops groups with equal rewards."""
+    algorithm = config.algorithm
+    filtered = (algorithm.get("filter_groups") or {}).get("enable")
+    return bool(algorithm.adv_estimator != OWN_ESTIMATOR or algorithm.use_kl_in_reward or filtered)
 
 
 def _rules(config: Any, settings: Settings) -> dict[str, tuple[bool, str]]:
@@ -56,6 +64,10 @@ def _rules(config: Any, settings: Settings) -> dict[str, tuple[bool, str]]:
         "algorithm.use_kl_in_reward": (
             algorithm.use_kl_in_reward and settings.coefficient != "rloo",
             f"coefficient = {settings.coefficient} sees successes only; use actor_rollout_ref.actor.use_kl_loss",
+        ),
+        "actor_rollout_ref.rollout.n": (
+            config.actor_rollout_ref.rollout.n < 2 and settings.policy == "adaptive",
+            "the adaptive rule needs a mean group size of 2 or more",
         ),
         "critic.enable": (config.critic.enable, "its advantages use no critic"),
         "reward.reward_model.enable_resource_pool": (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import torch
 
 from gvm_stream.integrations import versions
 from tests.support import forks
@@ -127,22 +128,30 @@ def test_a_newer_release_is_tried_with_a_warning(monkeypatch: pytest.MonkeyPatch
     versions.check("trl", "1.20", "1.20")
 
 
-SMALLER = """
-import multiprocessing, trl
-from examples import trl_grpo
-import gvm_stream.integrations.trl
+def test_the_example_logs_what_the_rule_does_and_saves_a_model(tmp_path: Path) -> None:
+    script = f"import os; from examples import trl_grpo; os.chdir({str(tmp_path)!r}); trl_grpo.main({effort(2, 150)})"
+    assert "allocation/rollouts/mean" in forks.output("-c", script)
+    assert (tmp_path / "runs/trl_grpo/model.safetensors").exists()
 
-small, config = {"per_device_train_batch_size": 16, "steps_per_generation": 2}, trl.GRPOConfig
-trl.GRPOConfig = lambda **given: config(**given | small)
-trl_grpo.get_context = lambda _: multiprocessing.get_context("fork")
-trl_grpo.main()
+
+ON_TWO = """
+import sys
+from tests.support.trl_options import ROWS, build, mostly_dead, torch
+
+options = {"own": {"allocation": "adaptive"}, "rewards": [mostly_dead], "rows": ROWS.repeat(6), "max_steps": 6}
+for resume in (None, f"{sys.argv[1]}/checkpoint-3"):
+    made = build(sys.argv[1], **options, num_generations=4, save_strategy="steps", save_steps=3, ddp_backend="gloo")
+    made.train(resume)
+    last = {name: value for name, value in made.state.log_history[-2].items() if name.startswith("allocation/")}
+    seen = made._groups.state_dict(), last, [*made._logs["prompt"]], [*made._logs["advantages"]]
+    torch.save(seen, f"{sys.argv[1]}/{made.accelerator.process_index}-{bool(resume)}.pt")
 """
 
 
-def test_the_example_prints_a_table() -> None:
-    small = ["--seeds=1", "--tokens=300", "--heldout=12", "--processes=1"]
-    printed = forks.output(*effort(["-c", SMALLER], ["examples/trl_grpo.py"]), *small)
-    rows = [line.split("|") for line in printed.splitlines() if line.startswith("| ")][1:]
-    assert len(rows) == 4
-    assert all(0.1 < float(row[2]) < 0.7 for row in rows)
-    assert 0.1 < float(printed.partition("Before training: ")[2]) < 0.7
+@pytest.mark.long
+def test_two_processes_have_the_same_allocator_and_resume_like_a_run_that_went_on(tmp_path: Path) -> None:
+    statuses, said = forks.on_two_ranks("-c", ON_TWO, tmp_path)
+    assert statuses == [0, 0], said
+    first, *others = (torch.load(path, weights_only=False) for path in sorted(tmp_path.glob("*.pt")))
+    assert (len(others), len(first[2]), any(first[3])) == (3, 16, True)
+    assert all(other[1:] == first[1:] for other in others)

@@ -69,7 +69,7 @@ if __name__ == "__main__":
             str(TASK / "model"), right, arguments, train_dataset=rows,
             processing_class=AutoTokenizer.from_pretrained(TASK / "model", padding_side="left"),
             peft_config=LoraConfig(r=16, target_modules=["q_proj", "v_proj"]),
-            allocation=Settings(policy="elimination", budget=Rollouts(rollouts=4)), success="right",
+            allocation=Settings(policy="adaptive", budget=Rollouts(rollouts=4)), success="right",
         )
         trainer.remove_callback(PrinterCallback)
         trainer.train(resume_from_checkpoint=steps == 4)
@@ -96,6 +96,7 @@ def test_a_vllm_server_samples_as_many_rollouts_as_the_allocator_says(tmp_path: 
     # A group that two steps share counts in the first.
     samples, groups = (sum(step[f"batch/{of}_per_step"] for step in steps) for of in ("samples", "groups"))
     assert 2 <= samples / groups <= 7  # 4 on average, where TRL alone would have 12
+    assert any("allocation/rollouts/mean" in step for step in steps)
     # A step has a few groups only, which may all succeed or all fail.
     assert all(0 <= step["reward"] <= 1 for step in steps if "reward" in step)
     assert any(step.get("reward", 0) > 0 for step in steps)

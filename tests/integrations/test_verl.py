@@ -190,7 +190,7 @@ class Trainer(PPOTrainer):
         if submit:
             self._add_batch_to_generate()
         size = self.config.data.train_batch_size
-        batch, _ = self.replay_buffer.sample(global_steps=self.global_steps, partition_id="train", batch_size=size)
+        batch, self.metrics = self.replay_buffer.sample(self.global_steps, "train", size)
         batch = self._update_actor(self._compute_advantage(self._balance_batch(batch, {}), {}), {})
         self.updates = len(batch) / batch.extra_info["mini_batch_size"]
         fields = ["advantages", "rm_scores", "raw_prompt"]
@@ -221,13 +221,34 @@ def _fresh(config) -> None:
 ASYNC = {"trainer.v1.trainer_mode": "colocate_async", "trainer.v1.sampler.custom_sampler.name": "SamplerAsync"}
 
 
-@pytest.mark.parametrize("chunk", [1, 2])
-def test_the_trainer_reads_more_prompts_than_it_needs_and_samples_those_with_signal(config, chunk: int) -> None:
-    options = {f"{KWARGS}.policy": "elimination", "data.train_batch_size": 2, "data.gen_batch_size": chunk}
+@pytest.mark.parametrize(("chunk", "policy"), [(1, "elimination"), (2, "elimination"), (1, "adaptive")])
+def test_the_trainer_reads_more_prompts_than_it_needs_and_samples_those_with_signal(config, chunk, policy) -> None:
+    options = {f"{KWARGS}.policy": policy, "data.train_batch_size": 2, "data.gen_batch_size": chunk}
     trainer = Trainer(config, options)
     steps = [trainer.trained() for _ in range(20)]
     assert {sum(len(group.rewards) for group in step) for step in steps} == {16}
     assert sum(group.rate == 0.5 for step in steps for group in step) >= 32  # of 40; 20 in the order of the data
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, ASYNC, {"algorithm.adv_estimator": "grpo"}, {"algorithm.filter_groups.enable": True}],
+    ids=["sync", "async", "grpo", "filtered"],
+)
+def test_the_adaptive_rule_has_its_own_baseline_where_verl_allows_that_and_resumes(config, tmp_path, options) -> None:
+    own = not any(key.startswith("algorithm") for key in options)
+    options = options | {f"{KWARGS}.policy": "adaptive", "trainer.default_local_dir": str(tmp_path)}
+    trainer = Trainer(config, options | {"actor_rollout_ref.rollout.n": 3})
+    groups = [group for _ in range(6) for group in trainer.trained()]
+    assert any(abs(sum(group.advantages)) > 1e-3 for group in groups) == own
+    for group in groups:
+        assert (np.diff(np.take(group.advantages, np.argsort(group.rewards))) > -1e-6).all()
+    assert {"allocation/rollouts/mean", "allocation/prompts/solved"} <= trainer.metrics.keys()
+    trainer._save_checkpoint()
+    saved = Run.allocator.state_dict()["adaptive"]["calls"]
+    empty_queue()
+    Trainer(config, options)
+    assert Run.allocator.state_dict()["adaptive"]["calls"] == saved
 
 
 @pytest.mark.parametrize("mode", [{}, ASYNC | {"algorithm.filter_groups.metric": "acc"}], ids=["sync", "async"])

@@ -71,6 +71,11 @@ def acc(number, **_):
     return [float(i % 2 if row == 0 else row == 1) for i, row in enumerate(number)]
 
 
+def mostly_dead(number, completion_ids, **_):
+    """The rows are mixed, solved, hopeless and hopeless."""
+    return [float(ids[0] % 2 if row == 0 else row == 1) for row, ids in zip(number, completion_ids, strict=True)]
+
+
 def build(folder="out", kind=GRPOTrainer, rewards=(graded, large), rows=ROWS, own=None, **options):
     args = trl.GRPOConfig(folder, **USUAL | options)
     return kind(MODEL, list(rewards), args, rows, ROWS.select([0]), TOKENIZER, **own or {})
@@ -144,6 +149,51 @@ def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
         build(**options).train("out/checkpoint-2")
 
 
+ADAPTIVE = {"own": {"allocation": "adaptive"}, "rewards": [mostly_dead], "num_generations": 4}
+
+
+@pytest.mark.parametrize("options", [one for one in TABLE if "resume" not in one], ids="-".join)
+def test_the_adaptive_rule_keeps_the_steps_epochs_and_batches_of_any_configuration(options) -> None:
+    options = {"num_generations": 4, "rewards": [graded, large]} | options
+    ours, plain = build("ours", **ADAPTIVE | options), build("plain", trl.GRPOTrainer, **options)
+    for trainer in (ours, plain):
+        trainer.train()
+    for mine, theirs in zip(ours.state.log_history, plain.state.log_history, strict=True):
+        assert [mine.get(key) for key in ("step", "epoch")] == [theirs.get(key) for key in ("step", "epoch")]
+        assert ("allocation/rollouts/mean" in mine) == ("reward" in theirs)
+        assert np.isfinite(mine.get("grad_norm", 0))
+    assert len(ours._logs["prompt"]) == len(plain._logs["prompt"])
+
+
+@pytest.mark.parametrize("scale_rewards", ["group", "none"])
+def test_one_argument_moves_the_rollouts_to_the_rows_with_mixed_outcomes_and_resumes(scale_rewards) -> None:
+    options = ADAPTIVE | {"rows": ROWS.repeat(4), "per_device_train_batch_size": 12, "scale_rewards": scale_rewards}
+    options |= {"max_steps": 40, "save_strategy": "steps", "save_steps": 37, "learning_rate": 1e-6}
+    (whole := build(**options)).train()
+    logs = whole.state.log_history[-11:-1]
+    dead = [sum(entry[f"allocation/token_share/{state}"] for state in ("solved", "hopeless")) for entry in logs]
+    assert np.mean(dead) < 0.5  # three quarters without the argument
+    assert logs[-1]["allocation/prompts/solved"] + logs[-1]["allocation/prompts/hopeless"] >= 8
+    assert 0 < np.abs(whole._logs["advantages"]).max() < 20
+    (resumed := build(**options)).train("out/checkpoint-37")
+    assert_same(resumed, whole)
+
+
+@pytest.mark.parametrize(("keys", "unit"), [({}, 1), ({"min_rollouts": 4}, 4)])
+def test_a_vllm_server_gets_every_prompt_that_differs(keys, unit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """TRL sends it every n-th prompt."""
+    generate, repeats = trl.GRPOTrainer._generate_single_turn, []
+
+    def checked(self, prompt_ids, images, fields, n):
+        assert [ids for ids in prompt_ids[::n] for _ in range(n)] == prompt_ids
+        repeats.append(n)
+        return generate(self, prompt_ids, images, fields, n)
+
+    monkeypatch.setattr(trl.GRPOTrainer, "_generate_single_turn", checked)
+    build(**ADAPTIVE | {"own": {"allocation": Settings(policy="adaptive", **keys)}}, max_steps=4).train()
+    assert repeats == [unit] * 4
+
+
 RAFT = {"allocation": Settings(coefficient="raft", **FOUR)}
 
 
@@ -156,6 +206,7 @@ RAFT = {"allocation": Settings(coefficient="raft", **FOUR)}
         ({"own": RAFT, "scale_rewards": "batch"}, "scale_rewards"),
         ({"own": RAFT, "multi_objective_aggregation": "normalize_then_sum"}, "multi_objective_aggregation"),
         ({"own": {"allocation": Settings(steps=1, **FOUR)}}, "allocation.steps"),
+        ({"own": {"allocation": "adaptiv"}}, "allocation = 'adaptiv', expected"),
         ({"own": {"success": "grade"}}, "success = 'grade' must name exactly one part of the reward: graded, large"),
     ],
 )
@@ -245,6 +296,14 @@ def test_the_asynchronous_loop_knows_a_success(shape: str, recwarn) -> None:
         (right, True),
     }
     assert not guesses(recwarn)
+
+
+def test_the_asynchronous_loop_selects_by_the_adaptive_rule_and_logs_it() -> None:
+    samples, loop = looped([acc], Settings(policy="adaptive", budget=Rollouts(rollouts=4), max_rollouts=8))
+    assert {(s.metrics["reward_trained"], s.advantage > 0) for s in samples} == {(0, False), (1, True)}
+    assert len(samples) > 0.4 * loop._total_completion_tokens  # a quarter without the rule
+    logged = {name for values in loop._metrics_queue.queue for name in values}
+    assert {"allocation/rollouts/mean", "allocation/prompts/solved"} <= logged
 
 
 def test_empty_places_neither_reset_nor_score_an_environment(recwarn) -> None:

@@ -55,8 +55,9 @@ def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[
 
 
 def _with_trl(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
-    """The keys are fields of `GRPOConfig`, and `max_steps` takes the place of the budget."""
+    """The keys are fields of `GRPOConfig`, and `max_steps` ends a run without a budget."""
     task, fields = TASKS[trial.task], trial.own_keys | {"seed": trial.seed}
     allocation = fields.pop("allocation", None)
-    spent = with_trl.train(model, rows, task.reward, task.max_tokens, own / "model", fields, allocation)
-    return {"tokens": spent.tokens, "batches": spent.steps}
+    spent = with_trl.train(model, rows, task.reward, task.max_tokens, own / "model", fields, allocation, trial.tokens)
+    figures = {"allocator_share": round(spent.allocator_share, 4), "gain": spent.gain} if allocation is not None else {}
+    return {"tokens": spent.tokens, "batches": spent.steps} | figures

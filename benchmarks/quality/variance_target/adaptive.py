@@ -126,7 +126,7 @@ def main() -> None:
     arguments.add_argument("keep", type=Path)
     arguments.add_argument("models", nargs="*", default=MODELS)
     arguments.add_argument("--seeds", type=int, default=8)
-    arguments.add_argument("--first-seed", type=int, default=100)
+    arguments.add_argument("--first-seed", type=int, default=200)
     arguments.add_argument("--batches", type=int, default=120)
     arguments.add_argument("--uncalibrated", action="store_true", help="leave out the measurements")
     options, result = arguments.parse_args(), {}

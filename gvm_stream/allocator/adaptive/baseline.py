@@ -13,13 +13,16 @@ takes the linear one with the least variance.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats
-from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.reward_signal import SAME_REWARD
+
+if TYPE_CHECKING:  # `policies` imports the rule, to register it
+    from gvm_stream.allocator.policies.base import PromptStats
 
 MIN_ADVANTAGE = 0.1
 """Distance from 0 or 1 within which a baseline is rounded to it. A group with the expected outcomes then has no

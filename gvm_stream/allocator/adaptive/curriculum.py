@@ -8,11 +8,15 @@ The strength is from 0 to 1, and follows the gain in signal per token that the e
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.policies.base import PromptStats
 from gvm_stream.allocator.selection.inclusion import capped_shares
+
+if TYPE_CHECKING:  # `policies` imports the rule, to register it
+    from gvm_stream.allocator.policies.base import PromptStats
 
 COST_POWER = 0.75
 MIN_PREFERENCE, MAX_PREFERENCE = 0.02, 16.0

@@ -13,6 +13,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -20,17 +21,18 @@ import numpy as np
 
 from gvm_stream.allocator.adaptive.baseline import PriorBaseline, norm_ratios
 from gvm_stream.allocator.adaptive.curriculum import curriculum_weights, expected_gain, strength_at
+from gvm_stream.allocator.adaptive.exact_total import affordable, with_total
 from gvm_stream.allocator.adaptive.feedback import RuleFeedback
 from gvm_stream.allocator.adaptive.rule import Adaptive, Candidates, Forecast, TargetProgress, TargetRule
 from gvm_stream.allocator.adaptive.variance import PromptEvidence, predicted_variance
-from gvm_stream.allocator.arrays import Ints
+from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.coefficients import rloo, weighted_rloo
 from gvm_stream.allocator.estimates.table import Estimates
 from gvm_stream.allocator.open_group import Missing, OpenBatch, OpenGroup, PlannedGroup
 from gvm_stream.allocator.planner import PRIOR_SAMPLE, Decision, GroupCoefficients, GroupPlanner, OpenWork
 from gvm_stream.allocator.policies.base import Policy, PromptStats
 from gvm_stream.allocator.prompts import Prompts
-from gvm_stream.allocator.selection.draw import SELECTION_STREAM
+from gvm_stream.allocator.selection.draw import SELECTION_STREAM, Selection
 from gvm_stream.allocator.selection.states import SOLVED, prompt_states
 from gvm_stream.allocator.settings import Settings
 from gvm_stream.allocator.statistics.grades import Grades
@@ -60,6 +62,10 @@ class AdaptivePlanner(GroupPlanner):
     def __init__(self, settings: Settings, estimates: Estimates, seed: int, policy: Policy | None = None) -> None:
         super().__init__(settings, estimates, seed, policy)
         self.feedback = RuleFeedback()
+        self.exact_total: tuple[int, int] | None = None
+        """Number of rollouts in every batch, and the unit of its group sizes, if a trainer sets them."""
+        self.leave_one_out = False
+        """True for a trainer that cannot use the estimated pass rate as the baseline."""
         self._whole_groups, self._baseline_in_words = False, PASS_OR_FAIL
         if self.capabilities.picks_prompts:
             warnings.warn(f"policy {settings.policy!r} draws its prompts: `select` has no effect", stacklevel=4)
@@ -74,18 +80,41 @@ class AdaptivePlanner(GroupPlanner):
         busy: Callable[[int], bool],
         exclude: frozenset[int] = frozenset(),
     ) -> list[PlannedGroup]:
-        self._expect_gain(prompts, version)
+        self.expect_gain(prompts, version)
         wanted = self.draw.candidates_for(self.feedback.prompts or self.settings.prompts_per_step)
         if not len(positions := np.array(prompts.next(wanted, version, busy, exclude), int)):
             return []
         stats = self.prompt_stats(positions, version, self._rng(step, SELECTION_STREAM, len(exclude)), step)
-        (strata, shares), evidence, levels = prompts.strata.of(positions), self.evidence(stats), self.reward_levels()
+        strata, shares = prompts.strata.of(positions)
+        groups = self.plan_groups(stats, strata, partial(self.draw_by, stats=stats, strata=strata, shares=shares))
+        if self.exact_total:
+            groups = affordable(groups, *self.exact_total, stats.rng)
+            return with_total(groups, *self.exact_total, (stats.min_rollouts, stats.max_rollouts), stats.rng)
+        return groups
+
+    def draw_by(
+        self, odds: Floats, count: int, control_share: float, stats: PromptStats, strata: Ints, shares: Floats | None
+    ) -> Selection:
+        drawn = self.draw.select(lambda i: odds[i] / odds[i].max(), count, strata, shares, control_share, stats.rng)
+        self.count_skipped(drawn, stats, len(odds))
+        return drawn
+
+    def count_skipped(self, drawn: Selection, stats: PromptStats, offered: int) -> None:
+        states = prompt_states(stats.posterior, stats.groups, stats.grades)
+        self.draw.count_skipped(drawn, states[:offered], stats.cost[:offered])
+
+    def plan_groups(
+        self, stats: PromptStats, strata: Ints, draw: Callable[[Floats, int, float], Selection], *, skips: bool = True
+    ) -> list[PlannedGroup]:
+        """Return the groups of the candidates that `draw` takes, given their odds, the number that the rule wants, and
+        the share of controls. Without `skips`, sizes and weights are those of a batch with every candidate."""
+        evidence, levels = self.evidence(stats), self.reward_levels()
         candidates = self.candidates(stats, evidence, strata)
+        candidates = candidates if skips else candidates._replace(strength=0.0, max_weight=1.0)
         scale, count = self._scale_and_count(forecast := candidates.forecast(), stats)
         keep_probs, curriculum = candidates.keep_probs(scale), candidates.curriculum
-        odds, control_share = curriculum * keep_probs, self.shadow_share * (stats.max_rollouts > 1)
-        drawn = self.draw.select(lambda i: odds[i] / odds[i].max(), count, strata, shares, control_share, stats.rng)
-        self.draw.count_skipped(drawn, prompt_states(stats.posterior, stats.groups, stats.grades), stats.cost)
+        control_share = self.shadow_share * (skips and stats.max_rollouts > 1)
+        drawn = draw(curriculum * keep_probs, count, control_share)
         control_size = max(forecast.at(scale)[0] if self.capabilities.sets_prompt_count else self.control_rollouts, 2)
         rounds, between_prompts = self.capabilities.design == "sequential", self.policy.between_prompts(stats)
         groups, ratios, slopes = [], norm_ratios(stats).tolist(), self.feedback.model.slopes
@@ -99,7 +128,7 @@ class AdaptivePlanner(GroupPlanner):
             rewards = levels.failure, levels.gap, ratios[i], levels.pass_or_fail
             prior = PriorBaseline(known.a, known.b, *rewards, stats.rng.random())
             rule = TargetRule(known, slopes, own_scale, fewest, most, rounds and not control, offset, prior)
-            required = int(positions[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
+            required = int(stats.prompts[i]), rule.read(()).round_end, weight * importance, (known.a, known.b)
             between = importance**2 * float(between_prompts[i])
             groups.append(PlannedGroup(*required, bool(control), None, between, sampling_prob, rule))
         return groups
@@ -107,8 +136,8 @@ class AdaptivePlanner(GroupPlanner):
     def reward_levels(self) -> RewardLevels:
         """Return the rewards that the baseline may count on. To leave a response out gives it the baseline as its
         reward. So while verdicts are missing there is no gap, and the baseline is the mean of the others."""
-        levels = self.recent_rewards.usual()
-        return levels._replace(gap=0.0, binary=False) if self.feedback.missing_share > RARE else levels
+        levels, leave_one_out = self.recent_rewards.usual(), self.leave_one_out or self.feedback.missing_share > RARE
+        return levels._replace(gap=0.0, binary=False) if leave_one_out else levels
 
     def evidence(self, stats: PromptStats) -> list[PromptEvidence]:
         if stats.grades:
@@ -166,7 +195,7 @@ class AdaptivePlanner(GroupPlanner):
         self.relative_target = correction * forecast.at(scale)[1] / unit
         return scale, count
 
-    def _expect_gain(self, prompts: Prompts, version: int) -> None:
+    def expect_gain(self, prompts: Prompts, version: int) -> None:
         """Predict the curriculum's gain from the estimates, which show it long before it can be measured."""
         if self.policy.curriculum and (size := len(prompts.ids)):
             sample = self._rng(0, 6).choice(size, min(size, PRIOR_SAMPLE), replace=False)
@@ -199,7 +228,7 @@ class AdaptivePlanner(GroupPlanner):
             baseline = PASS_OR_FAIL
         else:
             baseline = "needs groups of two or more, because the rewards have more than two values"
-        if baseline != self._baseline_in_words:
+        if baseline != self._baseline_in_words and not self.leave_one_out:
             log.info("the baseline now %s", baseline)
             self._baseline_in_words = baseline
 

@@ -135,6 +135,8 @@ class Candidates(NamedTuple):
     strength: float
     min_rollouts: Ints
     max_rollouts: int
+    max_weight: float = MAX_WEIGHT
+    """Greatest importance weight; 1 if no prompt may be skipped."""
 
     @property
     def curriculum(self) -> Floats:
@@ -145,7 +147,7 @@ class Candidates(NamedTuple):
 
     def keep_probs(self, scale: Floats | float) -> Floats:
         """Return the probability with which a prompt is not skipped."""
-        return (self.needed(scale) / self.min_rollouts).clip(1 / MAX_WEIGHT, 1)
+        return (self.needed(scale) / self.min_rollouts).clip(1 / self.max_weight, 1)
 
     def with_good_baselines(self) -> Candidates:
         """Return the candidates with smallest groups whose baselines are within `MAX_BASELINE_ERROR`."""

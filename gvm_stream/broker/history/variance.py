@@ -17,7 +17,7 @@ from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
 RECENT_GROUPS, RECENT_BATCHES = 512, 256
 """The current value pools the fewest batches that have so many measured groups, but no more than so many batches."""
 MIN_MEASUREMENTS = 3
-PRIOR_ERROR = 0.5
+PRIOR_ERROR = 1.0
 """Standard deviation of the logarithm of the real variance over its prediction, before any measurement."""
 
 
