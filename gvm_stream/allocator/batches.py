@@ -196,9 +196,7 @@ class BatchAllocator:
         Args:
             count: Number of prompts to be selected.
         """
-        if isinstance(self._planner, AdaptivePlanner):
-            return self._planner.draw.candidates_for(count)
-        return self._planner.selector.candidates_for(count)
+        return (self._planner.draw if self._adaptive else self._policy_planner.selector).candidates_for(count)
 
     def select(
         self, candidates: Sequence[PromptId], count: int | None = None, *, strata: Sequence[str] | None = None

@@ -35,7 +35,8 @@ def with_common_scale(advantages: Floats, rewards: Floats, gap: float, scale_rew
     So a batch with equal rewards keeps its small advantages."""
     if scale_rewards == "none":
         return advantages
-    return advantages / np.maximum(_moments(rewards, np.zeros(len(rewards), np.int64))[1], gap / 2)
+    deviation = float(_moments(rewards, np.zeros(len(rewards), np.int64))[1][0])
+    return advantages / max(deviation, gap / 2)
 
 
 def normalize_then_sum(parts: Floats, weights: Floats, prompts: Ints) -> Floats:

@@ -102,7 +102,7 @@ class GradientSketch:
         for parameter in self._parameters:
             own, gradient = local_part(parameter), parameter.grad
             flat = own.new_zeros(1).expand(own.numel()) if gradient is None else local_part(gradient).flatten()
-            for part in flat.split(CHUNK) if len(flat) > CHUNK else [flat]:
+            for part in torch.split(flat, CHUNK) if len(flat) > CHUNK else [flat]:
                 if size + len(part) > CHUNK:
                     yield torch.cat(joined) if len(joined) > 1 else joined[0]
                     joined, size = [], 0

@@ -17,7 +17,7 @@ from benchmarks.quality.long_races.table import markdown
 from benchmarks.quality.long_races.trial import SEEDS, Trial
 
 RULE = ' allocation="adaptive"'
-TUNING = {"noisy_dead": (300_000, "2e-4 4e-4 8e-4"), "spans": (16_000, "3e-5 6e-5 1.2e-4")}
+TUNING = {"noisy_dead": (300_000, "2e-4 4e-4 8e-4 1.6e-3"), "spans": (16_000, "1.5e-5 3e-5 6e-5 1.2e-4")}
 """Budget and learning rates for each model."""
 RACES = (
     (

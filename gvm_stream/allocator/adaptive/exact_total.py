@@ -6,10 +6,12 @@ Sizes change before any rollout is sampled, and a group's weight does not depend
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 
 import numpy as np
 from msgspec.structs import replace
 
+from gvm_stream.allocator.arrays import Floats
 from gvm_stream.allocator.open_group import PlannedGroup
 
 
@@ -43,7 +45,7 @@ def with_total(
     return [resized(group, unit * int(size)) for group, size in zip(groups, sizes, strict=True)]
 
 
-def _bounds(groups: Sequence[PlannedGroup], unit: int) -> np.ndarray:
+def _bounds(groups: Sequence[PlannedGroup], unit: int) -> Floats:
     """Return the smallest and the largest size [2, B] of the groups, in units."""
     rules = (rule for group in groups if (rule := group.target_rule))
-    return np.ceil(np.array([(rule.min_rollouts, rule.max_rollouts) for rule in rules]).T / unit)
+    return np.array([(ceil(rule.min_rollouts / unit), ceil(rule.max_rollouts / unit)) for rule in rules], float).T

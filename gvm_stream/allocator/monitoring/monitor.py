@@ -119,7 +119,7 @@ class Monitor:
             variance_target=self.variance_target,
             sampling=self.sampling,
             curriculum_strength=self._planner.curriculum_strength,
-            spent_tokens=tokens_by_state(self._planner, *self._spent, version=version),
+            spent_tokens=tokens_by_state(self._planner, self._spent[0], self._spent[1], version),
         )
 
     def effective_prompts(self) -> float:

@@ -21,10 +21,10 @@ def target_charts(report: RunReport) -> list[Chart]:
     if not (found and (overall := allocation.overall_variance(report))):
         return []
     rows = msgspec.convert([*found.values()], list[RelativeVariance])
-    shown = [one if allocation.measured(one) else None for one in rows]
+    shown = [(one.measured, one.margin) if allocation.measured(one) else (None, None) for one in rows]
     curves = [
         Series("predicted", floats(one.predicted for one in rows)),
-        Series("measured", floats(one and one.measured for one in shown), floats(one and one.margin for one in shown)),
+        Series("measured", *map(floats, zip(*shown, strict=True))),
         Series(
             "between prompts", floats(one.between_prompts if allocation.between_prompts(one) else None for one in rows)
         ),
