@@ -206,11 +206,11 @@ class BatchAllocator:
         `commit` applies the importance weight from the last time that a prompt was selected.
 
         Args:
-            candidates: Ids of the prompts to choose from.
+            candidates: Ids of the prompts to choose from. One that is chosen twice becomes one group in `commit`.
             count: Exact number of prompts to choose. Without it, each candidate is drawn independently with its own
                 probability, so a loop may ask about one at a time.
-            strata: The name of a set for each candidate. Each set keeps the share that it has of the candidates. This
-                needs `count`.
+            strata: The name of a set for each candidate. Each set keeps the share that it has of the candidates, under
+                `adaptive` on average. This needs `count`.
 
         Returns:
             Indices into `candidates`, in rising order.
@@ -251,7 +251,8 @@ class BatchAllocator:
         Args:
             prompts: Ids of B prompts.
             total: Exact sum of the sizes. Without it, `budget` holds on average over the prompts that the loop asks
-                for, so it may ask for one at a time.
+                for, so it may ask for one at a time. Advantages and weights are for a mean group size of
+                `budget.rollouts`, so another mean scales the gradient.
 
         Returns:
             The number of rollouts that each prompt should get now, [B].

@@ -75,7 +75,7 @@ def variances(variance: RelativeVariance, *, between: bool = True) -> str:
 
 
 def advice(variance: RelativeVariance | None) -> str:
-    return MORE_PROMPTS if variance and variance.mostly_between else ""
+    return MORE_PROMPTS if variance and variance.mostly_between and between_prompts(variance) else ""
 
 
 def newest_batch(status: Status) -> str:

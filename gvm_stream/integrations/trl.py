@@ -105,6 +105,11 @@ class GRPOTrainer(trl.GRPOTrainer):
                 f"train_dataset is of type {type(train_dataset).__name__}, expected a datasets.Dataset, whose rows the "
                 "allocator can come back to; Dataset.from_list(list(stream.take(n))) makes one of a stream"
             )
+        if len(train_dataset) < settings.prompts_per_step:
+            raise ValueError(
+                f"train_dataset has {len(train_dataset)} rows, expected at least the {settings.prompts_per_step} "
+                f"prompts of a batch with generation_batch_size = {args.generation_batch_size}"
+            )
         ids = [str(i) for i in range(len(train_dataset))]
         self._groups = FixedGroups(settings, n if whole_groups else 1, ids, seed=args.seed)
         if isinstance(planner := self._groups.allocator.planner, AdaptivePlanner):
@@ -138,7 +143,7 @@ class GRPOTrainer(trl.GRPOTrainer):
         output["advantages"] = output["advantages"].new_tensor(self._advantages[mine])
         self._logs["advantages"].extend(self._advantages.tolist())  # it holds one batch, so TRL's drop out
         metrics = self._metrics["train"]
-        if self._groups.n != self.num_generations:  # TRL's figure is of rollouts that it takes for groups
+        if self._adaptive:  # TRL's figure is of rollouts that it takes for groups
             metrics["frac_reward_zero_std"][-1] = float(np.mean(self._advantages == 0))
         for name, value in self._groups.metrics().items():
             metrics[name] = [*metrics[name], value] if name.startswith(OF_BATCH) else [value]
@@ -181,7 +186,12 @@ class GRPOTrainer(trl.GRPOTrainer):
         super()._save_checkpoint(model, trial)
 
     def _inner_training_loop(self, *args: Any, **options: Any) -> Any:
-        if state := load_state(options.get("resume_from_checkpoint")):
+        if state := load_state(folder := options.get("resume_from_checkpoint")):
+            if (rows := len(state["roster"]["ids"])) != len(self._dataset):
+                raise ValueError(
+                    f"train_dataset has {len(self._dataset)} rows, expected the {rows} of {folder}: delete its file "
+                    f"{STATE} to let the allocator start over"
+                )
             self._groups.load_state_dict(state)
             self._planned = []
         return super()._inner_training_loop(*args, **options)

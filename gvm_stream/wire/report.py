@@ -97,7 +97,7 @@ class VarianceReport(TypedDict):
     measured: float | None
     """Sampling variance by the learner's gradients."""
     margin: float | None
-    """Half the 95 % interval of `measured`; null with fewer than three measurements."""
+    """Half the 95 % interval of `measured`; null unless three batches have had measured groups."""
     between_prompts: float | None
     """Variance from drawing the prompts, which rollouts cannot lower."""
     between_margin: NotRequired[float | None]
@@ -176,7 +176,8 @@ class LearnerReport(TypedDict):
     """Fast paths that the learner has turned off or could not check, with the reasons."""
     variance: NotRequired[dict[str, Any] | None]
     """The batch's term in the [measured variance](allocation.md#reading-the-variance), in squared gradient: `sampling`,
-    `uniform` and `between_prompts`, estimated from so many `groups`. It says little by itself."""
+    `uniform` and `between_prompts`, estimated from so many `groups`. `predicted` has the control variates, and `weight`
+    the factor of all these in sums over batches. One term says little by itself."""
     variance_seconds: NotRequired[float]
     """Part of `seconds` that went into measuring it."""
     update_kl: NotRequired[float | None]

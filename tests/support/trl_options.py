@@ -140,6 +140,8 @@ def test_a_resumed_run_allocates_like_one_that_went_on() -> None:
     resumed = build(**options)
     resumed.train("out/checkpoint-2")
     assert_same(resumed, whole)
+    with pytest.raises(ValueError, match=f"train_dataset has 8 rows, expected the 4 of .* delete its file {STATE}"):
+        build(**options, rows=ROWS.repeat(2)).train("out/checkpoint-2")
     state = Path("out/checkpoint-2", STATE)
     state.write_bytes(state.read_bytes()[:50])
     with pytest.raises(ValueError, match="is damaged"):
@@ -202,6 +204,7 @@ RAFT = {"allocation": Settings(coefficient="raft", **FOUR)}
     [
         ({"rows": ROWS.to_iterable_dataset(), "max_steps": 1}, "train_dataset"),
         ({"rows": None}, "train_dataset"),
+        ({"per_device_train_batch_size": 32}, "train_dataset has 4 rows, expected at least the 8 prompts"),
         ({"per_device_train_batch_size": 6}, "generation_batch_size"),
         ({"own": RAFT, "scale_rewards": "batch"}, "scale_rewards"),
         ({"own": RAFT, "multi_objective_aggregation": "normalize_then_sum"}, "multi_objective_aggregation"),
