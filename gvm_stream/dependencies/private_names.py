@@ -32,13 +32,14 @@ IN_PLACE: dict[str, dict[str, tuple[str, ...]]] = {
         "trl:GRPOTrainer": (
             *("_get_train_sampler", "_generate_and_score_completions", "_calculate_rewards", "_logs"),
             *("_save_checkpoint", "_inner_training_loop", "_get_output_dir", "_remove_unused_columns"),
+            *("_generate_single_turn", "_metrics"),
         ),
     },
     "integrations/trl_async.py": {
         "trl:AsyncGRPOTrainer": ("_inner_training_loop", "_save_checkpoint", "_get_output_dir"),
         "trl.trainer.async_grpo_trainer:AsyncRolloutWorker": ("_loop_kwargs",),
         "trl.trainer.async_grpo_trainer:AsyncRolloutLoop": (
-            *("_repeat_iterator", "_score_group", "_calculate_rewards"),
+            *("_repeat_iterator", "_score_group", "_calculate_rewards", "_push_metrics"),
             *("_loop", "_environment_pool", "_multi_environment"),
         ),
     },

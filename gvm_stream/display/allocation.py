@@ -17,6 +17,8 @@ from gvm_stream.wire.report import RunReport
 
 WIDEST_MARGIN = 0.5
 """Half an interval, relative to its figure, beyond which the figure is left out."""
+USUAL_VARIANCE = 0.5
+"""What a measurement is compared with if there is no target: pairs with a perfect baseline have about this."""
 MEASURING_OFF = "learner.measure_every is 0"
 MORE_PROMPTS = (
     "Most of the gradient's variance is between prompts, where more rollouts do not help. For the same tokens, take "
@@ -40,16 +42,16 @@ def stop_labels(variance: RelativeVariance | None) -> dict[str, str]:
 
 
 def with_interval(value: float | None, margin: float | None, scale: float | None) -> str:
-    """Return a figure with its 95 % interval. It is empty if that is too wide for the figure, and for the `scale` that
-    it is compared with."""
-    if value is None or margin is None or not 0 < margin <= WIDEST_MARGIN * max(value, scale or 0.0):
+    """Return a figure with its 95 % interval. It is empty if that includes 0, or is too wide both for the figure and
+    for the `scale` that it is compared with."""
+    if value is None or margin is None or not 0 < margin < min(value, WIDEST_MARGIN * max(value, scale or 0.0)):
         return ""
-    decimals = max(2, 1 - math.floor(math.log10(max(value, margin))))
+    decimals = max(2, 1 - math.floor(math.log10(value)))
     return f"{value:.{decimals}f} ± {max(margin, 10**-decimals):.{decimals}f}"
 
 
 def measured(variance: RelativeVariance) -> str:
-    return with_interval(variance.measured, variance.margin, variance.target)
+    return with_interval(variance.measured, variance.margin, variance.target or USUAL_VARIANCE)
 
 
 def between_prompts(variance: RelativeVariance) -> str:

@@ -13,9 +13,9 @@ import gvm_stream
 from gvm_stream.broker.history.variance import pooled
 from gvm_stream.cli import main
 from gvm_stream.display import status_view, terminal, top_view
-from gvm_stream.display.allocation import summary_rows
+from gvm_stream.display.allocation import summary_rows, variances
 from gvm_stream.display.report.sampling import target_verdicts
-from gvm_stream.wire.messages import MeasuredVariance
+from gvm_stream.wire.messages import MeasuredVariance, RelativeVariance
 from tests.support import ROOT
 from tests.support import scripted_peers as peers
 from tests.support.allocator_host import scored, tell_all
@@ -117,6 +117,15 @@ def test_a_measurement_whose_interval_says_nothing_is_left_out_with_the_reason(s
     assert verdict.answer == "Too few measurements"
     for text in (dict(summary_rows(report))["gradient variance"], str(verdict)):
         assert (reason in text, "±" in text) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("measured", "margin", "shown"),
+    [(0.29, 0.17, True), (1.2, 0.5, True), (0, 1.9, False), (1.1, 0.98, False), (0.46, 3.4, False), (0.1, 0.2, False)],
+)
+def test_a_measurement_is_shown_if_its_interval_tells_it_from_zero_and_from_equal_groups(measured, margin, shown):
+    found = RelativeVariance(target=None, predicted=0.4, measured=measured, margin=margin)
+    assert ("measured" in variances(found)) == shown
 
 
 def test_a_run_that_does_not_measure_says_so():

@@ -54,7 +54,7 @@ def selection(records: Path, keep: Path, seed: int) -> dict[str, float]:
 
 def target(records: Path, keep: Path, seed: int) -> dict[str, float]:
     """Return the variance over a given target of 0.5, and the rollouts per prompt that it takes."""
-    played = [one for more in (0, 1) for one in islice(batches(_exact(keep), 0.5, seed + more, calibrate=False), 40)]
+    played = [one for more in (0, 1) for one in islice(batches(_exact(keep), 0.5, seed + more, factor=0), 40)]
     error, uniform, size = np.mean([(one.error, one.uniform, one.rollouts / len(one.groups)) for one in played], 0)
     return {"over_target": error / uniform / 0.5, "rollouts": size}
 

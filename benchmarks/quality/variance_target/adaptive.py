@@ -30,8 +30,9 @@ from gvm_stream.wire.messages import MeasuredVariance
 MODELS = ["tiny", "spans", "smollm2", "noisy"]
 TARGETS = {None: 2, 1: 4, 0.5: 4}
 """The size of the equal groups that each target refers to, as in the recipe. None is the default, without a target."""
-MEASURED = 0.03
-"""Number of measured responses for each rollout. It is about what the time of `make run` allows."""
+MEASURED, SCARCE = 0.03, 0.2
+"""Number of measured responses for each rollout, and a factor on it for tiny models, whose passes are mostly overhead.
+The second is about what the time of `make run` allows."""
 
 
 class FrozenGroup(NamedTuple):
@@ -93,10 +94,8 @@ def frozen_batch(
     return FrozenBatch(error, uniform, [*groups], *map(np.array, columns))
 
 
-def batches(
-    prompts: Sequence[Exact], target: float | None, seed: int, *, calibrate: bool = True
-) -> Iterator[FrozenBatch]:
-    """Yield the batches of a new allocator."""
+def batches(prompts: Sequence[Exact], target: float | None, seed: int, factor: float = 1) -> Iterator[FrozenBatch]:
+    """Yield the batches of a new allocator, with `factor` times the measurements of `MEASURED`."""
     size, rng = TARGETS[target], np.random.default_rng(seed)
     settings = Settings(policy="adaptive", variance_target=target, budget=Rollouts(rollouts=size), max_lag=0)
     allocator, sampler, history = started(prompts, settings, seed), GroupSampler(), VarianceHistory()
@@ -104,8 +103,10 @@ def batches(
     for step in count():
         drawn = [*map(np.searchsorted, bounds, rng.random((len(prompts), settings.max_rollouts)))]
         yield (batch := frozen_batch(prompts, play(prompts, allocator, drawn), drawn, size))
-        if target and calibrate:
-            draw = batch.draw(sampler, 10_000 * seed + step, FIRST_FACTOR if sampler.drawn < FIRST_GROUPS else 1)
+        if target and factor:
+            draw = batch.draw(
+                sampler, 10_000 * seed + step, factor * (FIRST_FACTOR if sampler.drawn < FIRST_GROUPS else 1)
+            )
             history.add(allocator.monitor.variance_meter, draw and batch.measure(draw))
             allocator.planner.calibrate_variance(history.calibration())
 
@@ -128,13 +129,13 @@ def main() -> None:
     arguments.add_argument("--seeds", type=int, default=8)
     arguments.add_argument("--first-seed", type=int, default=200)
     arguments.add_argument("--batches", type=int, default=120)
-    arguments.add_argument("--uncalibrated", action="store_true", help="leave out the measurements")
+    arguments.add_argument("--factor", type=float, default=1, help="on the number of measurements; 0 for none")
     options, result = arguments.parse_args(), {}
     seeds = range(options.first_seed, options.first_seed + options.seeds)
     for name in options.models:
         prompts, result[name] = [*map(Exact, load(options.keep / f"{name}.frozen"))], {}
         for target in filter(None, TARGETS):
-            runs = (batches(prompts, target, seed, calibrate=not options.uncalibrated) for seed in seeds)
+            runs = (batches(prompts, target, seed, options.factor) for seed in seeds)
             result[name][target] = found = measure([islice(run, options.batches) for run in runs], target)
             say(f"{name}, target {target}: {found}")
     finish(result, as_json=options.json)

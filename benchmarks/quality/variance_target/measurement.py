@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 
 from benchmarks.common.report import finish, parser, say
-from benchmarks.quality.variance_target.adaptive import MODELS, TARGETS, FrozenBatch, batches
+from benchmarks.quality.variance_target.adaptive import MODELS, SCARCE, TARGETS, FrozenBatch, batches
 from benchmarks.quality.variance_target.draws import Exact
 from benchmarks.quality.variance_target.frozen import load
 from gvm_stream.broker.history.variance import pooled
@@ -25,8 +25,6 @@ from gvm_stream.learner.measured_groups import GroupDraw, GroupSampler
 from gvm_stream.wire.messages import RelativeVariance
 
 SEEDS, BATCHES, SIZE = 10, 120, TARGETS[None]
-SCARCE = 0.2
-"""Factor on the measured responses for a second case: passes are slow, as in bfloat16 on a CPU."""
 
 
 def without_further_passes(batch: FrozenBatch) -> list[float]:

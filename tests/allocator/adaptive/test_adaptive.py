@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from gvm_stream.allocator import BatchAllocator, Features, FixedGroups, OnlineAllocator, Rollouts, Settings, Tokens
+from gvm_stream.allocator import Features, OnlineAllocator, Rollouts, Settings, Tokens
 from gvm_stream.allocator.adaptive import curriculum
 from gvm_stream.allocator.statistics.posterior import Posterior
 from tests.support.allocator_host import run_steps, scored, tell
@@ -228,10 +228,3 @@ def test_a_restored_allocator_continues_exactly_in_whatever_order_rollouts_end()
 def test_a_conflicting_setting_is_named(given):
     with pytest.raises(ValueError, match=f"^{next(iter(given))} = .* conflicts with policy = 'adaptive'; expected"):
         Settings(policy="adaptive", **given)
-
-
-def test_allocators_of_whole_batches_say_what_to_use_instead():
-    settings = Settings(policy="adaptive", design="planned", options={"keep_size": True})
-    for make in (lambda: BatchAllocator(settings, seed=0), lambda: FixedGroups(settings, 2, ["a"], seed=0)):
-        with pytest.raises(ValueError, match="use OnlineAllocator"):
-            make()

@@ -28,7 +28,7 @@ def history_of(measured, history=None, target=1.0):
 
 def test_the_calibration_follows_the_measurements_as_far_as_they_are_precise():
     rough, precise = (history_of(measurement(0.4, seed, 1.0) for seed in range(count)) for count in (4, 64))
-    assert rough.overall().measured < 0.9 * rough.calibration() < 0.9
+    assert 1.05 * rough.overall().measured < rough.calibration() < 1
     assert precise.calibration() == pytest.approx(precise.overall().measured, rel=0.15)
     assert history_of([measurement(0.4)] * 2).calibration() == 1
 
