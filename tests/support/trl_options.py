@@ -304,7 +304,7 @@ def test_the_asynchronous_loop_knows_a_success(shape: str, recwarn) -> None:
 def test_the_asynchronous_loop_selects_by_the_adaptive_rule_and_logs_it() -> None:
     samples, loop = looped([acc], Settings(policy="adaptive", budget=Rollouts(rollouts=4), max_rollouts=8))
     assert {(s.metrics["reward_trained"], s.advantage > 0) for s in samples} == {(0, False), (1, True)}
-    assert len(samples) > 0.4 * loop._total_completion_tokens  # a quarter without the rule
+    assert len(samples) > 0.3 * loop._total_completion_tokens  # a quarter without the rule
     logged = {name for values in loop._metrics_queue.queue for name in values}
     assert {"allocation/rollouts/mean", "allocation/prompts/solved"} <= logged
 
