@@ -39,8 +39,7 @@ RELATIVE_VARIANCE = with_band(
         "Sampling variance of the gradient; equal groups have 1. The band is the 95 % interval of the measurement. A "
         "target is drawn if one is given. Only more prompts lower the variance between prompts.",
         "none",
-        Curve('gvm_relative_variance{of=~"measured|predicted|between_prompts"}', "{{of}}"),
-        Curve('gvm_relative_variance{of="target"} > 0', "target"),
+        Curve('gvm_relative_variance{of=~"measured|predicted|between_prompts|target"}', "{{of}}"),
     ),
     Curve('gvm_relative_variance{of="measured_low"}', "low"),
     Curve('gvm_relative_variance{of="measured_high"}', "high"),
