@@ -21,7 +21,7 @@ def reward(response, answer):
 
 whole = train(model, rows, reward, 40, folder / "first", fields)
 truncated = train(folder / "first", rows, reward, 2, folder / "second", fields, allocation={})
-(folder / "result").write_text(json.dumps([whole, truncated, responses]))
+(folder / "result").write_text(json.dumps([whole[:2], truncated[:2], responses]))
 """
 
 
