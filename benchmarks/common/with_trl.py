@@ -12,7 +12,7 @@ import trl
 from datasets import Dataset
 from transformers import AutoTokenizer, TrainerCallback
 
-from gvm_stream.allocator import FixedGroups, Rollouts, Settings
+from gvm_stream.allocator import FixedGroups
 from gvm_stream.integrations.trl import GRPOTrainer
 from gvm_stream.learner.main import KEPT_BYTES
 from gvm_stream.models.precision import fast_products
@@ -62,15 +62,14 @@ def train(
     max_tokens: int,
     folder: Path,
     fields: Mapping[str, Any],
-    allocation: Mapping[str, Any] | str | None = None,
+    allocation: str | None = None,
     tokens: int = 0,
 ) -> Spent:
     """Train on rows with `prompt`, `answer` and `kind`, and save model and tokenizer in `folder`.
 
-    `fields` are those of `GRPOConfig`, and override `FIELDS`. `allocation` is the trainer's argument, or the options of
-    the policy `elimination`. A budget in `tokens` takes the place of `max_steps`, and the rate decays within it. As in
-    gvm-stream, a truncated response gets no reward, and the process keeps freed memory and uses the faster library for
-    matrix products.
+    `fields` are those of `GRPOConfig`, and override `FIELDS`. `allocation` is the trainer's argument. A budget in
+    `tokens` takes the place of `max_steps`, and the rate decays within it. As in gvm-stream, a truncated response gets
+    no reward, and the process keeps freed memory and uses the faster library for matrix products.
     """
     tokenizer, lengths = AutoTokenizer.from_pretrained(model, padding_side="left"), []
 
@@ -92,12 +91,8 @@ def train(
     arguments = str(model), rewards, config, Dataset.from_list(data)
     if allocation is None:
         trainer = trl.GRPOTrainer(*arguments, processing_class=tokenizer)
-    elif isinstance(allocation, str):
-        trainer = GRPOTrainer(*arguments, processing_class=tokenizer, allocation=allocation)
     else:
-        size, options = config.num_generations, dict(allocation)
-        settings = Settings(policy="elimination", options=options, budget=Rollouts(rollouts=size), min_rollouts=size)
-        trainer = GRPOTrainer(*arguments, processing_class=tokenizer, allocation=settings, label_columns=["kind"])
+        trainer = GRPOTrainer(*arguments, processing_class=tokenizer, allocation=allocation)
     if tokens:
         trainer.add_callback(TokenBudget(lambda: sum(lengths) / tokens))
     allocating = _timed(trainer._groups) if allocation is not None else []

@@ -1,10 +1,9 @@
 """Speed and memory of the allocator library by number of prompts: `python -m benchmarks.speed.allocator --json`.
 
 A pair is one `ask` for a rollout and one `tell` of its outcome, everything they cause included: planning, estimates
-from every reward, length and gradient energy, closing visits with their coefficients, settling batches. Batches are of
-512 prompts out of P with 16 rollouts each on average, of the same with 8, and of all P prompts at once with 16 (there
-the plan counts with its share per rollout, settling not at all). Rates are per second of CPU time of one core, medians
-of several; what a visit costs once is spread over its rollouts, so larger visits are faster. `bytes_per_prompt` is what
+from every reward, length and gradient norm, closing groups with their coefficients, committing batches. Batches are of
+512 prompts out of P, with 2 rollouts each on average, and with 8. Rates are per second of CPU time of one core, medians
+of several; what a group costs once is spread over its rollouts, so larger groups are faster. `bytes_per_prompt` is what
 P prompts take at rest, their ids left out. Learned estimates are given a task, tokens and an embedding of each prompt.
 """
 
@@ -24,13 +23,13 @@ from gvm_stream.allocator import Disposition, Features, OnlineAllocator, Rollout
 SLOTS = 256
 
 
-def allocator(prompts: list[str], per_step: int, policy: str, per_prompt: int = 16) -> OnlineAllocator:
+def allocator(prompts: list[str], policy: str, per_prompt: int = 2) -> OnlineAllocator:
     made = OnlineAllocator(
         Settings(
             policy=policy,
-            prompts_per_step=per_step,
+            prompts_per_step=512,
             budget=Rollouts(rollouts=per_prompt),
-            max_rollouts=4 * per_prompt,
+            options={"keep_size": True} if policy == "adaptive" else {},
             max_lag=1,
         ),
         seed=0,
@@ -77,24 +76,9 @@ def pairs_per_second(a: OnlineAllocator, pairs: int) -> float:
     return done / (time.process_time() - started)
 
 
-def pairs_per_second_at_once(a: OnlineAllocator, pairs: int, rollouts: float) -> float:
-    """Within a batch of `rollouts` rollouts."""
-    stream = outcomes([0])
-    started = time.process_time()
-    items = a.ask(1, 0)
-    planned = time.process_time()
-    done = 0
-    while done < pairs:
-        for item in items:
-            a.tell(item.rollout_id, item.attempt, next(stream))
-        done += len(items)
-        items = a.ask(SLOTS, 0)
-    return 1 / ((planned - started) / rollouts + (time.process_time() - planned) / done)
-
-
 def bytes_per_prompt(prompts: list[str], policy: str) -> float:
     tracemalloc.start()
-    a = allocator(prompts, 512, policy)
+    a = allocator(prompts, policy)
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return used / len(a.prompts.ids)
@@ -104,12 +88,8 @@ def measure(count: int, policy: str, pairs: int, repeats: int) -> dict[str, floa
     prompts = [f"train-{i}" for i in range(count)]
     say(f"{count} prompts")
     rates = {
-        "pairs_per_second": [pairs_per_second(allocator(prompts, 512, policy), pairs) for _ in range(repeats)],
-        "pairs_per_second_8": [pairs_per_second(allocator(prompts, 512, policy, 8), pairs) for _ in range(repeats)],
-        "pairs_per_second_all_at_once": [
-            pairs_per_second_at_once(allocator(prompts, count, policy), min(pairs, 8 * count), 16 * count)
-            for _ in range(repeats)
-        ],
+        f"pairs_per_second_{size}": [pairs_per_second(allocator(prompts, policy, size), pairs) for _ in range(repeats)]
+        for size in (2, 8)
     }
     medians = {name: round(statistics.median(values)) for name, values in rates.items()}
     return {"prompts": count, **medians, "bytes_per_prompt": round(bytes_per_prompt(prompts, policy), 1)}
@@ -118,13 +98,13 @@ def measure(count: int, policy: str, pairs: int, repeats: int) -> dict[str, floa
 def main() -> None:
     arguments = parser(__doc__)
     arguments.add_argument("--prompts", default="1000,10000,100000,1000000")
-    arguments.add_argument("--policy", default="neyman")
+    arguments.add_argument("--policy", default="adaptive")
     arguments.add_argument("--pairs", type=int, default=200_000)
     arguments.add_argument("--repeats", type=int, default=3)
     options = arguments.parse_args()
     threadpool_limits(1)
     rows = [measure(int(count), options.policy, options.pairs, options.repeats) for count in options.prompts.split(",")]
-    rates = [row["pairs_per_second"] for row in rows]
+    rates = [row["pairs_per_second_2"] for row in rows]
     result = {"benchmark": "allocator", "machine": machine(), "policy": options.policy, "rows": rows}
     finish(result | {"slowest_over_fastest": round(min(rates) / max(rates), 2)}, as_json=options.json)
 

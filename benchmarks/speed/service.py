@@ -17,6 +17,7 @@ shared machine may be twice as fast a moment later. Ratios are those of a round,
 from __future__ import annotations
 
 import json
+import random
 import shutil
 import statistics
 import subprocess
@@ -43,20 +44,20 @@ from gvm_stream.wire.payload import pack
 from gvm_stream.wire.shared_config import shared_config_of
 from tests.support.counting_learner import STATS
 
-CONFIG = Path(__file__).parents[2] / "examples" / "arithmetic_groups.toml"
+CONFIG = Path(__file__).parents[2] / "examples" / "arithmetic.toml"
 SLOTS = 1024
 """Rollouts in hand of all producers together."""
 PLACE = 2**31
 """Stands for the numbers of a prepared message; four bytes, as every number up to 2^32 has room in."""
 
 
-def prepared(payload_bytes: int) -> tuple[bytearray, int, int]:
+def prepared(payload_bytes: int, reward: float) -> tuple[bytearray, int, int]:
     """A message of one rollout with tokens and log-probs of so many bytes together; where its seq and its work are."""
     tokens = payload_bytes // 8
     rollout = m.Rollout(
         work=PLACE + 1,
         attempt=0,
-        outcome=Scored(reward=1.0, tokens=tokens, seconds=0.5, oldest_version=0, newest_version=0),
+        outcome=Scored(reward=reward, tokens=tokens, seconds=0.5, oldest_version=0, newest_version=0),
         payload=pack(bytes(4 * tokens), bytes(4 * tokens), ((0, 0, tokens),), truncated=False),
     )
     frame = bytearray(encode(m.RolloutReport(seq=PLACE, rollouts=(rollout,))))
@@ -70,7 +71,8 @@ class Producer:
         self.socket.identity = identity_of("producer", name, 1)
         self.socket.connect(address)
         self.name = name
-        self._frame, self._seq_at, self._work_at = prepared(payload_bytes)
+        self._frames = [prepared(payload_bytes, reward) for reward in (0.0, 1.0)]
+        self._random = random.Random(name)
         self._seq = 0
         self.sent: dict[int, float] = {}
         """Seq -> when."""
@@ -81,10 +83,11 @@ class Producer:
             failed = m.Rollout(work=work, attempt=0, outcome=Cancelled(reason="not measured"))
             self.socket.send(encode(m.RolloutReport(seq=self._seq, rollouts=(failed,))))
             return
-        self._frame[self._seq_at : self._seq_at + 4] = self._seq.to_bytes(4, "big")
-        self._frame[self._work_at : self._work_at + 4] = work.to_bytes(4, "big")
+        frame, seq_at, work_at = self._random.choice(self._frames)
+        frame[seq_at : seq_at + 4] = self._seq.to_bytes(4, "big")
+        frame[work_at : work_at + 4] = work.to_bytes(4, "big")
         self.sent[self._seq] = time.perf_counter()
-        self.socket.send(bytes(self._frame))
+        self.socket.send(bytes(frame))
 
 
 class Load:
@@ -235,7 +238,7 @@ def make_config(folder: Path, *, spool: bool, prompts: int, payload_bytes: int) 
         "stream.spool": str(spool).lower(),
         "stream.silence_s": "60",  # while others are loaded
         # Batches of 1,024 rollouts, five in flight: a learner asks for one after the other, and is not to be the limit.
-        "allocation.prompts_per_step": "128",
+        "allocation.prompts_per_step": "512",
         "allocation.max_lag": "4",
         "eval.prompts": "1",
         "eval.samples": "1",

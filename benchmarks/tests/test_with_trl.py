@@ -20,7 +20,7 @@ def reward(response, answer):
     return float(response.endswith(answer))
 
 whole = train(model, rows, reward, 40, folder / "first", fields)
-truncated = train(folder / "first", rows, reward, 2, folder / "second", fields, allocation={})
+truncated = train(folder / "first", rows, reward, 2, folder / "second", fields, allocation="adaptive")
 (folder / "result").write_text(json.dumps([whole[:2], truncated[:2], responses]))
 """
 

@@ -7,7 +7,7 @@ from gvm_stream.allocator.costs import Costs
 from gvm_stream.allocator.driver.records import RolloutResult, TrainingBatch, WeightedRollout
 from gvm_stream.allocator.driver.stream import BatchStream, stream_batches
 from gvm_stream.allocator.estimates.features import Features
-from gvm_stream.allocator.fixed_n import Finished, FixedGroups
+from gvm_stream.allocator.fixed_groups import Finished, FixedGroups
 from gvm_stream.allocator.ledger import Reception
 from gvm_stream.allocator.monitoring.census import Census
 from gvm_stream.allocator.monitoring.explain import Explanation, GroupProgress

@@ -38,7 +38,7 @@ from gvm_stream.data.context_window import forget_models
 from gvm_stream.data.images.staged import move_staged_images
 from gvm_stream.dependencies.unmatched import hidden_meanwhile
 from gvm_stream.display.progress import ExtraOutput
-from gvm_stream.display.report.greedy import deciding_changes
+from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import ConfigError, DataError, GvmStreamError
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.fingerprints.run import FINGERPRINTS

@@ -59,7 +59,7 @@ MOVED = {
     **_folder("", "display", "progress terminal top_view"),
     "run": "runner.run",
     **_folder("doctor.", "commands.doctor", "commands content engines finding machine network"),
-    **_folder("report.", "display.report", "charts objective page verdicts"),
+    **_folder("report.", "display.report", "charts objective page"),
     "report.commands": "commands.report",
     **_folder("simulate.", "commands.simulate", "commands drive experiment measure plot report world"),
     **_folder("verify.", "commands.verify", "case_tables cases commands dataset"),
@@ -124,7 +124,7 @@ MOVED = {
     **_folder("commands.", "display", "progress terminal"),
     **_folder("commands.gpus.", "runner.gpus", "assignment fitting timing"),
     **_folder("commands.init.", "runner.setup", "answers code columns dataset decisions draft images survey training"),
-    **_folder("commands.report.", "display.report", "census charts file objective page template thumbnails verdicts"),
+    **_folder("commands.report.", "display.report", "census charts file objective page template thumbnails"),
     **_folder("broker.", "broker.history", "entropy record"),
     **_folder("verify.", "broker.history", "flaky rejected"),
     **_folder("config.", "checks", "groups images unused"),
@@ -153,6 +153,15 @@ MOVED = {
     "config.checks.on_load": "config.validation",
     "config.shared": "wire.shared_config",
     "config.former_recipe": "config.recipe_forms",
+    "allocator.fixed_n": "allocator.fixed_groups",
+    "learner.variance": "learner.gradient_noise",
+    "learner.sampling_variance": "learner.measured_variance",
+    "learner.optimizers.peak_rate": "learner.optimizers.measured_lr",
+    "runner.setup.pipeline": "runner.setup.batch_and_lag",
+    "display.report.greedy": "display.report.sharpening",
+    **dict.fromkeys(
+        ("report.verdicts", "commands.report.verdicts", "display.report.verdicts"), "display.report.conclusions"
+    ),
 }
 """Old path -> new path, both within gvm_stream."""
 
@@ -274,7 +283,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "runner.setup.dataset": {"Form": "runner.setup.answers.AnswerForm"},
     "runner.gpus.placement": {"Place": "Placement"},
     "display.report.charts": {"Bin": "ChartBin"},
-    "display.report.verdicts": {"Verdict": "Conclusion"},
+    "display.report.conclusions": {"Verdict": "Conclusion"},
     "commands.rollouts": dict.fromkeys(("Rollout", "ShownRollout"), "broker.completions.text.ShownRollout"),
     "commands.simulate.drive": {"Step": "SimulatedStep"},
     "commands.simulate.experiment": {"Result": "ExperimentResult"},

@@ -11,8 +11,8 @@ from pathlib import Path
 from gvm_stream.broker.budgets import ALL_DONE
 from gvm_stream.display import allocation, terminal
 from gvm_stream.display.learning_rate import measured_rate, rate_warning
-from gvm_stream.display.report.greedy import deciding_changes
-from gvm_stream.display.report.verdicts import collapsed, learned
+from gvm_stream.display.report.conclusions import collapsed, learned
+from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import plain
 from gvm_stream.files import checkpoint_folders
 from gvm_stream.wire.measure import estimate, heldout_changes, heldout_curve, measure_of, valid_evaluations

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from gvm_stream.learner.batch_plan import BatchPlan
 from gvm_stream.learner.forward_backward import Part
+from gvm_stream.learner.gradient_noise import PARTS, random_parts
 from gvm_stream.learner.passes import PassPlanner
-from gvm_stream.learner.variance import PARTS, random_parts
 from gvm_stream.models.packing import PASS
 from gvm_stream.models.prefix_tree import sorted_by_prefix
 from gvm_stream.sample import Sample, SampleGroup

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import ForwardBackward
 from gvm_stream.learner.optimizers.lr_bounds import rate_bounds
-from gvm_stream.learner.optimizers.peak_rate import PeakRate, target_share
+from gvm_stream.learner.optimizers.measured_lr import PeakRate, target_share
 from gvm_stream.learner.optimizers.sampler_kl import LagLimit
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.probe_responses import ProbeResponses

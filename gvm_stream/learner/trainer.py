@@ -21,7 +21,9 @@ from gvm_stream.estimators.advantages import PosteriorBaseline
 from gvm_stream.learner import random_states
 from gvm_stream.learner.batch_plan import BatchPlan, copies, plan_batch
 from gvm_stream.learner.forward_backward import ForwardBackward, PackedStep
+from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.loss import TrainingObjective
+from gvm_stream.learner.measured_variance import VarianceMeasurement
 from gvm_stream.learner.mini_batches import affordable_steps, deal, deal_rollouts, parts_of, parts_to_measure
 from gvm_stream.learner.mismatch import MismatchLimit, on_policy_limit
 from gvm_stream.learner.optimizers import LearningRates, clip_gradient, make_average, make_filter, make_optimizers
@@ -29,10 +31,8 @@ from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.learner.rate_control import RateControl
-from gvm_stream.learner.sampling_variance import VarianceMeasurement
 from gvm_stream.learner.step_metrics import Skip, StepMetrics, named
 from gvm_stream.learner.success_replay import SuccessReplay
-from gvm_stream.learner.variance import GradientNoise
 from gvm_stream.methods import LearnerMethod, load_methods
 from gvm_stream.metrics.labels import SkipCause
 from gvm_stream.models.loading import compute_device

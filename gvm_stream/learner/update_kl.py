@@ -20,7 +20,7 @@ from transformers import PreTrainedModel
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import PackedStep
 from gvm_stream.learner.full_precision import full_precision, runs_in_float32
-from gvm_stream.learner.optimizers.peak_rate import Movement
+from gvm_stream.learner.optimizers.measured_lr import Movement
 from gvm_stream.learner.ranks import Ranks
 from gvm_stream.models.forward import response_states
 from gvm_stream.models.head import head_of

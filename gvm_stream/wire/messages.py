@@ -264,7 +264,7 @@ class BatchRequest(Message, tag="batch?", frozen=True, kw_only=True):
 
 
 class NoiseStats(Message, frozen=True, kw_only=True):
-    """Noise of the gradient of a batch, before clipping (learner/variance.py)."""
+    """Noise of the gradient of a batch, before clipping (learner/gradient_noise.py)."""
 
     variance: float
     """Trace of the gradient's covariance."""

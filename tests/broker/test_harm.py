@@ -8,7 +8,7 @@ from gvm_stream.broker.evaluation import EvalRound
 from gvm_stream.broker.history.harm import harm
 from gvm_stream.broker.history.record import Record, StepRow
 from gvm_stream.diagnosis import REWARD_FAILED
-from gvm_stream.display.report.verdicts import learned
+from gvm_stream.display.report.conclusions import learned
 from gvm_stream.wire.messages import StepStats
 from tests.support.report_samples import report
 

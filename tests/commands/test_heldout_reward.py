@@ -11,8 +11,8 @@ from gvm_stream.cli import main
 from gvm_stream.commands.watch.directory import result_of
 from gvm_stream.display import terminal
 from gvm_stream.display.progress import Progress
+from gvm_stream.display.report.conclusions import learned
 from gvm_stream.display.report.page import render
-from gvm_stream.display.report.verdicts import learned
 from gvm_stream.verify.reward.history import GUESSED, RewardHistory
 from gvm_stream.wire.measure import measure_of
 from tests.support.report_samples import CONFIG, report

@@ -22,7 +22,7 @@ from gvm_stream.data.prepare import prepare_prompts
 from gvm_stream.display import top_view
 from gvm_stream.display.allocation import summary_rows
 from gvm_stream.display.report.census import census_charts
-from gvm_stream.display.report.verdicts import allocation_helps
+from gvm_stream.display.report.conclusions import allocation_helps
 from gvm_stream.errors import GvmStreamError
 from tests.support import forks, wire_samples
 from tests.support.stream_processes import ROOT, free_address

@@ -31,9 +31,9 @@ from gvm_stream.data.prompts import Prompt, PromptSet
 from gvm_stream.data.store import save_prompt_set
 from gvm_stream.display.report import charts, file
 from gvm_stream.display.report.charts import Series
+from gvm_stream.display.report.conclusions import allocation_helps, bottleneck, collapsed, learned, sound
 from gvm_stream.display.report.objective import POINTS, implied
 from gvm_stream.display.report.page import _curves, render
-from gvm_stream.display.report.verdicts import allocation_helps, bottleneck, collapsed, learned, sound
 from tests.support import ROOT
 from tests.support.browser import check_looks
 from tests.support.command_line import error_of

@@ -9,7 +9,7 @@ from gvm_stream.api.train import _result
 from gvm_stream.cli import main
 from gvm_stream.config import EvalSection
 from gvm_stream.display.progress import Progress
-from gvm_stream.display.report.verdicts import learned
+from gvm_stream.display.report.conclusions import learned
 from gvm_stream.wire.measure import paired_change
 from tests.support import scripted_peers as peers
 

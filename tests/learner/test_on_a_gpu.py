@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from gvm_stream.config.file import parse_config
-from gvm_stream.learner import forward_backward, main, publisher, variance
+from gvm_stream.learner import forward_backward, gradient_noise, main, publisher
 from gvm_stream.learner.checkpoint import complete_checkpoints
 from gvm_stream.learner.model import checkpoint_layers, load_model
 from gvm_stream.learner.ranks import Ranks
@@ -71,7 +71,7 @@ def test_prefix_trees_give_the_steps_of_a_cpu(qwen, keys, monkeypatch):
 @pytest.mark.parametrize("trees", [False, True])
 def test_a_step_waits_twice_however_many_passes_it_has(qwen, trees, monkeypatch):
     """This holds for all but the few steps whose KL is measured."""
-    monkeypatch.setattr("gvm_stream.learner.optimizers.peak_rate.PeakRate.is_due", lambda *_, first: False)
+    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.PeakRate.is_due", lambda *_, first: False)
     with emulated_cuda() as device:
         weight_change(qwen, trees=trees, device="cuda", dtype="bfloat16", optimizer="adamw", batches=2)
     loading = ("learner/model.py", "models/head.py")
@@ -184,8 +184,8 @@ def on_cpu(module, name):
         (forward_backward, "compute_device", lambda model: torch.device("cpu")),
         (publisher, "compute_device", lambda model: torch.device("cpu")),
         (forward_backward, "_metrics", lambda samples, columns: columns[0]["loss"].numpy()),
-        (variance, "_signs", lambda count, generator: torch.rand(count, generator=generator)),
-        on_cpu(variance, "_signs"),
+        (gradient_noise, "_signs", lambda count, generator: torch.rand(count, generator=generator)),
+        on_cpu(gradient_noise, "_signs"),
         on_cpu(tree_attention, "additive_mask"),
     ],
     ids=["batch", "canary", "numpy", "generator", "sketch", "mask"],

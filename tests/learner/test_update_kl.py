@@ -81,7 +81,7 @@ def test_measuring_changes_no_update(monkeypatch):
         return measured, bits(trainer, model)
 
     measured, expected = weights()
-    monkeypatch.setattr("gvm_stream.learner.optimizers.peak_rate.PeakRate.is_due", lambda *_, first: False)
+    monkeypatch.setattr("gvm_stream.learner.optimizers.measured_lr.PeakRate.is_due", lambda *_, first: False)
     assert all(measured)
     assert weights() == ([None, None], expected)
 

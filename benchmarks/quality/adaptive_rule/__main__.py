@@ -53,11 +53,10 @@ def selection(records: Path, seeds: range) -> str:
     def row(name: str) -> list[str]:
         pool = of_rates(records, name)
         ours, dead = np.mean([signal(pool, 100, seed) for seed in seeds], axis=0)
-        theirs = fmean(signal(pool, 100, seed, policy="elimination").gain for seed in seeds)
-        figures = signal_per_token(pool.prompts, np.ones(len(pool.prompts))).dead, dead, ours, theirs, _oracle(pool)
+        figures = signal_per_token(pool.prompts, np.ones(len(pool.prompts))).dead, dead, ours, _oracle(pool)
         return [name, *(f"{one:.2f}" for one in figures)]
 
-    header = "Records", "Dead, uniform", "Dead, default", "Default", "`elimination`", "Oracle"
+    header = "Records", "Dead, uniform", "Dead, default", "Gain", "The oracle's gain"
     return markdown(header, map(row, RECORDS))
 
 

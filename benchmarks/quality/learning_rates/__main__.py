@@ -13,7 +13,6 @@ import os
 from pathlib import Path
 
 from benchmarks.quality.learning_rates.cases import CASES
-from benchmarks.quality.learning_rates.run import result_of
 from benchmarks.quality.learning_rates.table import read, table
 from benchmarks.quality.long_races.__main__ import run_once
 from benchmarks.quality.long_races.trial import Trial
@@ -41,7 +40,7 @@ def main() -> None:
         wait_for_imports(server)
         while trial := next_trial():
             seen.add(trial)
-            run_once(trial, options.folder, options.keep, result_of)
+            run_once(trial, options.folder, options.keep)
     print(table(read(results)))
 
 

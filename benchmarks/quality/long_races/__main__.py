@@ -2,7 +2,7 @@
 
     python -m benchmarks.quality.long_races FOLDER KEEP QUEUE
 
-Each line of the file QUEUE is `TASK SEED TOKENS RECIPE [KEY=JSON ...]`. The file is read again after each run. The
+Each line of the file QUEUE is `TASK SEED TOKENS ARM [KEY=JSON ...]`. The file is read again after each run. The
 folder KEEP gets the warmed-up models and `results.jsonl`. Several of these commands can share it, and one that is
 killed loses only its current run. `python -m benchmarks.quality.long_races.table KEEP/results.jsonl` shows the results.
 """
@@ -14,25 +14,19 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from filelock import FileLock, Timeout
-from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.common.report import say
-from benchmarks.quality.long_races.heldout import accuracies
+from benchmarks.quality.long_races.heldout import accuracies, learning_curve
 from benchmarks.quality.long_races.measure import measure
-from benchmarks.quality.long_races.supervised import fine_tune
 from benchmarks.quality.long_races.tasks import TASKS, Splits
 from benchmarks.quality.long_races.trial import Trial
 from gvm_stream.errors import GvmStreamError
 from gvm_stream.forks.client import wait_for_imports
 from gvm_stream.forks.owner import WITH_PROCESSORS, fork_server
-
-CEILING = {"steps": 600, "lr": 3e-4}
-"""Default keys of the arm `supervised`, which trains on the solutions. The arm `start` does not train."""
 
 
 def warmed_up(task: str, splits: Splits, keep: Path) -> Path:
@@ -48,17 +42,15 @@ def result_of(trial: Trial, folder: Path, own: Path) -> dict[str, object]:
     task = TASKS[trial.task]
     splits, spent = task.splits(folder), {}
     model = warmed_up(task.read.__name__, splits, own.parent) if task.warm_up else Path(task.model)
-    if trial.recipe == "supervised":
-        parts = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
-        fine_tune(*parts, splits.train, *(CEILING | trial.own_keys).values())
-        for part in parts:
-            part.save_pretrained(model := own / "model")
-    elif trial.recipe != "start":
+    if trial.trainer != "start":
         spent, model = measure(trial, model, splits.train, own), own / "model"
-    return spent | accuracies(task, getattr(splits, trial.split), model)
+    heldout = getattr(splits, trial.split)
+    if trial.own_keys.get("learner.keep_checkpoints") == 0:
+        spent["curve"] = learning_curve(task, heldout, own / "run")
+    return spent | accuracies(task, heldout, model)
 
 
-def run_once(trial: Trial, folder: Path, keep: Path, make: Callable[..., dict[str, object]] = result_of) -> None:
+def run_once(trial: Trial, folder: Path, keep: Path) -> None:
     """Append the result of a trial, unless there is one or another process is making it."""
     own = keep / hashlib.sha256(str(trial).encode()).hexdigest()[:12]
     with suppress(Timeout), FileLock(f"{own}.lock", timeout=0), (keep / "results.jsonl").open("a+") as results:
@@ -68,7 +60,7 @@ def run_once(trial: Trial, folder: Path, keep: Path, make: Callable[..., dict[st
         shutil.rmtree(own, ignore_errors=True)
         own.mkdir()
         try:
-            results.write(json.dumps({"trial": str(trial)} | make(trial, folder, own)) + "\n")
+            results.write(json.dumps({"trial": str(trial)} | result_of(trial, folder, own)) + "\n")
         except GvmStreamError as error:
             say(f"{trial} has failed: {error}")
         for large in ("model", "run/checkpoints", "run/weights"):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -10,15 +12,24 @@ import numpy as np
 from benchmarks.common.evaluation import Rows
 from benchmarks.common.sources import Row, as_chat
 from benchmarks.quality.long_races.tasks import Task
-from gvm_stream.allocator.arrays import Floats
+from gvm_stream.config.file import load_config
+from gvm_stream.files import checkpoint_folders
 from gvm_stream.producers.engines.transformers.engine import TransformersEngine
+from gvm_stream.runner.export import write_model
 
 SAMPLES = 8
 
 
-def greedy_rewards(task: Task, rows: list[Row], model: Path) -> Floats:
-    heldout, engine = _loaded(task, rows, model)
-    return heldout.rewards(engine, range(len(rows)), 1, temperature=0)[:, 0]
+def learning_curve(task: Task, rows: list[Row], run: Path) -> list[tuple[int, float]]:
+    """Return the generated tokens and the greedy accuracy at each checkpoint of a run but the last."""
+    steps, curve = json.loads((run / "report.json").read_bytes())["history"]["steps"], []
+    for batches, checkpoint in sorted(checkpoint_folders(run / "checkpoints"))[:-1]:
+        with TemporaryDirectory() as model:
+            write_model(load_config(run), str(checkpoint), Path(model), "float32")
+            heldout, engine = _loaded(task, rows, Path(model))
+            greedy = heldout.rewards(engine, range(len(rows)), 1, temperature=0)
+        curve.append((steps[batches - 1]["generated"], round(float(greedy.mean()), 4)))
+    return curve
 
 
 def accuracies(task: Task, rows: list[Row], model: Path) -> dict[str, Any]:

@@ -28,12 +28,12 @@ def measure(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, 
     rows = [{key: row[key] for key in ("prompt", "answer", "kind")} for row in rows]
     before = cpu_seconds(os.getpid())
     with (own / "log").open("w", buffering=1) as log, redirect_stdout(log), redirect_stderr(log):
-        figures = (_with_trl if trial.recipe == "trl" else _with_stream)(trial, model, rows, own)
+        figures = (_with_trl if trial.trainer == "trl" else _with_stream)(trial, model, rows, own)
     return {"seconds": round(cpu_seconds(os.getpid()) - before)} | figures
 
 
 def _with_stream(trial: Trial, model: Path, rows: list[Row], own: Path) -> dict[str, Any]:
-    config, run = trial.config(str(model), str(own)) | {"stream.address": free_address()}, own / "run"
+    config, run = trial.config() | {"stream.address": free_address()}, own / "run"
     reward = TASKS[trial.task].reward
     try:
         gvm_stream.train(model, rows[:-1], reward, eval_data=rows[-1:], output_dir=run, config=config)

@@ -17,12 +17,13 @@ from gvm_stream.commands.compare.intervals import mean_interval
 
 Runs = dict[int, dict[str, Any]]
 """The results of an arm at one budget, by seed."""
+Arms = dict[tuple[str, str, int, str], Runs]
+"""Runs by task, split, budget and arm."""
 GRID = 1000
 
 
-def read(results: Path) -> dict[tuple[str, str, int, str], Runs]:
-    """Return the runs by task, split, budget and arm."""
-    arms: dict[tuple[str, str, int, str], Runs] = defaultdict(dict)
+def read(results: Path) -> Arms:
+    arms: Arms = defaultdict(dict)
     for run in map(json.loads, results.read_text().splitlines()):
         trial = Trial.parse(run["trial"])
         arms[trial.task, trial.split, trial.tokens, trial.arm][trial.seed] = run

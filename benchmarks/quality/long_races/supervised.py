@@ -1,4 +1,4 @@
-"""Supervised training: the warm-up before RL, and the ceiling that the solutions of RL's own prompts give."""
+"""Supervised training: the warm-up before RL."""
 
 from __future__ import annotations
 
@@ -65,15 +65,6 @@ def fine_tune(
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
-
-
-def solution_logprobs(model: torch.nn.Module, tokenizer: PreTrainedTokenizerFast, rows: Iterable[Row]) -> torch.Tensor:
-    """Return the log-prob of each row's solution with its end token."""
-    tokens, labels = _padded(tokenizer, rows)
-    states, known = model.base_model(tokens[:, :-1], use_cache=False).last_hidden_state, labels[:, 1:] >= 0
-    logits = model.get_output_embeddings()(states[known])
-    losses = torch.nn.functional.cross_entropy(logits, labels[:, 1:][known], reduction="none")
-    return -torch.zeros(known.shape).masked_scatter(known, losses).sum(1)
 
 
 def _padded(tokenizer: PreTrainedTokenizerFast, rows: Iterable[Row]) -> tuple[torch.Tensor, torch.Tensor]:

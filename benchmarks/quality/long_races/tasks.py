@@ -32,8 +32,6 @@ class Task(NamedTuple):
     read: Callable[[Path], Splits]
     reward: Callable[[str, str], float]
     max_tokens: int
-    keys: dict[str, object]
-    """Keys of all its runs."""
     model: str = "EleutherAI/pythia-14m"
     warm_up: Callable[[str, list[Row]], tuple[Any, Any]] | None = None
     """Returns the model and the tokenizer with which RL begins, given `model` and the rows of the warm-up."""
@@ -110,18 +108,16 @@ def first(count: int) -> Callable[[list[Row]], list[Row]]:
 
 
 SLOTS, CALLS = real.TASKS["slots"], real.TASKS["calls"]
-SMALL = {"producer.slots": 128, "producer.kv_policy": "keep", "allocation.max_lag": 1}
 ARITHMETIC_MODEL = str(Path(chains.__file__).with_name("model"))
-SPANS = Task(spans, same_text, 14, SMALL, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000))
-NOISY = Task(noisy, same_result, 110, SMALL, ARITHMETIC_MODEL, with_words, sampled_prompts=32)
+SPANS = Task(spans, same_text, 14, warm_up=partial(cut_and_warmed_up, steps=200), pool=first(12_000))
+NOISY = Task(noisy, same_result, 110, ARITHMETIC_MODEL, with_words, sampled_prompts=32)
 TASKS = {
     "spans": SPANS,
-    "few_spans": SPANS._replace(pool=first(800)),
-    "roles": Task(roles, same_text, 6, SMALL, warm_up=partial(cut_and_warmed_up, steps=55), pool=first(12_000)),
-    "arithmetic": Task(arithmetic, same_result, 80, SMALL, ARITHMETIC_MODEL),
+    "roles": Task(roles, same_text, 6, warm_up=partial(cut_and_warmed_up, steps=55), pool=first(12_000)),
+    "arithmetic": Task(arithmetic, same_result, 80, ARITHMETIC_MODEL),
     "noisy": NOISY,
     "noisy_dead": NOISY._replace(pool=with_dead_prompts),
     "noisy_alive": NOISY._replace(pool=without_dead_prompts),
-    "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, {}, real.MODEL, sampled_prompts=64),
-    "calls": Task(calls, CALLS.reward, CALLS.max_tokens, {}, real.MODEL, sampled_prompts=64),
+    "slots": Task(slots, SLOTS.reward, SLOTS.max_tokens, real.MODEL, sampled_prompts=64),
+    "calls": Task(calls, CALLS.reward, CALLS.max_tokens, real.MODEL, sampled_prompts=64),
 }

@@ -6,27 +6,12 @@ import json
 from typing import Any, NamedTuple
 
 from benchmarks.quality.long_races.tasks import TASKS
-from gvm_stream.config.recipe_forms import PLANNED_FORM
-from gvm_stream.config.recipes import recipe_keys
-from gvm_stream.config.resolve import with_options
 
 FIRST_PROOF_SEED = 100
 """Runs with lower seeds are for tuning, and never see the held-out prompts of the others."""
-ORACLE = "benchmarks.quality.long_races.oracle:Oracle"
 SEEDS = range(201, 206)
 UNTUNED = "train"
 GRPO = 'run.recipe="grpo" learner.kl_coefficient=0'
-COMMON = {
-    "producer.engine": "transformers",
-    "learner.kl_coefficient": 0.0,
-    "learner.schedule": "linear",
-    "learner.warmup_steps": 10,
-    "eval.prompts": 1,
-    "eval.samples": 1,
-    "eval.greedy": False,
-    "eval.every_steps": 0,
-    "metrics.port": 0,
-}
 
 
 class Trial(NamedTuple):
@@ -35,9 +20,8 @@ class Trial(NamedTuple):
     tokens: int
     """Budget in generated tokens, within which the rate decays; 0 if the arm has another budget or none."""
     arm: str
-    """A recipe, `oracle`, `trl`, `start`, `supervised` or `train`, followed by KEY=JSON for each key that differs from
-    it. `train` is the untuned call, with none of the keys that the other arms have in common. `recommended` is
-    `recommended-4`."""
+    """`train` for the untuned call, `trl` for TRL's trainer or `start` for no training, followed by KEY=JSON for each
+    key that is given to it."""
 
     @classmethod
     def parse(cls, line: str) -> Trial:
@@ -52,21 +36,13 @@ class Trial(NamedTuple):
         return "tuning" if self.seed < FIRST_PROOF_SEED else "proof"
 
     @property
-    def recipe(self) -> str:
+    def trainer(self) -> str:
         return self.arm.split()[0]
 
     @property
     def own_keys(self) -> dict[str, Any]:
         return {key: json.loads(value) for key, value in (word.split("=", 1) for word in self.arm.split()[1:])}
 
-    def config(self, model: str, folder: str) -> dict[str, Any]:
-        task = TASKS[self.task]
-        run = {"run.seed": self.seed, "run.max_generated_tokens": self.tokens, "sampling.max_tokens": task.max_tokens}
-        if self.recipe == UNTUNED:
-            return run | {"metrics.port": 0} | self.own_keys
-        recipe = PLANNED_FORM if self.recipe in ("recommended", "oracle") else self.recipe
-        keys = COMMON | run | {"run.recipe": recipe} | task.keys | self.own_keys
-        if self.recipe != "oracle":
-            return keys
-        places = {"allocation.options.model": model, "allocation.options.folder": folder}
-        return with_options(recipe_keys(keys)) | keys | places | {"allocation.policy": ORACLE, "run.recipe": ""}
+    def config(self) -> dict[str, Any]:
+        run = {"run.seed": self.seed, "run.max_generated_tokens": self.tokens, "metrics.port": 0}
+        return run | {"sampling.max_tokens": TASKS[self.task].max_tokens} | self.own_keys

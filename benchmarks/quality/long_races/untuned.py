@@ -15,8 +15,6 @@ from benchmarks.quality.long_races.results import Runs, lead, mean, read
 from benchmarks.quality.long_races.table import ENDS, ends, markdown
 from benchmarks.quality.long_races.trial import GRPO, SEEDS, UNTUNED, Trial
 
-FORMER = Path(__file__).parents[2] / "results/former_rule.jsonl"
-"""Runs of the default with the rule of commit 0c76aed3."""
 TOKENS = {"arithmetic": 70_000, "spans": 12_000, "roles": 9_000}
 """Budget of the default on each small task."""
 BATCHES, TIMED = {"slots": 49, "calls": 13}, f"{UNTUNED} run.max_seconds=720"
@@ -34,12 +32,10 @@ def by_tokens() -> Iterator[Race]:
         "oracle": ("noisy_alive", half, one_gpu),
         "grpo, twice the tokens": ("noisy_dead", whole, f"{one_gpu} {GRPO}"),
     }
-    yield {"default": ("noisy", whole, one_gpu), "grpo": ("noisy", whole, f"{one_gpu} {GRPO}")}
     for task, tokens in TOKENS.items():
         yield {
             "start": (task, 0, "start"),
             "default": (task, tokens, UNTUNED),
-            "grpo": (task, tokens, f"{UNTUNED} {GRPO}"),
             "grpo, thrice the tokens": (task, 3 * tokens, f"{UNTUNED} {GRPO}"),
         }
 
@@ -61,8 +57,7 @@ def trials(*, smollm2: bool) -> list[Trial]:
 def table(results: Path) -> str:
     def rows(race: Race) -> Iterator[list[str]]:
         found = {name: _runs(results, *arm) for name, arm in race.items()}
-        task, tokens, keys = race["default"]
-        found["0c76aed3"] = _runs(FORMER, task, tokens, TIMED if task in BATCHES else keys)
+        task = race["default"][0]
         for name, runs in found.items():
             if runs:
                 compared = name not in ("start", "default") and runs.keys() & found["default"].keys()

@@ -1,13 +1,13 @@
 """Does the adaptive rule meet its target? From the tables that `freeze` has left in KEEP.
 
-python -m benchmarks.quality.variance_target.adaptive KEEP [tiny spans] [--seeds 8] [--batches 120] [--json]
+python -m benchmarks.quality.variance_target KEEP [tiny spans] [--seeds 8] [--batches 120] [--json]
 
 The measurements of the learner calibrate the allocator, as in a run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count, islice
 from operator import truediv
 from pathlib import Path
@@ -16,7 +16,6 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.common.report import finish, parser, say
-from benchmarks.quality.variance_target.__main__ import interval
 from benchmarks.quality.variance_target.draws import Exact, fixed_variance, play, started
 from benchmarks.quality.variance_target.frozen import load
 from gvm_stream.allocator import ClosedGroup, Rollouts, Settings
@@ -24,7 +23,7 @@ from gvm_stream.allocator.arrays import Floats, Ints
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
 from gvm_stream.broker.history.variance import VarianceHistory
 from gvm_stream.learner.measured_groups import GroupDraw, GroupSampler, predicted_variances
-from gvm_stream.learner.sampling_variance import FIRST_FACTOR, FIRST_GROUPS
+from gvm_stream.learner.measured_variance import FIRST_FACTOR, FIRST_GROUPS
 from gvm_stream.wire.messages import MeasuredVariance
 
 MODELS = ["tiny", "spans", "smollm2", "noisy"]
@@ -92,6 +91,13 @@ def frozen_batch(
         rows.append((frozen, predicted, len({*responses}), sampled.by_products(products, size)))
     groups, *columns = zip(*rows, strict=True)
     return FrozenBatch(error, uniform, [*groups], *map(np.array, columns))
+
+
+def interval(figure: Callable[..., float], *columns: Floats) -> list[float]:
+    """Return a function of the means of columns [seeds, epochs], and half its interval by the jackknife over seeds."""
+    means = np.array([column.mean(1) for column in columns])
+    without = [figure(*np.delete(means, seed, 1).mean(1)) for seed in range(means.shape[1])]
+    return [round(float(figure(*means.mean(1))), 3), round(float(2 * np.std(without) * (len(without) - 1) ** 0.5), 3)]
 
 
 def batches(prompts: Sequence[Exact], target: float | None, seed: int, factor: float = 1) -> Iterator[FrozenBatch]:

@@ -4,7 +4,6 @@
 
 FOLDER has reasoners_lengths.jsonl.gz. Each run prints a line of JSON. The parts:
 
-  schedules   `init` against a schedule like prime-rl's, and with a variance target
   sizes       `init` on 1, 8 and 64 GPUs, with lengths from the traces
   processes   real processes with scripted engines
   vllm        real processes with vLLM on the CPU
@@ -24,28 +23,11 @@ from benchmarks.speed.long_responses.lengths import TRACE, Lengths
 from benchmarks.speed.long_responses.processes import with_scripted_engines, with_vllm
 from benchmarks.speed.long_responses.simulation import Run, simulate
 
-Runs = Iterator[tuple[str, Run]]
-CASES = ((16384, "uniform"), (16384, "4000"), (8192, "6000"))
-SMALL_BATCH = {16384: 128, 8192: 192}
-"""Prompts of a batch, by the limit of the responses."""
 
-
-def chosen(folder: str, gpus: int, cap: int, source: str, *given: str) -> Run:
-    return s.chosen(gpus, Lengths(cap, source, folder, unit=cap // 128), *given)
-
-
-def schedules(folder: str) -> Runs:
-    for case in CASES:
-        yield "init", (run := chosen(folder, 8, *case))
-        yield "like prime-rl", s.like_prime_rl(run)
-        yield "like prime-rl, small batch", s.like_prime_rl(s.with_keys(run, {s.BATCH: SMALL_BATCH[run.lengths.cap]}))
-    yield "variance target", chosen(folder, 8, *CASES[0], f"{s.TARGET}=1.0")
-
-
-def sizes(folder: str) -> Runs:
+def sizes(folder: str) -> Iterator[Run]:
     for gpus in (1, 8, 64):
         for cap, source in ((1024, "phi"), (16384, "nemotron"), (32768, "phi")):
-            yield "init", whole_periods(chosen(folder, gpus, cap, source), 14 if gpus > 8 else 28)
+            yield whole_periods(s.chosen(gpus, Lengths(cap, source, folder, unit=cap // 128)), 14 if gpus > 8 else 28)
 
 
 def whole_periods(run: Run, batches: int) -> Run:
@@ -63,20 +45,19 @@ def show(part: str, name: str, figures: dict[str, float], run: Run | None = None
 
 
 def main() -> None:
-    simulated = {part.__name__: part for part in (schedules, sizes)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, metavar="FOLDER")
-    parser.add_argument("--parts", nargs="+", choices=(parts := [*simulated, "processes", "vllm"]), default=parts)
-    parser.add_argument("--seed", type=int, default=0, help="of the simulated parts")
+    parser.add_argument("--parts", nargs="+", choices=(parts := ["sizes", "processes", "vllm"]), default=parts)
+    parser.add_argument("--seed", type=int, default=0, help="of the simulation")
     options = parser.parse_args()
     if not (options.folder / TRACE).is_file():
         parser.error(f"FOLDER = {options.folder}: expected a folder with {TRACE}")
     logging.disable()
     folder = str(options.folder.absolute())
     for part in options.parts:
-        if part in simulated:
-            for name, run in simulated[part](folder):
-                show(part, name, simulate(replace(run, seed=options.seed))._asdict(), run)
+        if part == "sizes":
+            for run in sizes(folder):
+                show(part, "init", simulate(replace(run, seed=options.seed))._asdict(), run)
         elif part == "vllm":
             show(part, "vllm", with_vllm(folder))
         else:

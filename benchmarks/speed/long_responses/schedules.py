@@ -1,4 +1,4 @@
-"""Runs of Qwen3-8B on H100: with the settings that `init` chooses, and with those that they are compared with."""
+"""Runs of Qwen3-8B on H100, with the settings that `init` chooses."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from dataclasses import replace
 from functools import cache
 from itertools import count
 from operator import attrgetter
-
-import msgspec
 
 from benchmarks.speed.long_responses.engine import Hardware
 from benchmarks.speed.long_responses.lengths import Lengths
@@ -26,13 +24,13 @@ QWEN3_8B = Shape(8_190_735_360, 36, 4096, 12_288, 2048, 151_936, False, 32, quan
 PUBLISH_EVERY = "learner.publish_every"
 EVALUATION = "eval.every_steps", "eval.prompts", "eval.samples"
 BATCH, LAG, CARRY_OVER = "allocation.prompts_per_step", "allocation.max_lag", "allocation.carry_over"
-TARGET, SLOTS, KV_POLICY = "allocation.variance_target", "producer.slots", "producer.kv_policy"
+SLOTS, KV_POLICY = "producer.slots", "producer.kv_policy"
 
 
 @cache
-def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
+def chosen(gpus: int, lengths: Lengths) -> Run:
     with machine("80 GB", gpus, QWEN3_8B) as cards:
-        draft = drafted(cards, "vllm", f"sampling.max_tokens={lengths.cap}", *given, prompts=PROMPTS)
+        draft = drafted(cards, "vllm", f"sampling.max_tokens={lengths.cap}", prompts=PROMPTS)
     work = estimate_workload(draft.config(), prompts=PROMPTS, prompt_tokens=150, size=QWEN3_8B.parameters, gpu=True)
     decide_evaluation(draft, work, [HELD_OUT])
     config = draft.config()
@@ -42,7 +40,6 @@ def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
     times = {"publish_s": update.background, "load_s": update.engine, "blocking_s": update.learner}
     hardware = Hardware(*engine, *LearnerRates.of(*on), cache_tokens(*on, shared=shared), **times)
     names = "run.recipe", BATCH, LAG, CARRY_OVER, SLOTS, KV_POLICY, PUBLISH_EVERY, *EVALUATION
-    names += tuple(one.partition("=")[0] for one in given)
     keys = {name: attrgetter(name)(config) for name in names}
     keys |= with_options({"allocation.options": config.allocation.options})  # they depend on the real max_tokens
     least = next(n for n in count(1) if learner_memory(config, QWEN3_8B, n).total <= USABLE * cards[0].memory)
@@ -51,14 +48,3 @@ def chosen(gpus: int, lengths: Lengths, *given: str) -> Run:
 
 def with_keys(run: Run, keys: dict[str, object]) -> Run:
     return replace(run, keys=run.keys | keys)
-
-
-def fast_updates(run: Run) -> Run:
-    """Return the run with a kept cache, and with updates of a second, as from GPU to GPU without a file."""
-    hardware = msgspec.structs.replace(run.hardware, publish_s=0.1, load_s=1.0, blocking_s=0.0)
-    return replace(with_keys(run, {KV_POLICY: "keep"}), hardware=hardware)
-
-
-def like_prime_rl(run: Run) -> Run:
-    keys = {LAG: 8, CARRY_OVER: False, SLOTS: 128, PUBLISH_EVERY: 1}
-    return replace(fast_updates(with_keys(run, keys)), ranks=3, engines=5, exact_evaluations=False)

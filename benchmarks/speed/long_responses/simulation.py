@@ -10,8 +10,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-import msgspec
-
 from benchmarks.speed.long_responses.engine import Hardware, Response, TimedEngine
 from benchmarks.speed.long_responses.lengths import Lengths
 from gvm_stream.allocator.types import Scored
@@ -42,8 +40,6 @@ class Run:
     """Whether learner and engine have one GPU. They get half of it each while both work."""
     min_ranks: int = 1
     """Fewest GPUs that hold the learner."""
-    exact_evaluations: bool = True
-    """False lets the engines take new weights during an evaluation, which the broker never does."""
     warm_up: int = 10
     batches: int = 28
     """Number of batches that are measured, after those of `warm_up`."""
@@ -159,10 +155,6 @@ class TimedWorld(World):
         keys |= {"stream.silence_s": 200 * self.tick_s, "stream.progress_s": 1e4 * self.tick_s}
         scenario = Scenario(run.seed, keys, producers=run.engines, publish_s=run.hardware.publish_s)
         super().__init__(scenario, folder, prompt_set(PROMPTS, HELD_OUT))
-        if not run.exact_evaluations:
-            broker = self.allocator.broker
-            announce = broker.producers.announce_weights
-            broker.producers.announce_weights = lambda newest: announce(msgspec.structs.replace(newest, pinned=()))
 
 
 def simulate(run: Run) -> Figures:

@@ -16,7 +16,7 @@ from gvm_stream.commands.compare.curves import LearningCurve
 from gvm_stream.config.dotted_keys import defaults, dotted
 from gvm_stream.display.report.doubt import change_doubt
 from gvm_stream.display.report.file import REPORT, RunNotEnded, load_report, report_file
-from gvm_stream.display.report.greedy import greedy_note
+from gvm_stream.display.report.sharpening import greedy_note
 from gvm_stream.errors import DataError
 from gvm_stream.files import INPUTS
 from gvm_stream.wire.measure import Measure, bounded, is_complete, success_guessed

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gvm_stream.commands.compare.comparison import ArmResult, CostToTarget, RunComparison
 from gvm_stream.commands.compare.intervals import MeanInterval, RatioInterval
 from gvm_stream.commands.compare.runs import Cost
-from gvm_stream.display.report.verdicts import Conclusion
+from gvm_stream.display.report.conclusions import Conclusion
 from gvm_stream.display.terminal import SHARES, UNBOUNDED, UNKNOWN, count, duration, share, with_margin
 
 MAX_CHARACTERS = 200

@@ -7,7 +7,7 @@ from typing import Literal
 
 from gvm_stream.allocator.selection.states import STATES
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
-from gvm_stream.display.report.verdicts import Z95, selects_prompts
+from gvm_stream.display.report.conclusions import Z95, selects_prompts
 from gvm_stream.display.terminal import share, with_margin
 from gvm_stream.wire.measure import measure_of
 from gvm_stream.wire.report import RunReport

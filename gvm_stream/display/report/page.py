@@ -19,12 +19,12 @@ from gvm_stream.config import UNLIMITED_STEPS, Config
 from gvm_stream.display.report import charts
 from gvm_stream.display.report.census import category_rows, census_charts
 from gvm_stream.display.report.charts import Chart, ChartBin, Series, floats
+from gvm_stream.display.report.conclusions import Z95, selects_prompts, verdicts
 from gvm_stream.display.report.details import detail_rows
 from gvm_stream.display.report.objective import POINTS, implied
 from gvm_stream.display.report.sampling import sampling_charts, stop_rows, target_charts, target_verdicts
 from gvm_stream.display.report.template import fill
 from gvm_stream.display.report.thumbnails import thumbnail
-from gvm_stream.display.report.verdicts import Z95, selects_prompts, verdicts
 from gvm_stream.display.terminal import SELECTED_REWARD, count, duration, share
 from gvm_stream.errors import DataError, GvmStreamError
 from gvm_stream.reward_signal import MAX_PARTS

@@ -7,7 +7,7 @@ import msgspec
 from gvm_stream.broker.rollout_log import LoggedRound
 from gvm_stream.display import allocation
 from gvm_stream.display.report.charts import Chart, Series, floats, line_chart
-from gvm_stream.display.report.verdicts import Conclusion
+from gvm_stream.display.report.conclusions import Conclusion
 from gvm_stream.wire.messages import RelativeVariance
 from gvm_stream.wire.report import RunReport
 

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.nn.functional import pad
 
 from gvm_stream.config import LearnerSection
+from gvm_stream.learner.gradient_noise import local_part
 from gvm_stream.learner.optimizers.groups import parameter_groups
-from gvm_stream.learner.variance import local_part
 from gvm_stream.sizing.memory_needs import MIN_8BIT_ROW, MOMENT_BLOCK
 
 EPSILON = 1e-8

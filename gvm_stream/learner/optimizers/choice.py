@@ -7,6 +7,7 @@ from torch.optim import Optimizer
 
 from gvm_stream.checks.before_start import check_learner
 from gvm_stream.config import LearnerSection
+from gvm_stream.learner.gradient_noise import GradientNoise
 from gvm_stream.learner.optimizers.adamw import make_optimizer
 from gvm_stream.learner.optimizers.agreement import GradientAgreement
 from gvm_stream.learner.optimizers.average import Average, WeightAverage
@@ -15,7 +16,6 @@ from gvm_stream.learner.optimizers.filter import GradientFilter
 from gvm_stream.learner.optimizers.imported import ImportedOptimizer
 from gvm_stream.learner.optimizers.muon import make_muon
 from gvm_stream.learner.optimizers.together import Optimizers
-from gvm_stream.learner.variance import GradientNoise
 
 
 def make_optimizers(model: nn.Module, learner: LearnerSection) -> Optimizers:

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from gvm_stream.gpu_info import Gpu
 from gvm_stream.runner.gpus.timing import batch_seconds, sampling_seconds, shares_gpus, training_seconds
 from gvm_stream.runner.gpus.updates import UpdateSeconds
+from gvm_stream.runner.setup.batch_and_lag import LAG, greatest_lag
 from gvm_stream.runner.setup.draft import Draft
-from gvm_stream.runner.setup.pipeline import LAG, greatest_lag
 from gvm_stream.runner.setup.workload import estimate_workload
 from gvm_stream.sizing.memory_needs import Shape
 from gvm_stream.sizing.weights_folder import SharedMemory

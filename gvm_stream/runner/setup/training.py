@@ -11,9 +11,9 @@ from gvm_stream.config.recipe_forms import CURRENT_FORM, GROUP, LARGER_GROUP, PL
 from gvm_stream.config.recipes import RECIPES
 from gvm_stream.config.variance_target import TARGET
 from gvm_stream.gpu_info import Gpu
+from gvm_stream.runner.setup.batch_and_lag import decide_pipeline
 from gvm_stream.runner.setup.draft import Draft
 from gvm_stream.runner.setup.gpu_settings import fit_to_gpus
-from gvm_stream.runner.setup.pipeline import decide_pipeline
 from gvm_stream.runner.setup.split import decide_share
 
 LONG_RUN, WARMUP_STEPS = 50, 10

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gvm_stream.allocator import BatchAllocator, Capabilities, Costs, FixedGroups, Settings
-from gvm_stream.allocator.fixed_n import Multiples
+from gvm_stream.allocator.fixed_groups import Multiples
 from gvm_stream.allocator.published.cochran import Cochran
 from gvm_stream.allocator.published.elimination import Elimination
 from gvm_stream.allocator.published.upfront import Neyman

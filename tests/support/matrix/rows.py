@@ -45,8 +45,8 @@ class Row(NamedTuple):
     teacher: str = "none"
     optimizer: str = "adamw"
     average: str = "none"
-    policy: str = "uniform"
-    """Not one of the pairs: the allocator sees nothing of models and optimisers. `SELECTING` has its rows."""
+    policy: str = "adaptive"
+    """Not one of the pairs, which all have the default recipe. `SELECTING` has rows for other policies."""
     reward: str = "binary"
     """Nor is this. `SHAPED` has its rows."""
     extra: str = "none"
@@ -80,14 +80,14 @@ SELECTING = [
     Row("Gemma-3", "bfloat16", policy="sequential", extra="prefix"),
     Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="target", reward="shaped"),
     Row("Gemma-2", source="environment", policy="target"),
-    Row("Mistral", source="environment", policy="adaptive"),
+    Row("Mistral", source="environment", policy="uniform"),
 ]
 SHAPED = [
     Row("Qwen2", "bfloat16", "vllm", "lora", policy="elimination", reward="shaped"),
     Row("Gemma-3", ranks=2, policy="neyman", reward="shaped"),
     Row("Qwen3", "bfloat16", "vllm", "lora", policy="seconds", reward="ranks"),
     Row("Mistral", ranks=2, policy="dapo", reward="ranks"),
-    Row("Gemma-2", "bfloat16", policy="adaptive", reward="ranks"),
+    Row("Gemma-2", "bfloat16", reward="ranks"),
     Row("Gemma-2", "bfloat16", "vllm-server", policy="elimination", reward="model"),
     Row("Qwen2", weights="lora", reward="model"),
     Row("Gemma-3", "bfloat16", ranks=2, reward="outage"),
@@ -95,9 +95,9 @@ SHAPED = [
     Row("Mistral", engine="vllm-server", reward="outage"),
 ]
 EXTRA = [
-    Row("Gemma-3", "bfloat16", "vllm", "lora", ranks=2, extra="budget"),
-    Row("gpt-oss", source="environment", extra="budget"),
-    Row("Qwen3-MoE", "bfloat16", "vllm-server", extra="own_method"),
+    Row("Gemma-3", "bfloat16", "vllm", "lora", ranks=2, policy="uniform", extra="budget"),
+    Row("gpt-oss", source="environment", policy="uniform", extra="budget"),
+    Row("Qwen3-MoE", "bfloat16", "vllm-server", policy="uniform", extra="own_method"),
     Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, extra="remote"),
     Row("Gemma-3", "bfloat16", "vllm-server", extra="remote"),
     Row("Qwen2", "bfloat16", "vllm", extra="offload"),
@@ -118,18 +118,18 @@ EXTRA = [
     Row("Qwen2", engine="vllm-server", extra="stop"),
     Row("Gemma-3", "bfloat16", weights="lora", optimizer="muon", extra="auto_lr"),
     Row("gpt-oss", source="environment", optimizer="adamw_8bit", extra="auto_lr"),
-    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, policy="adaptive", extra="auto_lr"),
-    Row("Qwen3", "bfloat16", "vllm", ranks=2, policy="adaptive", extra="pace"),
+    Row("Qwen3-MoE", "bfloat16", "vllm", "lora", ranks=2, extra="auto_lr"),
+    Row("Qwen3", "bfloat16", "vllm", ranks=2, extra="pace"),
     Row("Gemma-3", weights="lora", ranks=2, extra="pace"),
-    Row("Qwen3", "bfloat16", weights="lora", ranks=2, policy="adaptive", extra="keep"),
-    Row("Qwen2", "bfloat16", "vllm", "lora", ranks=2, policy="adaptive", reward="shaped", extra="merge"),
+    Row("Qwen3", "bfloat16", weights="lora", ranks=2, extra="keep"),
+    Row("Qwen2", "bfloat16", "vllm", "lora", ranks=2, reward="shaped", extra="merge"),
 ]
 ADAPTERS = [
     Row("Qwen3-MoE", weights="adapter", ranks=2, average="ema", extra="remote"),
     Row("Gemma-3", "bfloat16", "vllm", "adapter", optimizer="adamw_8bit", extra="top_p"),
     Row("Qwen2", engine="vllm-server", weights="adapter", extra="top_p"),
     Row("Gemma-2", weights="qlora", ranks=2, optimizer="adamw_8bit", extra="prefix"),
-    Row("Qwen3", "bfloat16", "vllm", "qlora", extra="budget"),
+    Row("Qwen3", "bfloat16", "vllm", "qlora", policy="uniform", extra="budget"),
     Row("Llama", "bfloat16", weights="qlora", optimizer="adamw_8bit", extra="offload"),
 ]
 IMAGES = [
@@ -138,7 +138,7 @@ IMAGES = [
     Row("Idefics3", engine="vllm-server", source="images", extra="pgpo"),
     Row("Qwen2.5-VL", "bfloat16", weights="lora", source="images", extra="encoder"),
     Row("Qwen2.5-VL", engine="vllm", ranks=2, source="images", extra="prefix"),
-    Row("Qwen2.5-VL", "bfloat16", "vllm-server", source="images", optimizer="muon", extra="budget"),
+    Row("Qwen2.5-VL", "bfloat16", "vllm-server", source="images", optimizer="muon", policy="uniform", extra="budget"),
     Row("Qwen3-VL", source="images", average="ema", extra="prefix"),
     Row("Qwen3-VL", "bfloat16", "vllm", "lora", ranks=2, source="images", extra="pgpo"),
     Row("Qwen3-VL", engine="vllm-server", ranks=2, source="images", extra="encoder"),
@@ -150,7 +150,7 @@ EPISODES = [
     Row("Mistral", "bfloat16", "vllm-server", "lora", source="tools"),
     Row("Qwen2", "bfloat16", ranks=2, source="agent", policy="target", extra="top_p"),
     Row("Llama", weights="adapter", source="agent", policy="seconds", extra="carry_over"),
-    Row("Qwen3", source="agent", policy="adaptive", reward="shaped", extra="carry_over"),
+    Row("Qwen3", source="agent", reward="shaped", extra="carry_over"),
 ]
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from gvm_stream.allocator import Log, Own, Rollouts, Settings, Tokens
 from gvm_stream.allocator.arrays import Floats, Ints
-from gvm_stream.allocator.fixed_n import FixedGroups
+from gvm_stream.allocator.fixed_groups import FixedGroups
 from tests.support.effort import effort
 
 PLANNED = ("uniform", "gvm", "neyman", "rollout_gdro", "knapsack", "vade", "mmr1")

@@ -20,10 +20,10 @@ from gvm_stream.allocator.statistics.grad_norm_proxy import grad_sq_norm_proxy
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
 from gvm_stream.config import Config
 from gvm_stream.learner.forward_backward import ForwardBackward
+from gvm_stream.learner.gradient_noise import GradientSketch
 from gvm_stream.learner.measured_groups import GroupSampler, predicted_variances
 from gvm_stream.learner.out_of_memory import MemoryGuard
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.learner.variance import GradientSketch
 from gvm_stream.models.loading import compute_device
 from gvm_stream.models.precision import fast_products
 from gvm_stream.sample import Sample, SampleGroup

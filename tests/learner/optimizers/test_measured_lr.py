@@ -10,7 +10,7 @@ import pytest
 
 from gvm_stream.config import LearnerSection
 from gvm_stream.learner.optimizers.lr_bounds import RateBounds, rate_bounds
-from gvm_stream.learner.optimizers.peak_rate import FIRST_MEASUREMENTS, Movement, PeakRate, target_share
+from gvm_stream.learner.optimizers.measured_lr import FIRST_MEASUREMENTS, Movement, PeakRate, target_share
 from gvm_stream.learner.optimizers.sampler_kl import LagLimit
 
 ROLLOUTS, BATCHES = 64, 100

@@ -9,8 +9,8 @@ from gvm_stream.allocator.coefficients import rloo
 from gvm_stream.allocator.statistics.sampling_variance import SampledGroup
 from gvm_stream.broker.history.variance import pooled
 from gvm_stream.config import AllocationSection, LearnerSection
+from gvm_stream.learner.measured_variance import TimeBudget
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.learner.sampling_variance import TimeBudget
 from gvm_stream.learner.trainer import Trainer
 from tests.support.measured_variance import exact_pairs, measured_pairs, without_time_limit
 from tests.support.training import PROMPT, bits, good_and_bad, group, make_config, make_model, rollout, train

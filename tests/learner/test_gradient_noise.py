@@ -14,8 +14,8 @@ from torch import Tensor, distributed
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from gvm_stream.learner import variance
-from gvm_stream.learner.variance import PARTS, GradientNoise, random_parts
+from gvm_stream.learner import gradient_noise
+from gvm_stream.learner.gradient_noise import PARTS, GradientNoise, random_parts
 from gvm_stream.wire.messages import NoiseStats
 from tests.support.effort import effort
 
@@ -26,7 +26,7 @@ Floats = npt.NDArray[np.float64]
 def small_sketch() -> Iterator[None]:
     """Still more buckets than parameters, and thus exact, where a test says nothing else."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(variance, "BUCKETS", 64)
+        patch.setattr(gradient_noise, "BUCKETS", 64)
         yield
 
 
@@ -150,7 +150,7 @@ class Bandit:
 @pytest.mark.parametrize("redrawn", [True, False])
 def test_the_variance_is_that_of_resampled_steps(redrawn: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """With new prompts in every step without bias; with the same ones it is too high by the spread of their means."""
-    monkeypatch.setattr(variance, "PARTS", 5)
+    monkeypatch.setattr(gradient_noise, "PARTS", 5)
     bandit = Bandit(prompts=8)
     generator = torch.Generator().manual_seed(1)
     rng = np.random.default_rng(2)
@@ -182,8 +182,8 @@ def spread_of_means(bandit: Bandit) -> float:
 
 
 def test_sketches_are_unbiased_with_the_stated_spread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(variance, "BUCKETS", 32)
-    monkeypatch.setattr(variance, "CHUNK", 64)
+    monkeypatch.setattr(gradient_noise, "BUCKETS", 32)
+    monkeypatch.setattr(gradient_noise, "CHUNK", 64)
     gradients = np.random.default_rng(3).normal(0.2, 1, (4, 500))
     exact = 4 / 3 * ((gradients - gradients.mean(0)) ** 2).sum()
     found = np.array([measure(gradients, np.full(4, 0.25), seed=seed).variance / exact for seed in range(400)])

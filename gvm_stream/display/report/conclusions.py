@@ -1,7 +1,7 @@
-"""Verdicts about a run, in words: did it learn, did allocation help, what was the bottleneck, was it sound, did its
+"""Conclusions about a run, in words: did it learn, did allocation help, what was the bottleneck, was it sound, did its
 entropy collapse.
 
-If an interval does not allow a clear verdict, the answer is that it cannot be told.
+If an interval does not allow a clear conclusion, the answer is that it cannot be told.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from gvm_stream.broker.history.entropy import ADVICE, COLLAPSED_SHARE, MEANING, WINDOW, entropy_trend
 from gvm_stream.display.learning_rate import rate_warning
 from gvm_stream.display.report.doubt import change_doubt
-from gvm_stream.display.report.greedy import deciding_changes, greedy_note
+from gvm_stream.display.report.sharpening import deciding_changes, greedy_note
 from gvm_stream.display.terminal import count, share, without_verdict
 from gvm_stream.display.training_reward import training_reward
 from gvm_stream.wire.measure import Z95 as Z95
