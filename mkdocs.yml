@@ -40,6 +40,7 @@ nav:
       - scaling.md
       - operating.md
       - extending.md
+      - architecture.md
       - results.md
   - Reference:
       - configuration.md

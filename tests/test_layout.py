@@ -37,7 +37,7 @@ DOWNWARDS = (
     "dependencies",
     "errors",
 )
-"""The folders and modules of docs/extending.md, each above those that it may import."""
+"""The folders and modules of docs/architecture.md, each above those that it may import."""
 LEVEL = {name: level for level, names in enumerate(DOWNWARDS) for name in names.split()}
 APART = ("commands", "api", "producers", "learner", "broker")
 """These import nothing of their own level either."""

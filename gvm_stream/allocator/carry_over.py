@@ -2,6 +2,9 @@
 
 Every batch keeps its number of groups, and every group is trained on once, whole, and within `max_lag`. So the length
 of a response changes when it is trained on, but not whether, nor with which coefficient.
+
+The first batches after a start have shorter responses, and a batch may have two groups of one prompt. If a run ends
+early, its late groups are never trained on. A rollout is logged under the batch that held its group when it ended.
 """
 
 from __future__ import annotations

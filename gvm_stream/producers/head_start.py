@@ -1,4 +1,8 @@
-"""A producer's start-up work while the prompts are prepared and the learner loads its model."""
+"""A producer's start-up work while the prompts are prepared and the learner loads its model.
+
+The initial weights are published and loaded even if they equal the model's files, which tests the transfer before
+training. The transformers engine samples the self-test's tokens early, and again if those weights differ.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ An engine that reports log-probs before the temperature is applied, or that samp
 checkpoint's own configuration, runs without errors but trains badly. In bfloat16 such a fault can be smaller than
 rounding. It has a direction, though, and rounding has none: so the test also asks whether the log-probs fit a known
 fault clearly better than they fit plain sampling.
+
+It can miss a presence penalty, since its short responses repeat few tokens. External servers get a random adapter only
+if the producer can write to `run.dir` and `stream.weights_address` is unset; otherwise only their base is tested.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The time and the disk space that a run is calculated to take, and the setting that would shorten it most."""
+"""The time and the disk space that a run is calculated to take, and the setting that would shorten it most.
+
+The time assumes responses of a quarter of `sampling.max_tokens`. It includes evaluations, but not start-up, rewards or
+tools. The disk space leaves out images and large data sets.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sends the images of a run to producers and learner ranks on other hosts. It keeps no state, so no hello is needed."""
+"""Sends the images of a run to producers and learner ranks on other hosts. It keeps no state, so no hello is needed.
+
+Images that are not part of a prompt reach a reward only on hosts that can read the allocator's `run.dir`.
+"""
 
 from __future__ import annotations
 

@@ -331,7 +331,7 @@ class CostsReport(TypedDict):
     generated_token: float
     """Decoding of a token: the mean over computed ones and those that rollouts share."""
     computed_share: NotRequired[float]
-    """Share of the generated tokens that were computed; below 1 with [tree decoding](scaling.md#tree-decoding)."""
+    """Share of the generated tokens that were computed; below 1 with [tree decoding](scaling.md#shared-prefixes)."""
     verdict: float
     """Judging a response."""
     trained_token: float
@@ -439,7 +439,7 @@ class RunReport(TypedDict):
     max_lag: int | None
     """Largest policy lag in batches."""
     zero_signal_share: float | None
-    """Share of the groups whose advantages are all zero."""
+    """Share of the groups whose advantages are all zero, including those of skipped batches."""
     learner_wait_share: float | None
     """Share of the time in which the learner waited for rollouts."""
     history: HistoryReport

@@ -53,10 +53,12 @@ def selection(records: Path, seeds: range) -> str:
     def row(name: str) -> list[str]:
         pool = of_rates(records, name)
         ours, dead = np.mean([signal(pool, 100, seed) for seed in seeds], axis=0)
-        figures = signal_per_token(pool.prompts, np.ones(len(pool.prompts))).dead, dead, ours, _oracle(pool)
+        equal = fmean(one.pass_rate**8 + (1 - one.pass_rate) ** 8 for one in pool.prompts)
+        figures = equal, signal_per_token(pool.prompts, np.ones(len(pool.prompts))).dead, dead, ours, _oracle(pool)
         return [name, *(f"{one:.2f}" for one in figures)]
 
-    header = "Records", "Dead, uniform", "Dead, default", "Gain", "The oracle's gain"
+    dead = "Tokens on dead prompts, uniform", "The same, default"
+    header = "Records", "Groups of 8 with equal rewards", *dead, "Signal gain", "The oracle's gain"
     return markdown(header, map(row, RECORDS))
 
 

@@ -1,6 +1,9 @@
 """Policies whose numbers of rollouts are fixed before the first one, and the two-stage rule of GVM.
 
 In the planned design none of them changes the objective, because the numbers depend on earlier groups only.
+
+With a leave-one-out baseline, n rollouts leave the variance V / (n - 1). A budget is used best if a prompt of weight w
+gets further rollouts of cost c while w^2 V / (n (n - 1)) >= price c, at the price that uses the budget up.
 """
 
 from __future__ import annotations

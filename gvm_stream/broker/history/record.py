@@ -482,7 +482,7 @@ def build_report(
         "tokens_per_second": round(tokens["generated"] / seconds, 1) if seconds > 0 else None,
         "mean_lag": _mean([stats.mean_lag for stats in trained]),
         "max_lag": max((stats.max_lag for stats in trained), default=None),
-        "zero_signal_share": _share(trained),
+        "zero_signal_share": _share([row.stats for row in record.steps]),
         "learner_wait_share": round(wait / seconds, 4) if seconds > 0 else None,
         "history": {
             "evaluations": [msgspec.to_builtins(row) for row in record.evaluations],

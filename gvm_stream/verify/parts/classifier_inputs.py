@@ -1,4 +1,8 @@
-"""The tokens that a reward model reads of a prompt and its response."""
+"""The tokens that a reward model reads of a prompt and its response.
+
+A text that is too long loses its start, a pair the end of its longer part, and a response alone its end. A model whose
+positions have no limit reads 8,192 tokens. Special tokens in a response stay text, so it cannot fake a turn.
+"""
 
 from __future__ import annotations
 

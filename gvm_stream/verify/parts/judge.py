@@ -1,4 +1,8 @@
-"""The verifier `judge`: a model behind a chat API scores a response, or ranks those of a group."""
+"""The verifier `judge`: a model behind a chat API scores a response, or ranks those of a group.
+
+Each producer judges identical responses once. Truncated responses get 0 without a call, unless `verifier.overlong.mode`
+is "score". If the API reports no usage, a token counts as four characters.
+"""
 
 from __future__ import annotations
 
