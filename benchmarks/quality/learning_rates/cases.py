@@ -61,6 +61,5 @@ CASES = {
     "noisy, 8 GPUs": Case(lag.TASK, lag.TOKENS, _around(3e-4), lag.chosen(8)),
     "arithmetic": Case("arithmetic", 170_000, _around(2e-4)),
     "spans": Case("spans", 25_000, _around(3e-5)),
-    "slots": Case("slots", 4_000, _around(6e-5)),
 }
 """The untuned runs are also those of the races against TRL and under lag."""

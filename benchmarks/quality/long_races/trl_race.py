@@ -41,7 +41,13 @@ class Race(NamedTuple):
 
 
 RACES = (
-    Race("noisy", "0.15M parameters", ("2e-4", "4e-4", "8e-4"), (125_000, 250_000), "max_steps=150 num_generations=8"),
+    Race(
+        "noisy",
+        "0.15M parameters",
+        ("2e-4", "4e-4", "8e-4"),
+        (125_000, 250_000, 500_000),
+        "max_steps=150 num_generations=8",
+    ),
     Race("arithmetic", "0.15M parameters", ("2e-4", "4e-4", "8e-4"), (170_000, 260_000)),
     Race("spans", "Pythia-14M, cut to 2M", ("3e-5", "6e-5", "1.2e-4"), (25_000, 40_000)),
     Race(

@@ -178,8 +178,8 @@ class PeakRate:
             state.entropies.append(entropy)
             if is_clear:
                 state.unit_rates.append(rate * math.sqrt(entropy / kl))
-            elif self._measured and state.unit_rates and smallest == moved.error:
-                self._allow_for(rate * min(factor, MIN_GROWTH))
+            elif self._measured and state.unit_rates:
+                self._allow_for(rate * (min(factor, MIN_GROWTH) if smallest == moved.error else factor))
             self._after_first_measurement()
         if sampler_kl := state.sampler.caused_by(kl, self._lag):
             self._brake(sampler_kl)
@@ -238,8 +238,8 @@ class PeakRate:
         return math.sqrt((1 - remainder) / (1 + remainder))
 
     def _allow_for(self, least: float) -> None:
-        """Count the lower bound on the fitting rate that an update hidden by rounding gives, if it contradicts the
-        measurements so far. One of those may have been rounding itself."""
+        """Count the lower bound on the fitting rate that an update too small to measure gives, if it contradicts the
+        measurements so far. One of those may have been rounding itself, or a router's change of expert."""
         if least > self._fitting:
             self._state.unit_rates.append(least / math.sqrt(self._share()))
 

@@ -81,6 +81,13 @@ def test_a_single_outlier_slows_one_batch_only():
     assert run.train(2).rates[-2:] == pytest.approx([1e-5, 1e-4], rel=0.02)
 
 
+def test_one_change_of_expert_in_the_first_measurement_does_not_stop_the_search():
+    run = Run(3e-4)
+    run.fitting = 1e-6  # a router's choice flips, so that the KL is as large as the target
+    run.train(1).fitting = 3e-4
+    assert run.train(20).rates[-1] > 3e-5  # the outlier still counts in the mean
+
+
 def test_a_kl_that_is_not_finite_lowers_the_rate():
     run = Run(1e-4).train(100)
     run.fitting = math.nan
