@@ -9,19 +9,22 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.quality.long_races import lag, noisy, trl_race, untuned
+from benchmarks.quality.long_races import curves, lag, noisy, trl_race, untuned
 from benchmarks.quality.long_races.results import saving
 from benchmarks.quality.long_races.table import ratio
 from benchmarks.quality.long_races.tasks import TASKS
 
 ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / "benchmarks/results/untuned.jsonl"
-FULL_CURRICULUM = RESULTS.with_stem("full_curriculum")
-LAG = RESULTS.with_stem("lag")
+RACES = ROOT / "benchmarks/results/races.jsonl"
+MANUAL = (ROOT / "docs/results.md").read_text()
 
 
 def runs(tokens, *accuracies):
     return {seed: {"tokens": tokens, "greedy": accuracy} for seed, accuracy in enumerate(accuracies)}
+
+
+def unrecorded(trials):
+    return set(map(str, trials)) - {json.loads(line)["trial"] for line in RACES.read_text().splitlines()}
 
 
 @pytest.mark.parametrize(("target", "shown"), [(0.4, "12.0"), (0.55, "4.0"), (0.7, "< 3.0")])
@@ -47,7 +50,7 @@ def test_trl_gets_further_seeds_at_its_best_learning_rate_once_all_three_are_tri
     race, path = trl_race.RACES[0], tmp_path / "results.jsonl"
 
     def further():
-        return [(t.seed, t.arm) for t in trl_race.Results(path).queue() if t.recipe == "trl" and t.seed > 201]
+        return [(t.seed, t.arm) for t in trl_race.Results(path).queue() if t.trainer == "trl" and t.seed > 201]
 
     arms = [race.trl(rate)[1] for rate in race.learning_rates]
     for arm, greedy in zip(arms, (0.3, 0.5, 0.4), strict=True):
@@ -57,9 +60,22 @@ def test_trl_gets_further_seeds_at_its_best_learning_rate_once_all_three_are_tri
     assert further() == [(202, arms[1]), (203, arms[1])]
 
 
-@pytest.mark.parametrize("part", lag.PARTS)
-def test_the_manual_has_recorded_runs_with_the_settings_that_init_chooses_today(part):
-    assert f"{part} -->\n{lag.table(LAG, part)}\n<!--" in (ROOT / "docs/results.md").read_text()
+def test_the_manual_has_recorded_runs_with_the_settings_that_init_chooses_today():
+    assert not unrecorded(lag.queue())
+    assert f"\n\n{lag.table(RACES)}\n\n" in MANUAL
+
+
+def test_a_curve_goes_from_the_start_through_the_checkpoints_to_the_final_weights():
+    run = {"curve": [[100_000, 0.4]], "tokens": 300_000, "greedy": 0.8}
+    assert curves.accuracies(0.2, {201: run}) == pytest.approx(np.array([[0.2, 0.3, 0.4, 0.5, 0.6, 0.7]]))
+
+
+def test_the_readme_describes_the_picture_of_the_recorded_runs(tmp_path):
+    curves.draw(RACES, tmp_path / "accuracy.png")
+    assert (tmp_path / "accuracy.png").read_bytes().startswith(b"\x89PNG")
+    (description,) = re.findall(r"!\[(.*)\]\(docs/images/accuracy.png\)", (ROOT / "README.md").read_text())
+    default, grpo = (mean for mean, _ in curves.curves(RACES).values())
+    assert re.findall(r"0\.\d+", description) == [f"{one:.2f}" for one in (default[0], default[-1], grpo[-1])]
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():
@@ -76,15 +92,12 @@ def test_three_fifths_of_the_second_pool_are_solved_or_hopeless(tmp_path):
     assert dead.proof == whole.proof
 
 
-def test_the_manual_has_the_recorded_runs_of_the_untuned_call():
-    assert f"\n{untuned.table(RESULTS)}\n<!--" in (ROOT / "docs/results.md").read_text()
+def test_the_manual_has_the_recorded_runs_on_other_tasks():
+    assert f"\n\n{untuned.table(RACES.with_stem('untuned'))}\n\n" in MANUAL
 
 
-def test_the_manual_and_the_readme_have_the_figures_of_the_recorded_runs():
-    results, manual = trl_race.Results(FULL_CURRICULUM), (ROOT / "docs/results.md").read_text()
-    assert set(map(str, results.queue())) <= {
-        json.loads(line)["trial"] for line in FULL_CURRICULUM.read_text().splitlines()
-    }
-    assert results.table() in manual
-    assert results.headline() in manual
-    assert results.headline() in (ROOT / "README.md").read_text()
+def test_the_manual_has_the_recorded_runs_against_trl():
+    results = trl_race.Results(RACES)
+    assert not unrecorded(results.queue())
+    assert results.table() in MANUAL
+    assert results.headline() in MANUAL

@@ -136,7 +136,7 @@ def summary_rows(report: RunReport) -> Iterator[tuple[str, str]]:
         counts = Counter(census["prompts"])
         rare = f"{counts['solved']:,} solved and {counts['hopeless']:,} hopeless"
         yield "selection", f"{_selection(report)}; at the end, {rare} of {counts.total():,}{_spent(report)}"
-    elif share := report.get("zero_signal_share"):
+    elif (share := report.get("zero_signal_share")) is not None:
         yield "no signal", f"in {share:.0%} of the groups, every advantage was 0"
     if replayed := fmean(row["stats"].get("replay_share", 0) for row in report["history"]["steps"]):
         yield "replay", f"stored successes had {replayed:.0%} of the positive advantages"

@@ -180,6 +180,10 @@ def test_a_run_that_has_learned_all_it_can_is_finished_and_evaluated(monkeypatch
     assert report["heldout_after"] is not None
 
 
+def test_the_share_of_groups_without_a_signal_includes_the_skipped_batches(monkeypatch):
+    assert skipping(monkeypatch, trained=3, unsolved=0)["zero_signal_share"] == pytest.approx(21 / 24)
+
+
 @pytest.mark.parametrize(
     ("trained", "unsolved", "words"),
     [(0, 32, "no response is"), (0, 0, "every response is"), (3, 32, "the reward may have")],

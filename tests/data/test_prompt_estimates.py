@@ -128,6 +128,15 @@ def test_summary_and_report_say_how_strongly_the_run_selected(run, strengths, op
     assert ("Curriculum strength" in [chart.title for chart in census_charts(report)]) == any(strengths)
 
 
+@pytest.mark.stream
+@pytest.mark.parametrize(("share", "shown"), [(0.0, "0%"), (0.466, "47%")])
+def test_a_run_that_selects_nothing_gives_its_share_of_groups_without_a_signal(run, share, shown) -> None:
+    report = json.loads((run / "report.json").read_text()) | {"zero_signal_share": share}
+    assert "no signal" not in dict(summary_rows(report))
+    report["allocation"]["selects_prompts"] = False
+    assert dict(summary_rows(report))["no signal"].startswith(f"in {shown} of the groups")
+
+
 def test_a_frequent_answer_is_found_among_many_rare_ones() -> None:
     rejected = RejectedAnswers()
     for i in range(300):

@@ -15,6 +15,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
+import pandas as pd
 import pytest
 
 from gvm_stream.config.file import load_config
@@ -61,9 +62,52 @@ def test_the_first_commands_are_make_run_and_make_test() -> None:
     assert commands(blocks("gvm-stream")[0]) == [["make", "run"], ["make", "test"]]
 
 
-def test_the_installation_is_that_of_the_manual() -> None:
-    (block,) = blocks("Install")
-    assert blocks("Install", "docs/start.md")[0].startswith(block)
+def gsm8k_with_arithmetic(checkout: Path) -> None:
+    """Put the example's model and questions where the names of the hub lead, in the layout of GSM8K."""
+    (checkout / "Qwen").mkdir()
+    (checkout / "Qwen/Qwen2.5-0.5B-Instruct").symlink_to(ROOT / "examples/arithmetic/model")
+    (folder := checkout / "openai/gsm8k").mkdir(parents=True)
+    rows = pd.read_json(ROOT / "examples/arithmetic/train_more.jsonl", lines=True, dtype=False)
+    rows = pd.DataFrame({"question": rows.prompt, "answer": rows.prompt + "\n#### " + rows.answer})
+    rows[:200].to_parquet(folder / "train.parquet")
+    rows[200:240].to_parquet(folder / "test.parquet")
+    files = [{"split": split, "path": f"{split}.parquet"} for split in ("train", "test")]
+    configs = [{"config_name": name, "data_files": files} for name in ("main", "socratic")]
+    (folder / "README.md").write_text(f"---\nconfigs: {json.dumps(configs)}\n---\n")
+
+
+def test_the_installation_for_a_gpu_is_that_of_the_manual() -> None:
+    (install,) = (line for line in blocks("gvm-stream")[1].splitlines(keepends=True) if line.startswith("pip "))
+    assert install == blocks("Install", "docs/start.md")[1]
+
+
+@pytest.mark.stream
+def test_the_lines_for_gsm8k_train_and_the_short_run_measures_the_share_of_equal_groups(checkout: Path) -> None:
+    gsm8k_with_arithmetic(checkout)
+    init, run = (words for program, *words in commands(blocks("gvm-stream")[1]) if program == "gvm-stream")
+    (probe,) = blocks("What you can expect")
+    assert probe == blocks("Does it help in your run?", "docs/allocation.md")[0]
+    with started(init, checkout / "init.txt", cwd=checkout) as process:
+        assert process.wait(TIMEOUT_S) == 0
+    for arguments in (run, commands(probe)[0][1:]):
+        small = small_run({"run.steps": 3, "sampling.max_tokens": 64})
+        with started([*arguments, *small], checkout / "run.txt", cwd=checkout) as process:
+            assert process.wait(TIMEOUT_S) == 0
+    trained, probed = (json.loads((checkout / f"runs/{name}/report.json").read_text()) for name in ("gsm8k", "probe"))
+    assert (trained["config"]["verifier"]["kind"], trained["allocation"]["policy"]) == ("gsm8k", "adaptive")
+    assert any(0 < step["stats"]["reward_mean"] < 1 for step in trained["history"]["steps"])
+    assert probed["config"]["allocation"]["rollouts_per_prompt"] == 8
+    assert re.search(rf"no signal +in {probed['zero_signal_share']:.0%} of", (checkout / "run.txt").read_text())
+
+
+def test_the_gains_on_records_are_those_of_the_manual() -> None:
+    def rows(page: str, heading: str) -> list[list[str]]:
+        section = (ROOT / page).read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
+        return [re.findall(r"\| (\d+\.\d+)(?= )", line) for line in section.splitlines() if re.match(r"\|.* \d", line)]
+
+    _, *short = rows("README.md", "What you can expect")
+    _, *whole = rows("docs/results.md", "Signal on the records of real models")
+    assert short == [[equal, f"{float(gain):.1f}"] for equal, _, _, gain, _ in whole]
 
 
 @pytest.mark.stream

@@ -84,7 +84,7 @@ class Results:
                 yield from (Trial(race.task, seed, *best) for seed in SEEDS[1:])
 
     def headline(self) -> str:
-        """Return the README's table: the cost of reaching TRL's final accuracy."""
+        """Return the table of the costs of reaching TRL's final accuracy."""
 
         def row(race: Race, trl: Runs) -> list[str]:
             start = mean(self.runs(race, START), "greedy")
