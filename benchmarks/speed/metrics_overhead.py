@@ -37,7 +37,7 @@ from gvm_stream.wire import messages as m
 from gvm_stream.wire.codec import decode_to_allocator, encode
 from gvm_stream.wire.payload import pack
 
-PROMPTS, PER_STEP, TOKENS, SLOTS = 4096, 64, 200, 512
+PROMPTS, PER_STEP, TOKENS, SLOTS = 4096, 256, 200, 512
 """Prompts, those of a batch, tokens of a response on average, rollouts in hand."""
 TURN = 64
 """Rollouts that a turn takes: those of several messages, when the allocator has all it can do."""
@@ -73,7 +73,7 @@ class Host:
             run=RunSection(steps=10**6),
             model=ModelSection(path="model"),
             data=DataSection(train="train.jsonl"),
-            allocation=AllocationSection(prompts_per_step=PER_STEP, rollouts_per_prompt=8),
+            allocation=AllocationSection(policy="adaptive", prompts_per_step=PER_STEP, rollouts_per_prompt=2),
             eval=EvalSection(prompts=1, samples=1, every_steps=0),
         )
         prompt = np.arange(60, dtype="<i4").tobytes()

@@ -87,13 +87,8 @@ def table(results: Path) -> str:
     def row(arm: Arm, runs: Runs) -> list[str]:
         greedy = interval([run["greedy"] for run in runs.values()])
         figures = (f"{mean(runs, key):{form}}" for key, form in (("mean_lag", ".1f"), ("seconds", ".0f")))
-        return [
-            arm.name,
-            str(len(runs)),
-            *figures,
-            greedy,
-            lead(runs, arm.baseline.runs(found)) if arm.baseline else "",
-        ]
+        baseline = arm.baseline.runs(found) if arm.baseline else {}
+        return [arm.name, str(len(runs)), *figures, greedy, lead(runs, baseline) if runs.keys() & baseline else ""]
 
     header = "Arm", "Seeds", "Mean lag", "CPU seconds", "Greedy", "Lead over the row above"
     return markdown(header, (row(arm, runs) for arm in arms() if (runs := arm.runs(found))))
