@@ -49,7 +49,7 @@ RACES = (
         "max_steps=150 num_generations=8",
     ),
     Race("arithmetic", "0.15M parameters", ("2e-4", "4e-4", "8e-4"), (170_000, 260_000)),
-    Race("spans", "Pythia-14M, cut to 2M", ("3e-5", "6e-5", "1.2e-4"), (25_000, 40_000)),
+    Race("spans", "Pythia-14M, cut to 2M", ("3e-5", "6e-5", "1.2e-4"), (25_000, 40_000, 75_000)),
     Race(
         "slots",
         "SmolLM2-135M",
