@@ -58,6 +58,7 @@ def _around(rate: float) -> tuple[float, float, float]:
 CASES = {
     "noisy": Case(lag.TASK, lag.TOKENS, _around(4e-4)),
     "noisy, 1 GPU": Case(lag.TASK, lag.TOKENS, _around(2e-3), lag.one_gpu()["default"].keys),
+    "noisy, 1 GPU, grpo": Case(lag.TASK, lag.TOKENS, _around(2e-3), lag.one_gpu()["grpo"].keys),
     "noisy, 8 GPUs": Case(lag.TASK, lag.TOKENS, _around(3e-4), lag.chosen(8)),
     "arithmetic": Case("arithmetic", 170_000, _around(2e-4)),
     "spans": Case("spans", 25_000, _around(3e-5)),
