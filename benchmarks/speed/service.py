@@ -230,6 +230,7 @@ def make_config(folder: Path, *, spool: bool, prompts: int, payload_bytes: int) 
         "model.path": str(model),
         "run.dir": str(folder / "run"),
         "run.steps": "1000000",
+        "learner.schedule": "constant",
         "data.train": str(folder / "train.jsonl"),
         "data.heldout": str(folder / "heldout.jsonl"),
         "data.format": "raw",
