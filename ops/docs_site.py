@@ -14,7 +14,7 @@ from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
-RELATIVE_LINK = re.compile(r"(?<=\]\()\.\./[^)#\s]+")
+LINK = re.compile(r"(?<=\]\()[^)#\s]+")
 
 
 def site_path(path: Path) -> Path:
@@ -25,19 +25,21 @@ def site_path(path: Path) -> Path:
 
 def page_text(path: Path, files: Files, config: MkDocsConfig) -> str:
     """Return the Markdown of a file with its links leading into the site, and add the files that they need."""
-    text = path.read_text(encoding="utf-8")
+    text = "\n".join(sorted(one.name for one in path.iterdir())) if path.is_dir() else path.read_text(encoding="utf-8")
     if path.suffix != ".md":
         return f"---\nsearch: {{exclude: true}}\n---\n# {path.relative_to(ROOT)}\n\n````{path.suffix[1:]}\n{text}\n````"
 
     def link(match: re.Match[str]) -> str:
         target = (path.parent / match[0]).resolve()
+        if not target.exists():  # a URL, or a dead link that MkDocs reports
+            return match[0]
         uri = site_path(target).as_posix()
         if files.get_file_from_path(uri) is None:
             files.append(file := File.generated(config, uri, content=""))
             file.content_string = page_text(target, files, config)
         return os.path.relpath(uri, site_path(path).parent)
 
-    return RELATIVE_LINK.sub(link, text)
+    return LINK.sub(link, text)
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
