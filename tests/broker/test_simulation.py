@@ -4,6 +4,7 @@ runs it for longer."""
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -54,8 +55,9 @@ def test_many_batches_with_slow_publishing_and_outages_lose_nothing_and_keep_the
 )
 def test_a_planted_fault_is_found(monkeypatch, owner, name, planted, fault, found):
     def search():
-        for seed in range(1, 600, len(METHODS)):
-            scenario = Scenario.of(seed, 16)
+        # An evaluation that lacks verdicts is seldom the best of many, so there are short runs too.
+        for seed, batches in product(range(1, 600, len(METHODS)), (16, 4)):
+            scenario = Scenario.of(seed, batches)
             keys = scenario.keys | {"eval.every_steps": 2}
             simulate(replace(scenario, keys=keys, faults=(fault,), fault_every=3, reproducible=False, bad_prompts=True))
 
