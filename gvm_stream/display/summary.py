@@ -3,6 +3,7 @@ figures are in the report."""
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,6 +16,7 @@ from gvm_stream.display.report.conclusions import collapsed, learned
 from gvm_stream.display.report.sharpening import deciding_changes
 from gvm_stream.errors import plain
 from gvm_stream.files import checkpoint_folders
+from gvm_stream.learner.best import best_state
 from gvm_stream.wire.measure import estimate, heldout_changes, heldout_curve, measure_of, valid_evaluations
 from gvm_stream.wire.report import EvaluationReport, HeldoutChange, RunReport
 
@@ -141,9 +143,10 @@ def _files(report: RunReport, folder: Path, resume: str) -> Rows:
         elif report["outcome"] == "finished":
             yield "model", "in checkpoints/ of the learner's run.dir"
         curve = heldout_curve(report, measure_of(report))
-        top = max(curve, key=lambda point: point[1], default=(0, 0.0))
-        if top[0] and top[1] > curve[-1][1] and best.exists():
-            yield "best model", f"{best} ({top[1]:.3f}, where the last evaluation has {curve[-1][1]:.3f})"
+        scores, kept = dict(curve), best_state(best)
+        score = scores.get(kept.step) if kept else None
+        if score is not None and score > max(curve[-1][1], scores.get(0, -math.inf)):
+            yield "best model", f"{best} ({score:.3f}, where the last evaluation has {curve[-1][1]:.3f})"
     yield "report", str(folder / "report.html")
     if resume and report["outcome"] != "finished":
         yield "continue with", resume

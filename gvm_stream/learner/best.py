@@ -113,25 +113,45 @@ class BestModel:
             self._thread.shutdown()
 
     def _sort_held(self, found: Evaluated | None) -> None:
-        for path in sorted(self._held.glob("evaluated-*.safetensors")):
-            if found and (name := _HELD.match(path.name)) and (step := int(name[1])) <= found.newest:
-                version = int(name[2]) if name[2] else None
-                if step == found.best and self._were_evaluated(version, found):
-                    evaluated = None if version is None else found.best_version or version
-                    self._keep(path, BestState(step, evaluated, step == self.steps), found.superseded)
-                path.unlink(missing_ok=True)
+        if not found:
+            return
+        held = {
+            path: (int(name[1]), int(name[2]) if name[2] else None)
+            for path in sorted(self._held.glob("evaluated-*.safetensors"))
+            if (name := _HELD.match(path.name)) and int(name[1]) <= found.newest
+        }
+        if held and found.best:
+            self._keep_best_available(held, found)
+        for path in held:
+            path.unlink(missing_ok=True)
 
-    def _were_evaluated(self, version: int | None, found: Evaluated) -> bool:
-        """Return whether the held `version` of the best step has the weights that were evaluated.
+    def _keep_best_available(self, held: dict[Path, tuple[int, int | None]], found: Evaluated) -> None:
+        """Keep the highest-ranked weights that are `held` or already kept. Those of the best evaluation are lost if
+        their folder was deleted, or if the run was resumed on another host."""
+        for step, evaluated in ((found.best, found.best_version), *found.runners_up):
+            for path, (held_step, version) in held.items():
+                if held_step == step and self._were_evaluated(step, version, evaluated):
+                    state = BestState(step, None if version is None else evaluated or version, step == self.steps)
+                    self._keep(path, state, found.superseded)
+            kept = best_state(self._folder)
+            if kept is None and self._folder.exists():  # without its state, it may be the best
+                return
+            if kept and kept.step == step:
+                if step != found.best:
+                    log.warning("the best weights, of step %d, are lost; those of step %d are kept", found.best, step)
+                return
+
+    def _were_evaluated(self, step: int, version: int | None, evaluated: int | None) -> bool:
+        """Return whether the held `version` of `step` has the weights of the version that was `evaluated`.
 
         An evaluation that a resume begins names the version before the resume, which may not be held. The learner
         publishes these weights again under a higher one; had they differed, the evaluation would have begun again.
         """
-        if version is None or found.best_version is None or version == found.best_version:
+        if version is None or evaluated is None or version == evaluated:
             return True
         kept = best_state(self._folder)
-        is_kept = kept is not None and kept.step == found.best and kept.version in (None, found.best_version)
-        return version > found.best_version and not is_kept
+        is_kept = kept is not None and kept.step == step and kept.version in (None, evaluated)
+        return version > evaluated and not is_kept
 
     def _keep(self, weights: Path, state: BestState, superseded: int) -> None:
         partial, step = self._folder.with_name(".partial-best"), state.step

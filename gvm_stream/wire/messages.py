@@ -620,6 +620,9 @@ class Evaluated(Message, frozen=True, kw_only=True):
     """Policy version of `best`. A learner that trains on the same batches again may come to other weights."""
     superseded: int = 0
     """The last weights that were evaluated by an earlier reward or with other settings."""
+    runners_up: tuple[tuple[int, int], ...] = ()
+    """(Number of batches, policy version) of the other weights whose evaluations count, from better to worse. The
+    learner falls back on them if it has lost the best."""
 
 
 class Batch(Message, tag="batch", frozen=True, kw_only=True):

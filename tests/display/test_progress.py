@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from gvm_stream.display.progress import MAX_ROWS, Progress, picture
 from gvm_stream.display.top_view import TopView
 from gvm_stream.processes.logs import ProcessLog
 from gvm_stream.wire.messages import Wait
-from tests.support.report_samples import CONFIG, TOKENS, report, step_row
+from tests.support.report_samples import CONFIG, TOKENS, eval_row, report, step_row
 from tests.support.status_samples import STATS, new_run, peer, status
 
 
@@ -107,6 +108,15 @@ def test_run_and_the_separate_allocator_end_with_the_same_short_summary(capsys, 
     caplog.set_level("INFO")
     AllocatorLog("json").ended(folder)
     assert (capsys.readouterr().out, caplog.messages) == ("", [text.strip()])
+
+
+@pytest.mark.parametrize(("step", "shown"), [(10, ["0.700"]), (20, ["0.600"]), (30, []), (40, [])])
+def test_the_summary_gives_the_score_of_the_best_model_that_is_kept(capsys, tmp_path, step, shown) -> None:
+    (best := tmp_path / "checkpoints" / "best").mkdir(parents=True)
+    (best / "state.json").write_text(f'{{"step": {step}}}')
+    rows = [eval_row(10 * n, score) for n, score in enumerate((0.5, 0.7, 0.6, 0.45, 0.4))]
+    plain().summary(report(Record(steps=[step_row(n) for n in range(40)], evaluations=rows)), tmp_path)
+    assert re.findall(r"^best model .* \(([\d.]+), where", capsys.readouterr().out, re.MULTILINE) == shown
 
 
 def test_an_interrupted_run_names_the_batch_of_its_score_and_how_to_continue(capsys) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -90,6 +91,32 @@ def test_weights_that_were_trained_again_do_not_replace_the_evaluated_ones(tmp_p
     assert (kept(tmp_path), held(tmp_path)) == ("weights 11", [])
 
 
+@pytest.mark.parametrize("lost", [(), (10,), (20,), (25,), (10, 20), (10, 25), (20, 25)], ids=str)
+def test_the_best_of_the_weights_that_are_not_lost_is_kept(tmp_path: Path, lost, caplog) -> None:
+    for number, order in enumerate(permutations((0.2, 0.4, 0.6))):
+        run, scores = tmp_path / str(number), dict(zip((10, 20, 25), order, strict=True))
+        best, record = best_model(run), Record()
+        for step, score in scores.items():
+            if step not in lost:
+                publish(best, run, step)
+            record.evaluations.append(eval_row(step, score))
+            caplog.clear()
+            best.evaluated(record.best())
+        left = max(scores.keys() - lost, key=scores.get)
+        assert (kept(run), held(run)) == (f"weights {left}", [])
+        assert ("are lost" in caplog.text) == (25 not in lost and scores[left] < 0.6)
+
+
+def test_a_best_model_without_its_state_is_not_replaced_by_a_worse_one(tmp_path: Path) -> None:
+    best = best_model(tmp_path)
+    publish(best, tmp_path, 10)
+    best.evaluated(Evaluated(newest=10, best=10))
+    (tmp_path / "checkpoints" / "best" / "state.json").unlink()
+    publish(best, tmp_path, 20)
+    best.evaluated(Evaluated(newest=20, best=10, runners_up=((20, 20),)))
+    assert (kept(tmp_path), held(tmp_path)) == ("weights 10", [])
+
+
 def test_without_hard_links_the_weights_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(source: Path, target: Path) -> None:
         raise PermissionError(1, "Operation not permitted")
@@ -103,7 +130,8 @@ def test_without_hard_links_the_weights_are_copied(tmp_path: Path, monkeypatch: 
 
 def test_the_best_weights_are_the_newer_ones_of_two_equals_and_never_the_untrained() -> None:
     rows = [eval_row(0, 0.9), eval_row(10, 0.4), eval_row(20, math.nan), eval_row(30, 0.4), eval_row(40, 0.3)]
-    assert Record(evaluations=rows).best() == Evaluated(newest=40, best=30, best_version=30)
+    others = ((10, 10), (40, 40))
+    assert Record(evaluations=rows).best() == Evaluated(newest=40, best=30, best_version=30, runners_up=others)
     assert Record(evaluations=rows[:1]).best() is None
 
 

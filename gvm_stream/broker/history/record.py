@@ -396,12 +396,14 @@ class Record(msgspec.Struct):
         def rank(row: EvalRow) -> tuple[float, float, int]:
             return row.score(measure), row.mean_reward, row.step
 
-        best = max((row for row in reversed(self.valid) if row.step > self.best_after), key=rank, default=None)
+        ranked = sorted((row for row in reversed(self.valid) if row.step > self.best_after), key=rank, reverse=True)
+        best = ranked[0] if ranked else None
         return Evaluated(
             newest=newest.step,
             best=best.step if best else 0,
             best_version=best.version if best else None,
             superseded=max(self.superseded, 0),
+            runners_up=tuple((row.step, row.version) for row in ranked[1:]),
         )
 
     def accuracy_at(self, step: int) -> EvalRow | None:
