@@ -76,6 +76,7 @@ def test_the_readme_describes_the_picture_of_the_recorded_runs(tmp_path):
     (description,) = re.findall(r"!\[(.*)\]\(docs/images/accuracy.png\)", (ROOT / "README.md").read_text())
     default, grpo = (mean for mean, _ in curves.curves(RACES).values())
     assert re.findall(r"0\.\d+", description) == [f"{one:.2f}" for one in (default[0], default[-1], grpo[-1])]
+    assert f"after {100 * curves.share_of_tokens(RACES):.0f} % of the tokens" in MANUAL
 
 
 def test_random_words_stand_before_every_step_and_leave_the_answer_alone():

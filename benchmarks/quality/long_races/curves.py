@@ -36,6 +36,12 @@ def curves(results: Path) -> dict[str, Floats]:
     }
 
 
+def share_of_tokens(results: Path) -> float:
+    """Return the share of the tokens after which the default's mean accuracy reaches GRPO's final one."""
+    default, grpo = (mean for mean, _ in curves(results).values())
+    return float(np.interp(grpo[-1], np.maximum.accumulate(default), TOKENS / TOKENS[-1], right=np.nan))
+
+
 def draw(results: Path, picture: Path) -> None:
     figure = Figure(figsize=(7, 2.9), layout="constrained")
     axes = figure.subplots()
@@ -44,6 +50,7 @@ def draw(results: Path, picture: Path) -> None:
         axes.fill_between(TOKENS / 1000, mean - half, mean + half, color=color, alpha=0.15, linewidth=0)
         axes.plot(TOKENS / 1000, mean, color=color, marker=marker, markersize=4, label=label)
         print(name, *(f"{one:.3f} ± {width:.3f}" for one, width in zip(mean, half, strict=True)), sep=" | ")
+    print(f"the default reaches GRPO's final accuracy after {100 * share_of_tokens(results):.0f} % of the tokens")
     axes.set(xlabel="generated tokens, in thousands", ylabel="greedy held-out accuracy")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="upper left", frameon=False)
