@@ -22,17 +22,15 @@ from benchmarks.speed.long_responses.schedules import BATCH, CARRY_OVER, KV_POLI
 from benchmarks.speed.long_responses.scripted import Script
 from benchmarks.speed.long_responses.simulation import HELD_OUT, PROMPTS, Run, simulate
 from gvm_stream.config.printing import toml_value
+from gvm_stream.config.recipe_forms import CURRENT_FORM
 from tests.support import ROOT
 
 SPEED, PROMPT_TOKENS = 30, 5
 MODULE = "benchmarks.speed.long_responses.scripted"
-NO_REPLAY = {"learner.advantage_options.replay": 0}
-"""A real learner does not report the lengths that it replays."""
 Notes = list[dict[str, float]]
 
 
 def with_scripted_engines(run: Run) -> dict[str, float]:
-    run = replace(run, keys=run.keys | NO_REPLAY)
     script = Script(run.lengths, run.hardware, run.ranks, SPEED)
     keys = run.keys | {
         "producer.engine": f"{MODULE}:ScriptedEngine",
@@ -47,8 +45,8 @@ def with_scripted_engines(run: Run) -> dict[str, float]:
 
 def with_vllm(folder: str, warm_up: int = 5, batches: int = 60) -> dict[str, float]:
     """The simulation gets the times of single steps, batches and updates from the run, and must find the waits."""
-    keys = {"run.recipe": "recommended-4", BATCH: 8, LAG: 2, CARRY_OVER: True, SLOTS: 48, KV_POLICY: "keep"} | NO_REPLAY
-    keys |= {"eval.prompts": 16, "eval.samples": 1, "eval.every_steps": 14, "allocation.rollouts_per_prompt": 4}
+    keys = {"run.recipe": CURRENT_FORM, BATCH: 16, LAG: 2, CARRY_OVER: True, SLOTS: 48, KV_POLICY: "keep"}
+    keys |= {"eval.prompts": 16, "eval.samples": 1, "eval.every_steps": 14}
     engine = {"producer.engine": "vllm", "producer.engine_options.kv_cache_memory_bytes": 1 << 26}
     lengths = Lengths(384, "phi", folder)
     notes = _notes(keys | engine, Script(lengths), 1, warm_up + batches)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import random
 import tempfile
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
@@ -13,7 +11,7 @@ from typing import NamedTuple
 from benchmarks.speed.long_responses.engine import Hardware, Response, TimedEngine
 from benchmarks.speed.long_responses.lengths import Lengths
 from gvm_stream.allocator.types import Scored
-from gvm_stream.config import LearnerSection, ProducerSection
+from gvm_stream.config import ProducerSection
 from gvm_stream.learner.batch_plan import BatchPlan
 from gvm_stream.producers.credits import Credits
 from gvm_stream.wire import messages as m
@@ -115,12 +113,6 @@ class TimedProducer(Producer):
         return rollout_for(order, outcome, payload=payload)
 
 
-def replayed(learner: LearnerSection, groups: Sequence[m.TrainGroup], unit: int) -> list[int]:
-    """Return the lengths of a batch's replayed responses, which are taken to be like its own."""
-    lengths = [len(one.tokens) // 4 * unit for group in groups for one in group.rollouts]
-    return random.Random(0).choices(lengths, k=round(learner.advantage_options.get("replay", 0) * len(lengths)))
-
-
 class TimedLearner(Learner):
     left_s = waiting_share = 0.0
 
@@ -134,7 +126,6 @@ class TimedLearner(Learner):
         world, run = self.world, self.world.timed
         lengths = [len(one.tokens) // 4 * run.lengths.unit for group in batch.groups for one in group.rollouts]
         trained = [row.num_loss_tokens * run.lengths.unit for row in plan.rows]
-        trained += replayed(self.config.learner, batch.groups, run.lengths.unit)
         self.left_s = run.hardware.training_seconds(trained) / run.ranks
         while self.left_s > 0:
             part = min(self.left_s, world.tick_s) if run.shared else self.left_s
