@@ -57,8 +57,10 @@ def test_the_run_goes_on_in_its_own_directory(case, tmp_path):
     assert_account_sums(content)
     scores = {row["step"]: row["accuracy"] for row in content["history"]["evaluations"]}
     best = json.loads((tmp_path / "run/checkpoints/best/state.json").read_text())["step"]
-    lost = 2 if case[0] is shutil.rmtree else 0  # if the learner had already trained on, these weights are gone
-    assert scores[best] >= max(score for step, score in scores.items() if step > lost)
+    if "the best weights, of step 2, are lost" in (tmp_path / "run/logs/learner.log").read_text():
+        assert case[0] is shutil.rmtree  # and the learner had already trained on
+        assert scores.pop(2) >= scores[4]
+    assert scores[best] == max(score for step, score in scores.items() if step)
 
 
 def test_a_run_that_cannot_publish_anywhere_saves_what_it_has_learned(tmp_path):
