@@ -26,7 +26,7 @@ from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.trl_advantages import normalize_then_sum, sum_then_normalize, summed, with_common_scale
 from gvm_stream.integrations.versions import check
 
-check("trl", "1.20", "1.20")
+check("trl", "1.20", "1.21")
 
 import torch  # noqa: E402
 import trl  # noqa: E402
@@ -149,12 +149,12 @@ class GRPOTrainer(trl.GRPOTrainer):
             metrics[name] = [*metrics[name], value] if name.startswith(OF_BATCH) else [value]
         return output
 
-    def _generate_single_turn(
-        self, prompt_ids: Any, images: Any, multimodal_fields: Any, num_generations: int, *more: Any, **options: Any
-    ) -> Any:
+    def _generate_single_turn(self, *args: Any, **options: Any) -> Any:
         """A vLLM server is sent only the first of `num_generations` prompts."""
-        repeats = min(num_generations, self._groups.n) if self.model.training else num_generations
-        return super()._generate_single_turn(prompt_ids, images, multimodal_fields, repeats, *more, **options)
+        call = signature(super()._generate_single_turn).bind(*args, **options)
+        if self.model.training:
+            call.arguments["num_generations"] = min(call.arguments["num_generations"], self._groups.n)
+        return super()._generate_single_turn(*call.args, **call.kwargs)
 
     def _calculate_rewards(self, inputs: Any, prompts: Any, completions: Any, completion_ids: Any) -> Any:
         rewards = super()._calculate_rewards(inputs, prompts, completions, completion_ids)

@@ -6,6 +6,8 @@ import asyncio
 import queue
 import threading
 from collections import Counter
+from functools import wraps
+from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -186,10 +188,12 @@ def test_a_vllm_server_gets_every_prompt_that_differs(keys, unit: int, monkeypat
     """TRL sends it every n-th prompt."""
     generate, repeats = trl.GRPOTrainer._generate_single_turn, []
 
-    def checked(self, prompt_ids, images, fields, n):
+    @wraps(generate)
+    def checked(self, prompt_ids, *more):
+        n = signature(generate).bind(self, prompt_ids, *more).arguments["num_generations"]
         assert [ids for ids in prompt_ids[::n] for _ in range(n)] == prompt_ids
         repeats.append(n)
-        return generate(self, prompt_ids, images, fields, n)
+        return generate(self, prompt_ids, *more)
 
     monkeypatch.setattr(trl.GRPOTrainer, "_generate_single_turn", checked)
     build(**ADAPTIVE | {"own": {"allocation": Settings(policy="adaptive", **keys)}}, max_steps=4).train()
