@@ -63,7 +63,7 @@ help:
 # Parts of the targets above, and checks for particular changes (CONTRIBUTING.md).
 .PHONY: test-most test-vllm test-busy test-slow test-simulation test-matrix test-slurm test-gpu-day
 .PHONY: test-newest test-oldest test-newest-python test-conda test-pinned test-images against-trl constraints
-.PHONY: test-notebook test-verl test-other-releases ops-check ops-tools ops-files ops-programs
+.PHONY: test-notebook test-trl test-verl test-other-releases ops-check ops-tools ops-files ops-programs
 
 timed-%:
 	@began=$$(date +%s); $(MAKE) --no-print-directory $*; status=$$?; \
@@ -130,6 +130,18 @@ test-conda: $(UV)
 # As test-conda, with the packages of .venv that the wheel requires in place of the newest ones.
 test-pinned: $(READY) $(UV)
 	$(BIN)/python ops/check_wheel.py $(UV) pinned $(ARGS)
+
+# The integration with the oldest and the newest supported TRL, each in front of that of .venv.
+TRL_RELEASES ?= 1.9.0 1.21.0
+test-trl: $(addprefix test-trl-,$(TRL_RELEASES))
+
+test-trl-%: $(READY) build/trl-%/trl
+	GVM_STREAM_TEST_TRL=$* PYTHONPATH=$(CURDIR)/build/trl-$* \
+	$(PYTEST) --quiet $(if $(GVM_STREAM_TEST_LONG),,-m 'not long') tests/integrations/test_trl.py
+
+.PRECIOUS: build/trl-%/trl
+build/trl-%/trl: | $(READY)
+	$(PIP) --no-deps --target $(@D) trl==$*
 
 # The integration with verl, whose pinned release gets an environment of its own.
 test-verl: $(READY)

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).parents[1]
 TESTS = ("dev", "tensorboard", "wandb", "trackio")
 HELD = ("trl==1.20.0", "mpmath<1.4")
-"""The TRL that the integration is written for, and an mpmath for which uv takes no release candidate of sympy."""
+"""The TRL that `train` is compared with, and an mpmath for which uv takes no release candidate of sympy."""
 HEADER = "# The tested releases {}, for Python 3.11 to 3.14. `make constraints` writes this file.\n"
 
 

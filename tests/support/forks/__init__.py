@@ -33,6 +33,8 @@ from tests.support.process_tree import below
 TIMEOUT_S = 380
 WORKERS = [f"gvm_stream.environments.{name}" for name in ("worker", "agents.player", "tasksets", "chat")]
 WORKERS += ["verifiers.v1.tasksets", "openai.resources.chat"]
+TRL = (_release := os.environ.get("GVM_STREAM_TEST_TRL")) and ROOT / "build" / f"trl-{_release}"
+"""The release that `make test-trl` has put on PYTHONPATH. A fork fails if it has imported another one."""
 hide_unmatched()
 _ENVIRONMENT = {"OMP_WAIT_POLICY": "PASSIVE", "PYTHONHASHSEED": "0", **os.environ}
 """Before tests and libraries add to it. Without these two, runs with many threads or turns have their own server."""
@@ -81,6 +83,8 @@ def forked(
     words = [*map(str, arguments)]
     module, *rest = words[1:] if words[0] == "-m" else [f"{__name__}.script", *words]
     given = environment(vllm=vllm) | {name: str(value) for name, value in variables.items()}
+    if TRL and "PYTHONPATH" in variables:
+        given["PYTHONPATH"] += f"{os.pathsep}{TRL}"
     with open(os.devnull) as null:
         process = fork_module(module, rest, (null.fileno(), out.fileno(), err.fileno()), given, str(cwd))
         process = process or subprocess.Popen(

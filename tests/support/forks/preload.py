@@ -2,6 +2,7 @@
 
 import os
 import runpy
+import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -11,6 +12,7 @@ from gvm_stream.config.file import load_config
 from gvm_stream.dependencies.unmatched import CHILDREN
 from gvm_stream.forks.request import READ_LATE
 from tests.support import ROOT, gate
+from tests.support.forks import TRL
 
 for module in (
     *("gvm_stream.api.train", "gvm_stream.commands.eval", "gvm_stream.display.report.page", "peft", "datasets"),
@@ -36,7 +38,11 @@ def customized(*arguments, **options):
     for folder in map(Path, os.environ.get("PYTHONPATH", "").split(os.pathsep)):
         if folder != CHILDREN and (file := folder / "sitecustomize.py").exists():
             exec(compile(file.read_text(), file, "exec"), {"__name__": "sitecustomize"})
-    return runpy.run_module(*arguments, **options)
+    try:
+        return runpy.run_module(*arguments, **options)
+    finally:
+        if TRL and (trl := sys.modules.get("trl")) and Path(trl.__file__).parents[1] != TRL:
+            raise SystemExit(f"TRL was imported from {trl.__file__}, not from {TRL}")
 
 
 (first_program := patch("runpy.run_module", customized)).start()
