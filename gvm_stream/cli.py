@@ -257,7 +257,7 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
-    config = _load(config_path(options), overrides, joins=True).config
+    config, origins = _load(config_path(options), overrides, joins=True)
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
         from gvm_stream.learner.no_model import require_learners_model
@@ -276,8 +276,9 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
         if not options.supervised and os.environ.get("RANK", "0") == "0":
             log_forecast(config)
         from gvm_stream.learner.main import main as run_learner
+        from gvm_stream.learner.retention import limit_is_given
 
-        return run_learner(config, resume=options.resume, membership=membership)
+        return run_learner(config, resume=options.resume, membership=membership, limit_given=limit_is_given(origins))
 
 
 def _producer(options: argparse.Namespace, overrides: list[str]) -> int:

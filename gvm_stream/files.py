@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
@@ -70,6 +71,12 @@ def numbered_folders(wanted: Path) -> list[Path]:
     beside = os.listdir(wanted.parent) if os.path.isdir(wanted.parent) and os.access(wanted.parent, os.R_OK) else []
     numbers = [name.removeprefix(f"{wanted.name}-") for name in beside if name.startswith(f"{wanted.name}-")]
     return [wanted, *(wanted.with_name(f"{wanted.name}-{n}") for n in sorted(filter(str.isdecimal, numbers), key=int))]
+
+
+def unused_name(wanted: Path) -> Path:
+    """Return `wanted`, or the first of wanted-2, wanted-3, ... that does not exist."""
+    numbered = (wanted.with_name(f"{wanted.name}-{number}") for number in count(2))
+    return next(path for path in chain([wanted], numbered) if not os.path.lexists(path))
 
 
 def with_own_inputs(value: Any, run: Path) -> Any:  # noqa: ANN401

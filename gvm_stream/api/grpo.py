@@ -419,7 +419,8 @@ class GrpoTranslation:
         limit = max(a.save_total_limit or 0, 0)
         if limit:
             self._put("learner.keep_checkpoints", max(2, limit), "save_total_limit")
-        if limit == 1 or a.save_strategy not in ("steps", "epoch") or "learner.keep_checkpoints" in self._own:
+        regular = a.save_strategy in ("steps", "epoch") or limit == 2  # without keep_every, 2 leaves only the last
+        if limit == 1 or not regular or "learner.keep_checkpoints" in self._own:
             return
         steps = self._epoch if a.save_strategy == "epoch" else self._steps(a.save_steps)
         if not limit:

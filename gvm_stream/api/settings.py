@@ -25,6 +25,7 @@ from gvm_stream.config.origins import KeyOrigin, Origins, read_origins
 from gvm_stream.config.overrides import Overrides
 from gvm_stream.config.resolve import merge_stored, stored_form, with_options
 from gvm_stream.errors import ConfigError, GvmStreamError, StreamError
+from gvm_stream.learner.retention import LIMIT, MIN_KEPT
 from gvm_stream.processes.program import importing
 from gvm_stream.runner.run import check_address
 from gvm_stream.runner.setup.decisions import decide
@@ -125,6 +126,8 @@ def call_origins(config: Config, keys: Mapping[str, object], of_trl: Collection[
         same = [key for key, value in with_options(values_of(decided.config)).items() if values.get(key) == value]
         found = {key: decided.origins.get(key, KeyOrigin.DEFAULT) for key in same}
         origins = {key: KeyOrigin.INIT if origin is KeyOrigin.FILE else origin for key, origin in found.items()}
+    if values[LIMIT] == MIN_KEPT:  # an earlier call may have given it, and only a limit of this one counts
+        origins[LIMIT] = KeyOrigin.DEFAULT
     for origin, names in ((KeyOrigin.CALL, keys), (KeyOrigin.TRL, keys.keys() & of_trl)):
         origins |= dict.fromkeys(with_options(dotted(nested({name: keys[name] for name in names}))), origin)
     return read_origins(inputs.folder.parent, values) | origins

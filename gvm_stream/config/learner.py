@@ -410,7 +410,7 @@ class LearnerSection(msgspec.Struct, frozen=True, dict=True, kw_only=True, forbi
             ge=0,
             description="Number of newest checkpoints that are kept: at least 2, in case the last one is damaged, or 0 "
             "for all. With 2 and no keep_every, the older one is deleted when the run has finished. The best model is "
-            "kept beside them.",
+            "kept beside them. Checkpoints that were saved to stay before a resume count only if this key is given.",
         ),
     ] = 2
     keep_every: Annotated[

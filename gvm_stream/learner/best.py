@@ -20,6 +20,7 @@ from safetensors import SafetensorError
 
 from gvm_stream.config import EvalSection
 from gvm_stream.errors import ModelError
+from gvm_stream.files import unused_name
 from gvm_stream.weights.pinned import PinnedWeights
 from gvm_stream.wire.messages import Evaluated, Published, WeightsInfo
 
@@ -163,8 +164,7 @@ class BestModel:
                 _link(weights, partial / "model.safetensors")
             (partial / "state.json").write_bytes(msgspec.json.encode(state))
             if (old := best_state(self._folder)) and step != old.step <= superseded:
-                aside = self._folder.with_name(f"best-{old.step:06d}")
-                shutil.rmtree(aside, ignore_errors=True)
+                aside = unused_name(self._folder.with_name(f"best-{old.step:06d}"))
                 log.info("the best model by the earlier measure is now in %s", self._folder.rename(aside))
             self._folder.mkdir(exist_ok=True)
             for file in sorted(partial.iterdir()):  # one by one, so that there is a whole model at every moment

@@ -18,7 +18,7 @@ import shutil
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -34,12 +34,12 @@ from transformers import GenerationConfig, PreTrainedModel
 
 from gvm_stream.dependencies.private_names import leaves, map_leaves
 from gvm_stream.errors import ModelError, StreamError
-from gvm_stream.files import checkpoint_folders
+from gvm_stream.files import checkpoint_folders, unused_name
 from gvm_stream.learner.distributed import gather_weights, weights_of
 from gvm_stream.learner.lora import adapter_weights, has_adapter, save_adapter
 from gvm_stream.learner.model_card import README
 from gvm_stream.learner.ranks import Ranks
-from gvm_stream.learner.retention import MIN_KEPT, CheckpointState, Retention
+from gvm_stream.learner.retention import MIN_KEPT, CheckpointState, Retention, read_states, saved_to_stay
 from gvm_stream.models.description import Files, for_adapter, with_dtype, write_description
 from gvm_stream.models.files import ADAPTER, base_of
 from gvm_stream.weights.adapter_file import is_adapter_file
@@ -95,13 +95,15 @@ class Saver:
         failed: Callable[[], None] = lambda: None,
         description: Callable[[], Files] = dict,
         every: int = 0,
+        given: bool = False,
     ) -> None:
         """`source` is the model that the run began with. `complete` are the steps of the checkpoints that the run
         continues from. `announce` is called in the thread, on rank 0, with the steps of the checkpoints for a resume,
-        and with 0 as well while there are too few. `keep` and `every` are those of `Retention`. `failed` is called
-        there when a save has failed. `description` returns all files but the weights."""
+        and with 0 as well while there are too few. `keep`, `every` and `given` are those of `Retention`. `failed`
+        is called there when a save has failed. `description` returns all files but the weights."""
         self._root, self._model, self._failed = root, model, failed
-        self.retention, self._ranks, self._announce = Retention(keep, every), ranks, announce
+        self.retention = Retention.of_run(root, keep, every, given=given)
+        self._ranks, self._announce = ranks, announce
         self._keep = self.retention.for_resume
         self._description = cache(description)  # so that no later save depends on the hub or on the folder of `source`
         self._adapter_description = cache(lambda: for_adapter(self._description()))
@@ -129,7 +131,7 @@ class Saver:
         problem = next(filter(None, self._ranks.gather(problem)), "")
         if self._ranks.first and not problem:
             try:
-                self._try(trial, trainer_state, min(saves, max(1, self._keep + 1 - len(self._complete))), other_bytes)
+                self._try(trial, trainer_state, min(saves, max(1, self._keep + 1 - self._replaceable)), other_bytes)
             except Exception as error:  # torch, safetensors and transformers each have their own
                 problem = _cause(error, folder)
         problem = self._ranks.share(problem)
@@ -163,7 +165,12 @@ class Saver:
     def has_room(self, other_bytes: int) -> bool:
         """Return whether a checkpoint that `check_saving` did not plan leaves room for the next, and `other_bytes`."""
         free = shutil.disk_usage(self._root if self._root.exists() else self._root.parent).free
-        return free >= self.size * (1 + (len(self._complete) < self._keep)) + other_bytes
+        return free >= self.size * (1 + (self._replaceable < self._keep)) + other_bytes
+
+    @property
+    def _replaceable(self) -> int:
+        """Number of checkpoints whose room later ones get."""
+        return len(self._complete - self.retention.protected)
 
     def save(
         self,
@@ -185,6 +192,8 @@ class Saver:
         state = self.retention.state(step, version, timed=timed, last=last)
         final = self._root / f"step-{step:06d}"
         if self._ranks.first:
+            if step in saved_to_stay(read_states(self._root)) or final.is_symlink():
+                _set_aside(final)
             for left in [*self._root.glob(f"{_PARTIAL}*"), final]:  # left by a killed save, damaged, or abandoned
                 shutil.rmtree(left, ignore_errors=True)
         if copy:
@@ -221,8 +230,8 @@ class Saver:
 
     def finish(self) -> None:
         """Delete the reserve checkpoint. Call this when the run has ended and the last save is complete."""
-        if self._ranks.first and self._keep == MIN_KEPT:
-            self._delete_all_but({step for step, _ in checkpoint_folders(self._root)[-1:]})
+        if self._ranks.first and self._keep == MIN_KEPT and self._complete:
+            self._delete_all_but({max(self._complete)})
 
     def close(self) -> None:
         self._thread.shutdown()
@@ -265,7 +274,7 @@ class Saver:
             raise ModelError(f"checkpoint of step {state.step} cannot be saved in {self._root}: {cause}") from error
         if self._ranks.first:
             log.info("checkpoint %s", final)
-            self._complete = self.retention.resumable({*self._complete, state.step}, _states(self._root))
+            self._complete = self.retention.resumable({*self._complete, state.step}, read_states(self._root))
             self._delete_all_but(self._complete)
             # While there are fewer, the run may also have to start again from the base model, which is step 0.
             base = {0} if len(self._complete) < self._keep else set()
@@ -273,21 +282,13 @@ class Saver:
 
     def _delete_all_but(self, steps: set[int]) -> None:
         """Archived checkpoints stay, too, even if they are damaged: their user may have removed the optimiser."""
-        states = {step: state for step, state in _states(self._root).items() if step <= max(steps, default=0)}
-        kept = steps | self.retention.archived(states)
+        states, newest = read_states(self._root), max(steps)
+        kept = steps | self.retention.archived({step: state for step, state in states.items() if step <= newest})
+        kept |= {step for step in saved_to_stay(states) if step > newest}
         for step, path in checkpoint_folders(self._root):
-            if step not in kept:
-                shutil.rmtree(path, ignore_errors=True)
-
-
-def _states(root: Path) -> dict[int, CheckpointState]:
-    found = {}
-    for step, path in checkpoint_folders(root):
-        try:
-            found[step] = msgspec.json.decode((path / "state.json").read_bytes(), type=CheckpointState)
-        except (OSError, msgspec.DecodeError):
-            found[step] = CheckpointState(step, 0)
-    return found
+            if step not in kept and not path.is_symlink():
+                with suppress(OSError):  # renamed first, or what a kill leaves of it would look like a user's edit
+                    shutil.rmtree(path.rename(path.with_name(f"{_PARTIAL}{path.name}")))
 
 
 def complete_checkpoints(root: Path, limit: int | None = None) -> list[Checkpoint]:
@@ -325,13 +326,17 @@ def naming_damage(root: Path, complete: Iterable[Checkpoint]) -> Iterator[None]:
         ) from error
 
 
-def set_aside(checkpoints: Iterable[Checkpoint]) -> None:
-    """Rename checkpoints that are newer than where the run continues, so that no later start uses them."""
-    for checkpoint in checkpoints:
-        folder = checkpoint.path.with_name(f"left-{checkpoint.path.name}")
-        shutil.rmtree(folder, ignore_errors=True)
-        checkpoint.path.rename(folder)
-        log.warning("the run continues from before checkpoint %s: it is now %s", checkpoint.path, folder.name)
+def set_aside(root: Path, start: int) -> None:
+    """Rename the checkpoints that are newer than the step from which the run continues, intact or not, so that no
+    later start uses them and no save replaces them."""
+    for step, path in checkpoint_folders(root):
+        if step > start:
+            _set_aside(path)
+
+
+def _set_aside(checkpoint: Path) -> None:
+    folder = checkpoint.rename(unused_name(checkpoint.with_name(f"left-{checkpoint.name}")))
+    log.warning("the run continues from before checkpoint %s: it is now %s", checkpoint, folder.name)
 
 
 def read_trainer_state(checkpoint: Path, state: dict[str, Any], ranks: Ranks) -> None:

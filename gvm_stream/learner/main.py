@@ -50,7 +50,7 @@ from gvm_stream.learner.model_card import trained_files
 from gvm_stream.learner.monitoring import export_batch, export_pace
 from gvm_stream.learner.publisher import Publisher
 from gvm_stream.learner.ranks import Ranks, join_ranks
-from gvm_stream.learner.retention import Retention
+from gvm_stream.learner.retention import MIN_KEPT, Retention, retention_notice
 from gvm_stream.learner.served_folder import ServedFolder
 from gvm_stream.learner.trainer import StepResult, Trainer
 from gvm_stream.methods import load_methods
@@ -83,9 +83,10 @@ KEPT_BYTES = 2000 << 20
 """Amount of freed memory that a learner on a CPU keeps, since every step allocates gradients and activations again."""
 
 
-def main(config: Config, *, resume: bool, membership: Membership | None = None) -> int:
+def main(config: Config, *, resume: bool, membership: Membership | None = None, limit_given: bool = False) -> int:
     """Run the learner, or one rank under torchrun, and return its exit status: 0 if the run is over, and `INTERRUPTED`
-    if a signal has ended only the learner. Raise GvmStreamError if anything else ends it."""
+    if a signal has ended only the learner. Raise GvmStreamError if anything else ends it. `limit_given` is
+    `retention.limit_is_given`."""
     disable_progress_bar()
     config = on_own_device(config)
     resume |= os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
@@ -133,11 +134,24 @@ def main(config: Config, *, resume: bool, membership: Membership | None = None) 
             folder = None
             if ranks.first:  # only now, since a refused learner must not touch the files of a living one
                 folder = stack.enter_context(closing(ServedFolder(config, resume=shared.version >= 0)))
-                set_aside(c for c in checkpoints if c.step > start)
+                set_aside(root / "checkpoints", start)
+                if notice := retention_notice(config, given=limit_given):
+                    level = logging.WARNING if notice.startswith("warning: ") else logging.INFO
+                    log.log(level, "%s", notice.removeprefix("warning: "))
             with shared.busy():
                 config, warnings = checked or check_fast_paths(config, ranks)
                 learner = Learner(
-                    config, shared, metrics, track, behind, committed, ranks, model, "; ".join(warnings), folder
+                    config,
+                    shared,
+                    metrics,
+                    track,
+                    behind,
+                    committed,
+                    ranks,
+                    model,
+                    "; ".join(warnings),
+                    folder,
+                    limit_given=limit_given,
                 )
             health.waiting_for = ""
             with closing(learner):
@@ -181,7 +195,7 @@ def _checkpoints(config: Config, *, resume: bool) -> list[Checkpoint]:
     """Return the checkpoints from which the run may continue. Raise ConfigError if there are some without `resume`."""
     root, retention = Path(config.run.dir), Retention(config.learner.keep_checkpoints, config.learner.keep_every)
     if resume:  # one more than it keeps, since the allocator may not have heard of the newest
-        return complete_checkpoints(root / "checkpoints", retention.for_resume + 1 if retention.archives else None)
+        return complete_checkpoints(root / "checkpoints", MIN_KEPT + 1 if retention.for_resume == MIN_KEPT else None)
     if (root / "checkpoints").exists():
         raise ConfigError(
             f'run.dir = "{root}" holds checkpoints already: continue that run with --resume, or choose another folder'
@@ -250,6 +264,8 @@ class Learner:
         model: PreTrainedModel | None = None,
         warning: str = "",
         folder: ServedFolder | None = None,
+        *,
+        limit_given: bool = False,
     ) -> None:
         """`checkpoints` are those from which the run continues, newest first. `committed` is the number of batches
         whose results the allocator has saved. Batches between the newest checkpoint and `committed` were trained on by
@@ -281,6 +297,7 @@ class Learner:
             failed=feed.interrupt,  # the allocator may be waiting for this checkpoint, and the learner for it
             description=lambda: trained_files(config, root),
             every=config.learner.keep_every,
+            given=limit_given,
         )
         self._model = model
         self._open_publisher()
@@ -471,6 +488,7 @@ class Learner:
     def _export_disk(self) -> None:
         batch_s = self._pace.read(time.monotonic())[0]
         count = checkpoints_at_once(self._config, self._expected, self._expected * batch_s if batch_s > 0 else 0)
+        count += len(self._saver.retention.protected)
         checkpoints = max(0, count * self._saver.size - checkpoint_bytes(self._config))
         self._metrics.set("gvm_disk_needed_bytes", checkpoints + self._other_bytes())
 

@@ -35,6 +35,7 @@ from gvm_stream.config.origins import Origins
 from gvm_stream.display.progress import NO_EXTRA, ExtraOutput, Progress
 from gvm_stream.errors import ConfigError, DataError, StreamError, plain
 from gvm_stream.files import INPUTS, numbered_folders, require_access, write_atomically
+from gvm_stream.learner.retention import limit_is_given, retention_notice
 from gvm_stream.models.files import require_model
 from gvm_stream.runner.forecast import forecast
 from gvm_stream.runner.fork_server import server_for
@@ -164,6 +165,8 @@ def supervise(
             progress.note(line)
         for change in changes:
             progress.note(f"changed: {change}")
+        if notice := retention_notice(config, given=limit_is_given(origins)):
+            progress.note(notice)
         for line in described(placements):
             progress.note(line)
         supervisor = Supervisor(

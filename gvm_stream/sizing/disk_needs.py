@@ -55,7 +55,7 @@ def checkpoints_at_once(config: Config, steps: int, seconds: float) -> int:
     timed = min(3, int(seconds // (learner.checkpoint_s or math.inf)))
     regular, keep = math.ceil(steps / learner.checkpoint_every), learner.keep_checkpoints or steps
     if not learner.keep_every:
-        return min(keep + 1, steps, regular + timed)
+        return min(keep + 1 + min(2, timed) * (keep > 2), steps, regular + timed)
     archived = math.ceil(steps / learner.keep_every)
     others = timed + regular * (learner.checkpoint_every % learner.keep_every > 0)
     return min(min(keep + 1, archived) + min(2, others), steps)

@@ -92,6 +92,7 @@ def test_every_default_of_none_has_been_read_for_its_meaning():
         ({"save_steps": 3, "save_total_limit": 2}, 2, 3),
         ({"save_total_limit": 4}, 4, 500),
         ({"save_strategy": "no"}, 2, 0),
+        ({"save_strategy": "no", "save_total_limit": 2}, 2, 500),
     ],
 )
 def test_the_checkpoints_that_trl_would_keep_are_kept(translated, given, keep, every):

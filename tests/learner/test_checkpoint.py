@@ -268,9 +268,21 @@ def test_a_save_that_was_killed_leaves_no_trace_in_the_next(tmp_path: Path, toke
 
 def test_a_checkpoint_of_a_history_that_was_left_is_replaced(tmp_path: Path, tokenizer: str) -> None:
     for version in (10, 14):
-        save_checkpoint(tmp_path, 10, version, make_model(), tokenizer, STATE, keep=1)
+        save_checkpoint(tmp_path, 10, version, make_model(), tokenizer, STATE, keep=2)
         assert [(c.step, c.version) for c in complete_checkpoints(tmp_path)] == [(10, version)]
     assert names(tmp_path) == ["step-000010"]
+
+
+def test_a_save_neither_replaces_nor_deletes_a_damaged_checkpoint_that_was_to_stay(
+    tmp_path: Path, tokenizer: str
+) -> None:
+    for step in (5, 10, 15):
+        save_checkpoint(tmp_path, step, step, make_model(), tokenizer, STATE, keep=0)
+    for step in (10, 15):
+        (tmp_path / f"step-{step:06d}" / "trainer" / ".metadata").unlink()
+    save_checkpoint(tmp_path, 10, 10, make_model(), tokenizer, STATE, keep=3)
+    make_saver(tmp_path, make_model(), tokenizer, keep=2).finish()
+    assert names(tmp_path) == ["left-step-000010", "step-000005", "step-000010", "step-000015"]
 
 
 def test_complete_checkpoints_come_newest_first(tmp_path: Path, tokenizer: str) -> None:
@@ -294,13 +306,11 @@ def test_checkpoints_of_a_history_that_was_left_are_set_aside(
     for version in (10, 14):  # the second time round one is there already
         for step in (5, 10):
             save_checkpoint(tmp_path, step, version, make_model(), tokenizer, STATE, keep=2)
-        set_aside(c for c in complete_checkpoints(tmp_path) if c.step > 5)
-    assert names(tmp_path) == ["left-step-000010", "step-000005"]
+        set_aside(tmp_path, 5)
+    assert names(tmp_path) == ["left-step-000010", "left-step-000010-2", "step-000005"]
     assert [c.step for c in complete_checkpoints(tmp_path)] == [5]
-    assert msgspec.json.decode((tmp_path / "left-step-000010" / "state.json").read_bytes()) == {
-        "step": 10,
-        "version": 14,
-    }
+    left = [msgspec.json.decode((tmp_path / name / "state.json").read_bytes()) for name in names(tmp_path)[:2]]
+    assert [state["version"] for state in left] == [10, 14]
     assert "continues from before checkpoint" in caplog.text
 
 

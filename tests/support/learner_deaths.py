@@ -25,7 +25,7 @@ def batches() -> list[TrainGroup]:
     return [small.good_and_bad(small.make_model(), number) for number in range(STEPS)]
 
 
-def learner(folder: Path, feed: ScriptedFeed, steps: int = STEPS, **more) -> Learner:
+def learner(folder: Path, feed: ScriptedFeed, steps: int = STEPS, limit_given: bool = False, **more) -> Learner:
     torch.set_num_threads(1)
     config = Config(
         run=RunSection(dir=str(folder), steps=steps),
@@ -38,7 +38,8 @@ def learner(folder: Path, feed: ScriptedFeed, steps: int = STEPS, **more) -> Lea
     )
     start, settled = feed.shared().join()
     behind = history(complete_checkpoints(folder / "checkpoints"), start, settled)
-    return Learner(config, feed.shared(), Metrics("learner"), lambda step, values: None, behind, settled, Ranks())
+    parts = feed.shared(), Metrics("learner"), lambda step, values: None
+    return Learner(config, *parts, behind, settled, Ranks(), limit_given=limit_given)
 
 
 def died(folder: Path, batches: list[TrainGroup], **more) -> ScriptedFeed:
