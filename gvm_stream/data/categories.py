@@ -13,9 +13,13 @@ from gvm_stream.data.columns import cell, column_names
 from gvm_stream.data.features import MAX_LABEL_CHARACTERS, label_of
 from gvm_stream.data.files import Row
 from gvm_stream.data.images.layout import COLUMNS
+from gvm_stream.verify.answers import gold_text
+from gvm_stream.verify.extraction.extract import gold_answer
 
 MAX_COLUMNS = 64
 """Number of columns that are looked at."""
+SOLUTION_END = 500
+"""Number of last characters of a worked solution in which its box is looked for."""
 MAX_CATEGORIES = 8
 MAX_VALUES = 256
 ROWS_PER_VALUE = 8
@@ -42,7 +46,7 @@ class Categories:
         self._columns: dict[str, _Column | None] = {}
         """None for a column that is no category."""
         self._answers = array("q")
-        """Hash of the gold answer of each row."""
+        """Hash of the gold answer of each row; of a worked solution, that of its result."""
 
     def add(self, row: Row, answer: str) -> None:
         for name in islice(column_names(row), MAX_COLUMNS):
@@ -50,7 +54,8 @@ class Categories:
                 self._columns[name] = None if f"{name.lower()}.".startswith(self._named) else _Column()
             if (column := self._columns.get(name)) and not self._append(column, cell(row, name)):
                 self._columns[name] = None
-        self._answers.append(hash(answer))
+        boxed = "\\boxed" in answer and any(self._columns.values())
+        self._answers.append(hash(gold_answer(answer[-SOLUTION_END:]) if boxed else gold_text(answer)))
 
     def found(self) -> dict[str, list[str | None]]:
         """Return the values of each category, with one for each row that was added."""

@@ -32,7 +32,7 @@ class Repeats:
         first: dict[tuple[str, str, str], int] = {}
         pairs = [(row, first.setdefault(repeat_key(prompt, data), row)) for row, prompt in prompts.items()]
         pairs = [(row, earlier) for row, earlier in pairs if row != earlier]
-        agree = _agree([(prompts[row], prompts[earlier]) for row, earlier in pairs], verifier)
+        agree = same_answers([(prompts[row], prompts[earlier]) for row, earlier in pairs], verifier)
         self.duplicates = dict(pair for pair, same in zip(pairs, agree, strict=True) if same)
         self.conflicts = dict(pair for pair, same in zip(pairs, agree, strict=True) if not same)
 
@@ -52,7 +52,7 @@ class Repeats:
         return problems
 
 
-def _agree(pairs: Sequence[tuple[Prompt, Prompt]], verifier: VerifierSection) -> list[bool]:
+def same_answers(pairs: Sequence[tuple[Prompt, Prompt]], verifier: VerifierSection) -> list[bool]:
     """Return for each pair whether the gold answer of each would earn the reward of the other."""
     asked = [_items(one, other, verifier) for one, other in pairs]
     items = list(dict.fromkeys(item for some in asked for item in some or ()))

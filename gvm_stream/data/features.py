@@ -6,6 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import Any
 
 import msgspec
@@ -13,7 +14,7 @@ import numpy as np
 
 from gvm_stream.allocator.estimates.features import MAX_MAGNITUDE, MAX_VECTOR_SIZE, Features
 from gvm_stream.allocator.estimates.population import HeldOutOutcomes
-from gvm_stream.config import DataSection
+from gvm_stream.config import DataSection, VerifierSection
 from gvm_stream.data.columns import cell
 from gvm_stream.data.files import Row, read_json_rows
 from gvm_stream.data.prompts import Prompt, PromptSet, set_of
@@ -61,9 +62,10 @@ def require_features(train: Sequence[Prompt], data: DataSection) -> None:
         raise DataError(f"data.vector_column = {data.vector_column!r} has {both}; expected as many in all rows")
 
 
-def with_estimates(train: Sequence[Prompt], path: str) -> list[Prompt]:
+def with_estimates(train: Sequence[Prompt], path: str, verifier: VerifierSection | None = None) -> list[Prompt]:
     """Return the prompts with the pass rates that `gvm-stream prompts --json` has written for the same text and gold
-    answer. Raise DataError for another file, or one that has none of the prompts."""
+    answer, which may have any spelling that `verifier` accepts. Raise DataError for another file, or one
+    that has none of the prompts."""
     where, rates = f"data.estimates = {path!r}", {}
     for number, row in read_json_rows(path, where):
         prompt, answer, rate = row.get("prompt"), row.get("answer"), _rate(row.get("pass_rate"))
@@ -73,6 +75,13 @@ def with_estimates(train: Sequence[Prompt], path: str) -> list[Prompt]:
                 f"`gvm-stream prompts RUN --json` writes them; pass_rate is {row.get('pass_rate')!r:.40}"
             )
         rates[prompt, answer] = rate
+    if verifier:
+        from gvm_stream.data.duplicates import same_answers  # the allocator's process needs no verifier
+
+        earlier = dict(rates.keys())
+        other = [p for p in train if p.text in earlier and (p.text, p.answer) not in rates]
+        same = same_answers([(p, msgspec.structs.replace(p, answer=earlier[p.text])) for p in other], verifier)
+        rates |= {(p.text, p.answer): rates[p.text, earlier[p.text]] for p in compress(other, same)}
     if not any((prompt.text, prompt.answer) in rates for prompt in train):
         raise DataError(f"{where} has {len(rates)} prompts, and none of the {len(train)} training prompts of this run")
     return [msgspec.structs.replace(p, pass_rate=rates.get((p.text, p.answer), p.pass_rate)) for p in train]

@@ -117,7 +117,7 @@ def _prepare(
     _require_prompts(data, train, heldout, bad_rows)
     require_features(train, data)
     if data.estimates:
-        train = with_estimates(train, data.estimates)
+        train = with_estimates(train, data.estimates, verifier)
     return PromptSet(
         train=tuple(with_categories(train, categories) if categories else train),
         heldout=tuple(heldout),

@@ -45,6 +45,12 @@ def test_few_short_repeated_values_are_a_category_unless_they_give_the_answer_aw
     assert columns["late"][100:103] == [None, "False", "True"]
 
 
+@pytest.mark.parametrize("ending", ["\n#### {}", " It is $\\boxed{{{}}}$."])
+def test_a_column_with_the_result_of_worked_solutions_gives_the_answer_away(ending):
+    rows = [{"answer": f"Take {i}." + ending.format(i % 5), "result": i % 5, "level": i % 3} for i in range(300)]
+    assert list(found(rows)) == ["level"]
+
+
 def test_a_column_that_has_another_use_is_none():
     assert list(found(map(row, range(300)), solution_column="topic", answer_column="extra")) == ["level", "late"]
 

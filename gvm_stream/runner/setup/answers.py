@@ -10,6 +10,7 @@ from gvm_stream.config import VerifierSection
 from gvm_stream.config.verifier import used_kinds
 from gvm_stream.errors import ConfigError
 from gvm_stream.runner.setup.draft import Draft
+from gvm_stream.verify.answers import gold_text
 from gvm_stream.verify.golds import gold_problem
 from gvm_stream.wording import COMMAND_LINE, Wording
 
@@ -79,7 +80,7 @@ def form_of(answers: Sequence[str], data: str, wording: Wording = COMMAND_LINE) 
 
 
 def _only(answers: Sequence[str]) -> str:
-    different = sorted(set(answers))
+    different = sorted(set(map(gold_text, answers)))
     if len(different) <= min(FEW, len(answers) // 2):
         return f"Answer with nothing but one of these: {', '.join(different)}"
     return "Answer with nothing but the answer itself."

@@ -5,8 +5,8 @@ from __future__ import annotations
 import unicodedata
 from array import array
 from collections import Counter
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Callable, Iterator
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -18,11 +18,11 @@ from gvm_stream.config.verifier import used_kinds
 from gvm_stream.data.categories import Categories
 from gvm_stream.data.chat_template import PromptEncoder
 from gvm_stream.data.check import Problem, row_kinds
-from gvm_stream.data.duplicates import SEVERAL_ANSWERS, repeat_key
+from gvm_stream.data.duplicates import SEVERAL_ANSWERS, repeat_key, same_answers
 from gvm_stream.data.images.unused import UnusedImages
 from gvm_stream.data.prompts import BadRow, Prompt, label
 from gvm_stream.data.rows.prompt import read_prompt
-from gvm_stream.data.sources import source_rows
+from gvm_stream.data.sources import RawRow, source_rows
 from gvm_stream.data.split import FEW_PROMPTS, checksum, task_of
 from gvm_stream.environments.tools.functions import data_with_tools
 from gvm_stream.verify.code.gold import read_tests
@@ -64,7 +64,7 @@ class Survey:
         self.max_tests = 0
         """Largest number of tests of a programming task."""
         self.conflicts = 0
-        """Number of prompts that a set has several times, with gold answers whose texts differ."""
+        """Number of prompts that a set has several times, with gold answers that differ for the verifier."""
         self.conflicting_rows = self.repeated_rows = 0
         """Number of training rows that repeat a prompt which has a conflict, and one which has none."""
         self.checksums: list[int] = []
@@ -108,10 +108,12 @@ class Survey:
         verifier, encoder = self._verifier, self._encoder.with_system(source.data.system)
         data = msgspec.structs.replace(source.data, max_prompt_tokens=self._limit_for(1 << 62), solution_column="")
         shortest = encoder.encode([{"role": "user", "content": "1"}])
-        answers: dict[int, int | None] = {}  # hash of a prompt with its checksum -> hash of its answer; None: conflict
+        first: dict[int, tuple[int, int]] = {}  # hash of a prompt with its checksum -> its row and hash of its answer
+        respelled: list[tuple[int, int, int]] = []  # that key, a row whose answer has another text, and the first row
         categories, repeats, images = Categories(data), Counter[int](), UnusedImages(getattr(data, split))
-        for row in source_rows(source, split, entries="reasoning_gym" in used_kinds(verifier), verifier=verifier):
-            prompt = read_prompt(data, verifier, encoder if data.images else None, split, row, source.name)
+        read = partial(read_prompt, data, verifier, encoder if data.images else None, split, name=source.name)
+        for row in self._rows(source, split):
+            prompt = read(row)
             if (
                 isinstance(prompt, Prompt)
                 and not data.images
@@ -138,21 +140,42 @@ class Survey:
             self._measure(prompt, code="code" in kinds)
             key = hash(repeat_key(prompt, data)) << 32 | checksum(task_of(prompt, data))
             answer = hash(prompt.answer) if SEVERAL_ANSWERS.isdisjoint(kinds) else 0
-            if key in answers:
+            if key in first:
                 repeats[key] += 1
-            if answers.setdefault(key, answer) != answer:
-                answers[key] = None
+            if first.setdefault(key, (row.number, answer))[1] != answer:
+                respelled.append((key, row.number, first[key][0]))
+        conflicts = self._conflicts(source, split, read, respelled) if respelled else set()
         self.unused_images += images.rows
-        self.conflicts += sum(answer is None for answer in answers.values())
+        self.conflicts += len(conflicts)
         if split == "train":
             self.categories += [name for name in categories.found() if name not in self.categories]
-            self.conflicting_rows += sum(rows for key, rows in repeats.items() if answers[key] is None)
-            self.repeated_rows += sum(rows for key, rows in repeats.items() if answers[key] is not None)
+            self.conflicting_rows += sum(rows for key, rows in repeats.items() if key in conflicts)
+            self.repeated_rows += sum(rows for key, rows in repeats.items() if key not in conflicts)
         if data.duplicates != "keep":
             repeats.clear()
-        usable = [key for key, answer in answers.items() if answer is not None]
+        usable = [key for key in first if key not in conflicts]
         self.checksums += (key & 0xFFFFFFFF for key in usable if split == "train")
         self._sets[split].append(array("L", (key & 0xFFFFFFFF for key in usable for _ in range(1 + repeats[key]))))
+
+    def _rows(self, source: PromptSource, split: Split) -> Iterator[RawRow]:
+        return source_rows(
+            source, split, entries="reasoning_gym" in used_kinds(self._verifier), verifier=self._verifier
+        )
+
+    def _conflicts(
+        self,
+        source: PromptSource,
+        split: Split,
+        read: Callable[[RawRow], Prompt | Problem],
+        respelled: list[tuple[int, int, int]],
+    ) -> set[int]:
+        """Return the keys of the pairs of rows whose answers differ for the verifier. These rows are read again."""
+        wanted, golds = {row for _, *rows in respelled for row in rows}, {}
+        for row in self._rows(source, split):
+            if row.number in wanted and isinstance(found := read(row), Prompt):
+                golds[row.number] = Prompt(id="", text="", tokens=b"", answer=found.answer, verifier=found.verifier)
+        same = same_answers([(golds[row], golds[first]) for _, row, first in respelled], self._verifier)
+        return {key for (key, _, _), agree in zip(respelled, same, strict=True) if not agree}
 
     def _measure(self, prompt: Prompt, *, code: bool) -> None:
         self.prompts += 1

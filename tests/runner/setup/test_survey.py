@@ -7,7 +7,9 @@ import pytest
 
 from gvm_stream.data.store import left_out
 from gvm_stream.errors import DataError
+from gvm_stream.models.tokens import load_tokenizer
 from gvm_stream.runner.setup.decisions import decide
+from gvm_stream.runner.setup.survey import Survey
 from tests.support import ROOT
 from tests.support.code_data import prepared
 from tests.support.init_command import MODEL
@@ -73,6 +75,39 @@ def test_a_late_conflict_is_dropped_and_repeated_first_rows_do_not_size_the_run(
         1 / 16,
         32,
     )
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [("So.\n#### {}", "Thus.\n#### {}"), ("{},000", "{}000"), ("\\frac{{{}}}{{10}}", "{}/10")],
+    ids=["solutions", "commas", "fractions"],
+)
+@pytest.mark.parametrize("wrong", [0, 3])
+def test_answers_that_are_the_same_for_the_verifier_are_no_conflict(tmp_path, one, other, wrong):
+    rows = [{"prompt": f"{n}=", "answer": form.format(n)} for form in (one, other) for n in range(1, 41)]
+    rows += [{"prompt": f"{n}=", "answer": one.format(99)} for n in range(1, 1 + wrong)]
+    draft = decide(str(MODEL), written(tmp_path / "rows.jsonl", rows))
+    config = draft.config()
+    found = prepared(config)
+    assert config.data.conflicts == ("drop" if wrong else "error")
+    assert len(found.train) + len(found.heldout) == 40 - wrong
+    survey = Survey(config, load_tokenizer(str(MODEL)), lambda _: 64, answers=False)
+    assert (survey.conflicts, survey.repeated_rows) == (wrong, 40 - wrong)
+    assert survey.split_sizes(config.data.heldout_share) == (len(found.train), [len(found.heldout)])
+
+
+def test_the_answers_that_are_offered_are_the_results_of_worked_solutions(tmp_path, monkeypatch):
+    monkeypatch.setattr("gvm_stream.runner.setup.decisions.TINY", 0)
+    rows = [{"prompt": f"{n}?", "answer": f"Look at {n}.\n#### {('yes', 'no')[n % 2]}"} for n in range(40)]
+    config = decided(tmp_path, rows, "producer.engine=transformers", "verifier.kind=exact")
+    assert config.data.system == "Answer with nothing but one of these: no, yes"
+
+
+def test_estimates_hold_for_another_spelling_of_an_answer(tmp_path):
+    earlier = [{"prompt": f"{n}=", "answer": f"So.\n#### {min(n, 2)}", "pass_rate": 0.25} for n in (1, 2, 3)]
+    estimates = written(tmp_path / "estimates.jsonl", earlier)
+    config = decided(tmp_path, SHORT[:20], f"data.estimates={estimates}", "data.heldout_share=0")
+    assert [prompt.pass_rate for prompt in prepared(config).train[:4]] == [None, 0.25, 0.25, None]
 
 
 def test_the_time_limit_is_that_of_the_task_with_the_most_tests(tmp_path, monkeypatch):
