@@ -22,6 +22,7 @@ from gvm_stream.environments.notices import Notices
 from gvm_stream.environments.tools.functions import Schema, Tool
 from gvm_stream.environments.tools.loop import ChatMessage, tool_loop
 from gvm_stream.environments.tools.results import error_text, result_text
+from gvm_stream.verify.reward.logged import Logged
 from gvm_stream.verify.reward_function import MESSAGES, signature_of, trainer_state
 
 if TYPE_CHECKING:
@@ -47,13 +48,21 @@ class EnvironmentReward:
         self.__name__, self._position = name, position
 
     def __call__(
-        self, completions: object, environment_rewards: Sequence[Any], log_metric: Callable[[str, float], None]
+        self,
+        completions: object,
+        environment_rewards: Sequence[Any],
+        log_metric: Callable[[str, float], None],
+        log_extra: Callable[[str, list[str]], None],
     ) -> list[float | None]:
-        found: list[Any] = [one[self._position] if isinstance(one, list) else (None, {}) for one in environment_rewards]
-        for name in {name for _, logged in found for name in logged}:
-            values = [logged[name] for _, logged in found if name in logged]
-            log_metric(name, sum(values) / len(values))
-        return [reward for reward, _ in found]
+        found: list[Any] = [
+            one[self._position] if isinstance(one, list) else (None, {}, {}) for one in environment_rewards
+        ]
+        for _, metrics, _ in found:
+            for name, value in metrics.items():
+                log_metric(name, value)
+        for name in dict.fromkeys(name for _, _, columns in found for name in columns):
+            log_extra(name, [", ".join(columns.get(name, ())) for _, _, columns in found])
+        return [reward for reward, _, _ in found]
 
 
 class Instance:
@@ -129,7 +138,7 @@ class FactoryAgent:
         rewards = [
             await _function_reward(instance, one, columns)
             if callable(one)
-            else (_number(await instance.run(environment.get_reward)) if name in one else None, {})
+            else (_number(await instance.run(environment.get_reward)) if name in one else None, {}, {})
             for one in self.rewards
         ]
         return {"messages": messages, "columns": {MESSAGES: prompt, REWARDS: rewards}}
@@ -180,25 +189,24 @@ def _with_observation(prompt: Any, observation: object) -> list[ChatMessage]:  #
 
 async def _function_reward(
     instance: Instance, function: Callable[..., object], columns: Mapping[str, object]
-) -> tuple[float | None, dict[str, float]]:
-    """Return what a function of lists gives one episode, and the metrics that it logs."""
+) -> tuple[float | None, dict[str, float], dict[str, list[str]]]:
+    """Return what a function of lists gives one episode, and the metrics and columns that it logs."""
     from gvm_stream.environments.agents.player import CURRENT
 
-    logged: dict[str, float] = {}
-    now = CURRENT.get()
+    logged, now = Logged(), CURRENT.get()
     given = {
         **{name: [deepcopy(value)] for name, value in columns.items()},
         "environments": [instance.environment],
         "trainer_state": trainer_state(now.step, now.max_steps, now.epoch),
-        "log_metric": lambda name, value: logged.update({name: float(value)}),
-        "log_extra": lambda *_, **__: None,
+        "log_metric": logged.log_metric,
+        "log_extra": logged.log_extra,
     }
     if (signature := signature_of(function)) and all(
         p.kind is not p.VAR_KEYWORD for p in signature.parameters.values()
     ):
         given = {name: value for name, value in given.items() if name in signature.parameters}
     (reward,) = await instance.run(function, **given)
-    return _number(reward), logged
+    return _number(reward), logged.means(), dict(logged.columns)
 
 
 def _number(reward: Any) -> float | None:  # noqa: ANN401

@@ -20,7 +20,7 @@ from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import import_class, with_options
 from gvm_stream.verify.parts.messages import PartCall, PartResult
 from gvm_stream.verify.parts.retry import RequestFailure, RetryPolicy
-from gvm_stream.verify.reward.result import figures, read_result
+from gvm_stream.verify.reward.result import figures, read_result, shortened
 from gvm_stream.verify.reward.sums import weighted_sum
 from gvm_stream.verify.reward_function import results, without_loop
 from gvm_stream.verify.verdict import (
@@ -74,21 +74,25 @@ async def awaited_function(settings: VerifierSection, part: str, items: Sequence
     """Return the verdicts of a function on responses to one prompt, which it gets in one call."""
     path, _ = functions_of(settings)[part.removeprefix(FUNCTION)]
     logged: dict[object, object] = {}
+    remarks: list[list[str]] = [[] for _ in items]
     collect_wandb_log(logged)
     try:
-        values = await results(path, items, settings.function_kwargs, logged)
+        values = await results(path, items, settings.function_kwargs, logged, remarks)
     except (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit):
         raise
     except BaseException as error:  # such as the time-out of math_verify; no response is wrong for it
         return PartResult([failed("python", error)] * len(items))
-    return PartResult([_function_verdict(path, value, logged) for value in values])
+    return PartResult([_function_verdict(path, value, logged, own) for value, own in zip(values, remarks, strict=True)])
 
 
-def _function_verdict(path: str, value: object, logged: dict[object, object]) -> Verdict | None:
+def _function_verdict(path: str, value: object, logged: dict[object, object], remarks: list[str]) -> Verdict | None:
     if value is None:
         return None
     verdict = read_result(value, f"verifier.function {PurePath(path).name} returned")
-    return replace(verdict, parts=verdict.parts | figures(logged)) if isinstance(verdict, VerdictScored) else verdict
+    if not isinstance(verdict, VerdictScored):
+        return verdict
+    explanation = shortened("; ".join(filter(None, [verdict.explanation, *remarks])))
+    return replace(verdict, parts=verdict.parts | figures(logged), explanation=explanation)
 
 
 class HttpVerifier:

@@ -16,6 +16,7 @@ from gvm_stream.config.verifier import FUNCTION, MODEL_KINDS, VerifierSection, f
 from gvm_stream.errors import ConfigError
 from gvm_stream.user_code import NotImportable, forget_imports, import_path
 from gvm_stream.verify.reward.columns import decode_columns, encode_columns
+from gvm_stream.verify.reward.logged import Logged
 from gvm_stream.verify.reward.signature import (
     AS_TRL,
     BY_POSITION,
@@ -175,9 +176,14 @@ def without_loop(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 async def results(
-    path: str, items: Sequence[VerifyItem], options: Mapping[str, object], logged: dict[object, object]
+    path: str,
+    items: Sequence[VerifyItem],
+    options: Mapping[str, object],
+    logged: dict[object, object],
+    remarks: list[list[str]] | None = None,
 ) -> list[object]:
-    """Return what a function returns for responses to one prompt. One that takes lists gets all in one call."""
+    """Return what a function returns for responses to one prompt. One that takes lists gets all in one call. Its
+    metrics are put into `logged`, and the columns that it logs for each response into `remarks`."""
     row = _row(item := items[0])
     binding = _binding(path, tuple(row), tuple(options))
     if Given.PROMPT in binding.sources and not item.question:
@@ -186,12 +192,17 @@ async def results(
     function = functools.partial(load_function(path), **taken)
 
     async def invoke(*, as_messages: bool, row: Mapping[str, object] = row) -> list[object]:
+        log = Logged()
         # A function may change what it gets, and an agent may give each rollout columns of its own.
         rows = [row, *(_copied(row) if one.columns == item.columns else {**row, **_row(one)} for one in items[1:])]
-        batch = [_values(*pair, logged, as_messages=as_messages) for pair in zip(items, rows, strict=True)]
+        batch = [_values(*pair, log, as_messages=as_messages) for pair in zip(items, rows, strict=True)]
         if not binding.batched:
             return [(await _invoke(function, binding, [values]))[0] for values in batch]
-        return [None if AS_TRL in row and _is_nan(one) else one for one in await _invoke(function, binding, batch)]
+        rewards = await _invoke(function, binding, batch)
+        logged.update(log.means().items())
+        if remarks is not None:
+            remarks[:] = [log.remarks(index, len(items)) for index in range(len(items))]
+        return [None if AS_TRL in row and _is_nan(one) else one for one in rewards]
 
     try:
         return await invoke(as_messages=MESSAGES in row)
@@ -236,9 +247,7 @@ def trainer_state(step: int, max_steps: int, epoch: float) -> SimpleNamespace:
     )
 
 
-def _values(
-    item: VerifyItem, row: Mapping[str, object], logged: dict[object, object], *, as_messages: bool
-) -> dict[Source, object]:
+def _values(item: VerifyItem, row: Mapping[str, object], logged: Logged, *, as_messages: bool) -> dict[Source, object]:
     messages = row.get(MESSAGES) or [{"role": "user", "content": item.question}]
     completion = json.loads(item.messages) if item.messages else [{"role": "assistant", "content": item.response}]
     values: dict[Source, object] = {
@@ -249,8 +258,8 @@ def _values(
         Given.CONVERSATION: messages if as_messages else item.question,
         Given.TOKEN_IDS: list(item.token_ids),
         Given.TRAINER_STATE: trainer_state(item.step, item.max_steps, item.epoch),
-        Given.LOG_METRIC: lambda name, value: logged.update({name: value}),
-        Given.LOG_EXTRA: lambda *_, **__: None,
+        Given.LOG_METRIC: logged.log_metric,
+        Given.LOG_EXTRA: logged.log_extra,
         Given.NO_DATA_SOURCE: "",
         Given.NO_EXTRA_INFO: {},
     }

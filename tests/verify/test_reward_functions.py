@@ -14,6 +14,8 @@ from gvm_stream.config import OverlongSection, PatternSection, VerifierSection
 from gvm_stream.config.file import load_config
 from gvm_stream.errors import ConfigError
 from gvm_stream.verify.blocking import BlockingVerifier
+from gvm_stream.verify.external import called
+from gvm_stream.verify.parts.messages import PartCall
 from gvm_stream.verify.reward_function import row_context
 from gvm_stream.verify.rules import judge
 from gvm_stream.verify.verdict import VerdictUnscorable, VerifyItem
@@ -107,6 +109,27 @@ def sees_chat(prompts, completions, completion_ids, trainer_state, log_metric):
 def test_a_conversation_stays_one_and_logged_metrics_become_parts():
     found = verdict(one(sees_chat), RIGHT, CHAT, token_ids=[7, 8], step=5)
     assert (found.reward, found.parts) == (1, {"turns": 2})
+
+
+def logs(completions, log_metric, log_extra):
+    log_extra(column="solution", values=["x" * 5000 + " = 42"] * len(completions))
+    for text in completions:
+        log_metric(name="last", value=int(text[-1]))
+        log_extra("parsed", [text[-2:]])
+    log_extra("once", ["?"])
+    return [{"score": 1, "reason": "fine"} for _ in completions]
+
+
+def test_logged_columns_are_shown_with_their_completions_and_metrics_are_averaged():
+    settings = one(logs)
+    items = [item(settings, response) for response in (RIGHT, WRONG)]
+    for found, parsed in zip(called(settings, PartCall("python:logs", items)).verdicts, (42, 41), strict=True):
+        assert found.parts == {"last": 1.5}
+        assert found.explanation == (
+            f"fine; solution = {'x' * 100}...{'x' * 95} = 42; parsed = {parsed}; "
+            "once: log_extra got 1 values, expected one for each completion: 2"
+        )
+    assert verdict(several({logs: 1, tidy: 1}), RIGHT).explanation.endswith("parsed = 42; once = ?")
 
 
 def accuracy(response, answer):
