@@ -7,7 +7,7 @@
 
 `actor_rollout_ref.rollout.n` is the mean number of rollouts of a prompt. `trainer.v1.sampler.sampler_kwargs` takes
 other fields of `gvm_stream.allocator.Settings`, such as `max_rollouts`. With `policy=adaptive` or `elimination`, the
-trainer reads more prompts than it needs, and the allocator selects among them.
+trainer reads more prompts than it needs, and the allocator selects among them, unless their order is the user's.
 
 verl makes all three in one process, which has one allocator: the manager asks it how many rollouts the next prompts
 should get, the sampler tells it the rewards of each batch, and the estimator makes the advantages. Where verl
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import json
 import math
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -28,7 +29,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from gvm_stream.allocator import BatchAllocator
+from gvm_stream.allocator import BatchAllocator, Rollouts
 from gvm_stream.allocator.arrays import Bools, Floats
 from gvm_stream.allocator.coefficients import FIXED
 from gvm_stream.allocator.published.coefficients import down_sample
@@ -38,7 +39,7 @@ from gvm_stream.integrations.features import prompt_features
 from gvm_stream.integrations.success import Success
 from gvm_stream.integrations.versions import check
 
-check("verl", "0.9", "0.9")
+check("verl", "0.9", "0.10")
 
 import torch  # noqa: E402
 import transfer_queue  # noqa: E402
@@ -50,7 +51,13 @@ from verl.trainer.ppo.v1.replay_buffer import ReplayBuffer, ReplayBufferAsync  #
 from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path  # noqa: E402
 from verl.utils.tensordict_utils import index_select_tensor_dict  # noqa: E402
 
-from gvm_stream.integrations.verl_options import OWN_ESTIMATOR, needs_leave_one_out, read_options  # noqa: E402
+from gvm_stream.integrations.verl_options import (  # noqa: E402
+    OWN_ESTIMATOR,
+    needs_leave_one_out,
+    read_options,
+    selects_prompts,
+)
+from gvm_stream.integrations.verl_sizes import fit_mini_batches  # noqa: E402
 
 
 class Run:
@@ -106,11 +113,13 @@ def introduce(prompts: TensorDict) -> list[str]:
     return names
 
 
-def selected(fetch: Callable[[int], TensorDict], data: Any, num_prompts: int | None = None) -> TensorDict:
+def selected(
+    fetch: Callable[..., TensorDict], data: Any, num_prompts: int | None = None, *args: Any, **options: Any
+) -> TensorDict:
     """Return the trainer's next prompts, selected from as many as the allocator wants to see."""
     count = data.train_batch_size if num_prompts is None else num_prompts
     wanted, chunk = Run.allocator.candidates_for(count), data.get("gen_batch_size") or data.train_batch_size
-    candidates = fetch(chunk * math.ceil(wanted / chunk))
+    candidates = fetch(chunk * math.ceil(wanted / chunk), *args, **options)
     names = introduce(candidates)
     rows = list({name: i for i, name in enumerate(names)}.values())  # candidates may span several epochs
     rows = rows if len(rows) >= count else list(range(len(names)))
@@ -118,26 +127,31 @@ def selected(fetch: Callable[[int], TensorDict], data: Any, num_prompts: int | N
     return index_select_tensor_dict(candidates, [rows[i] for i in chosen])
 
 
-def save_checkpoint(save: Callable[[], None], trainer: Any) -> None:
+def save_checkpoint(save: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
     folder = Path(trainer.config.trainer.default_local_dir, f"global_step_{trainer.global_steps}")
     save_state(folder, {"allocator": Run.allocator.state_dict(), "prompt_of": Run.prompt_of})
-    save()
+    return save(*args, **options)
 
 
-def batch_multiple(multiple: Callable[[int], int], config: Any, usual: int, dp_size: int) -> int:
+def batch_multiple(
+    multiple: Callable[..., int], trainer: Any, usual: int, dp_size: int, *args: Any, **options: Any
+) -> int:
     """Let mini-batches grow and shrink with the groups of this batch. With their `usual` size, one rollout more than
     usual would be filled up to a further step of the optimizer."""
-    actor, size = config.actor, config.rollout.n
-    micro = 1 if actor.use_dynamic_bsz else actor.ppo_micro_batch_size_per_gpu or 1
-    unit = math.lcm(dp_size * micro, size) // size
-    actor.ppo_mini_batch_size = unit * math.ceil(usual * len(Run.won) / (len(Run.weight_of) * size * unit))
-    return multiple(dp_size)
+    ref_ranks = 0
+    if trainer.use_reference_policy and not trainer.ref_in_actor:
+        ranks = trainer.ref_policy_wg._query_dispatch_info("ref")  # plain numbers before verl 0.10
+        ref_ranks = 1 + max(getattr(rank, "dp_rank", rank) for rank in ranks)
+    whole = fit_mini_batches(trainer, usual, len(Run.weight_of), len(Run.won), dp_size, ref_ranks)
+    return math.lcm(whole, multiple(dp_size, *args, **options))
 
 
-def weighted(compute: Callable[..., KVBatchMeta], estimator: str, batch: KVBatchMeta, metrics: Any) -> KVBatchMeta:
+def weighted(
+    compute: Callable[..., KVBatchMeta], estimator: str, batch: KVBatchMeta, *args: Any, **options: Any
+) -> KVBatchMeta:
     """Make the advantages of a batch. Those of verl's estimators get the weight of their group."""
     Run.keys = batch.keys
-    batch = compute(batch, metrics)
+    batch = compute(batch, *args, **options)
     Run.keys = ()
     if estimator == OWN_ESTIMATOR:
         return batch
@@ -172,7 +186,7 @@ class Manager(AgentLoopManagerTQ):
 
     def __init__(self, config: Any, *args: Any, **options: Any) -> None:
         super().__init__(config, *args, **options)
-        self._mean, trainer = config.actor_rollout_ref.rollout.n, config.trainer
+        trainer = config.trainer
         settings, Run.success = read_options(config)
         seed, Run.prompt_of, Run.advantage_of = config.data.get("seed") or 0, {}, {}
         Run.allocator = BatchAllocator(settings, seed=seed, leave_one_out=needs_leave_one_out(config))
@@ -183,21 +197,25 @@ class Manager(AgentLoopManagerTQ):
             Run.allocator.load_state_dict(state["allocator"])
             Run.prompt_of = state["prompt_of"]
 
-    def generate_sequences(self, prompts: TensorDict) -> None:
+    def generate_sequences(self, prompts: TensorDict, *args: Any, **options: Any) -> None:
         """Start the rollouts of a batch, with the allocator's group sizes unless it is for validation.
 
         Args:
             prompts: verl's batch, with one row for each prompt.
+            *args: Further positional arguments of verl's method.
+            **options: Further keyword arguments of verl's method.
         """
         if "validate" not in prompts:
-            names = introduce(prompts)
+            if "__rollout_n__" in prompts:
+                warnings.warn("the column __rollout_n__ has no effect: the allocator sets group sizes", stacklevel=1)
+            names, budget = introduce(prompts), Run.allocator.settings.budget
             Run.prompt_of.update(zip(prompts["uid"], names, strict=True))
             # verl pads a batch of another size than usual, so a batch that stays whole gets exactly the usual number.
             filtered = (self.config.algorithm.get("filter_groups") or {}).get("enable")
             whole = len(names) >= max(2, self.config.data.train_batch_size) and not filtered
-            total = self._mean * len(names) if whole else None
+            total = round(budget.rollouts * len(names)) if whole and isinstance(budget, Rollouts) else None
             prompts["__rollout_n__"] = torch.from_numpy(Run.allocator.sizes(names, total))
-        super().generate_sequences(prompts)
+        super().generate_sequences(prompts, *args, **options)
 
 
 class Learning(ReplayBuffer):
@@ -211,13 +229,15 @@ class Learning(ReplayBuffer):
                 f"{self.trainer_mode}: expected Sampler for sync and SamplerAsync for the other modes"
             )
         if trainer := getattr(self.refill_fn, "__self__", None):
-            self._take_filters(trainer)
+            self._take_options(trainer)
             self._wrap(trainer)
 
-    def _take_filters(self, trainer: Any) -> None:
+    def _take_options(self, trainer: Any) -> None:
         """Take the options that verl passes to its own samplers only."""
         config = trainer.config
         self.filter_groups_metric = trainer._resolve_filter_groups_metric()
+        if "poll_interval" in config.trainer.v1.sampler:
+            self.poll_interval = config.trainer.v1.sampler.poll_interval
         self.sync_refill_failed_groups = config.trainer.v1.sampler.sync_refill_failed_groups
         self.train_batch_size, self.gen_batch_size = config.data.train_batch_size, 1  # refills are read one by one
         if self.filter_groups_metric:
@@ -227,32 +247,34 @@ class Learning(ReplayBuffer):
     def _wrap(self, trainer: Any) -> None:
         config, roles = trainer.config, trainer.config.actor_rollout_ref
         settings, _ = read_options(config)  # the manager is made only after the models are loaded
-        if settings.capabilities.draws_prompts:
+        if selects_prompts(config, settings):
             trainer._next_train_batch = partial(selected, trainer._next_train_batch, config.data)
         trainer._save_checkpoint = partial(save_checkpoint, trainer._save_checkpoint, trainer)
         trainer._compute_advantage = partial(weighted, trainer._compute_advantage, config.algorithm.adv_estimator)
         trainer._get_required_batch_multiple = partial(
-            batch_multiple, trainer._get_required_batch_multiple, roles, roles.actor.ppo_mini_batch_size
+            batch_multiple, trainer._get_required_batch_multiple, trainer, roles.actor.ppo_mini_batch_size
         )
 
-    def sample(self, global_steps: int, partition_id: str, batch_size: int) -> tuple[KVBatchMeta, dict[str, Any]]:
-        batch, metrics = super().sample(global_steps, partition_id, batch_size)
+    def sample(
+        self, global_steps: int, partition_id: str, *args: Any, **options: Any
+    ) -> tuple[KVBatchMeta, dict[str, Any]]:
+        batch, metrics = super().sample(global_steps, partition_id, *args, **options)
         if partition_id == "train":
             sizes = [len(rollouts) for rollouts in rollouts_of(batch.keys).values()]
             metrics |= {name: value for name, value in Run.allocator.metrics().items() if "token_share" not in name}
             metrics |= {f"allocation/rollouts/{of.__name__}": of(sizes) for of in (min, max, mean)}
         return batch, metrics
 
-    def _materialize_batch(self, partition_id: str, uids: list[str], snapshot: Any) -> KVBatchMeta:
+    def _materialize_batch(self, partition_id: str, uids: list[str], *args: Any, **options: Any) -> KVBatchMeta:
         if partition_id == "train":
             Run.weight_of, Run.won, advantage_of = self._commit(uids)
             Run.advantage_of = {} if Run.allocator.leave_one_out else advantage_of
-        return super()._materialize_batch(partition_id, uids, snapshot)
+        return super()._materialize_batch(partition_id, uids, *args, **options)
 
-    def _clear_groups(self, partition_id: str, uids: set[str]) -> None:
+    def _clear_groups(self, partition_id: str, uids: set[str], *args: Any, **options: Any) -> None:
         if partition_id == "train":
             self._commit(uids)
-        super()._clear_groups(partition_id, uids)
+        super()._clear_groups(partition_id, uids, *args, **options)
 
     def _commit(self, uids: Iterable[str]) -> tuple[dict[str, float], dict[tuple[str, int], bool], dict[str, Floats]]:
         """Return the weights of these groups, and the successes and advantages of their rollouts, as `Run` has them."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from typing import Any
 
@@ -9,6 +10,7 @@ import msgspec
 from omegaconf import OmegaConf
 
 from gvm_stream.allocator import Settings
+from gvm_stream.allocator.budget import HEADROOM, MAX_ROLLOUTS
 from gvm_stream.integrations.success import Success
 
 KWARGS = "trainer.v1.sampler.sampler_kwargs"
@@ -27,6 +29,8 @@ def read_options(config: Any) -> tuple[Settings, Success]:
     used = {"shadow_uniform"} if chosen.get("policy") == "adaptive" else set()
     for name in sorted(chosen.keys() & LEFT_TO_VERL - used):
         warnings.warn(f"{KWARGS}.{name} = {chosen[name]} has no effect: verl plans the steps", stacklevel=1)
+    if mean >= MAX_ROLLOUTS:  # the default would let no group be larger than the mean
+        chosen.setdefault("max_rollouts", HEADROOM * mean)
     try:
         settings = msgspec.convert({"budget": {"type": "rollouts", "rollouts": mean}, **chosen}, Settings)
     except msgspec.ValidationError as error:
@@ -35,6 +39,21 @@ def read_options(config: Any) -> tuple[Settings, Success]:
         if refused:
             raise ValueError(f"{key} = {OmegaConf.select(config, key)} is incompatible with the allocator: {expected}")
     return settings, Success(settings, part, f"{KWARGS}.success", f"{KWARGS}.success_threshold")
+
+
+def selects_prompts(config: Any, settings: Settings) -> bool:
+    """Return whether the allocator selects among many more prompts than a batch has. It would race through rows whose
+    order means something, and use up a loader that ends. These are therefore taken as they come, with a warning."""
+    own_loader = config.data.get("custom_dataloader") is not None
+    ordered = own_loader or not config.data.shuffle
+    if ordered and settings.capabilities.draws_prompts:
+        given = "data.custom_dataloader" if own_loader else "data.shuffle = False"
+        warnings.warn(
+            f"with {given}, all prompts are trained on in their order, so policy {settings.policy!r} only sets their "
+            "group sizes: it selects prompts only from verl's own loader with data.shuffle = True",
+            stacklevel=1,
+        )
+    return settings.capabilities.draws_prompts and not ordered
 
 
 def needs_leave_one_out(config: Any) -> bool:
@@ -48,7 +67,11 @@ def _rules(config: Any, settings: Settings) -> dict[str, tuple[bool, str]]:
     algorithm, judge = config.algorithm, config.reward.reward_model
     estimators = ESTIMATORS if settings.coefficient == "rloo" and settings.keep is None else (OWN_ESTIMATOR,)
     return {
-        "trainer.use_v1": (not config.trainer.use_v1, "only the V1 trainer has groups of different size"),
+        "trainer.use_v1": (not config.trainer.get("use_v1", True), "only the V1 trainer has groups of different size"),
+        "trainer.v1.sampler.poll_interval": (
+            not 0 < config.trainer.v1.sampler.get("poll_interval", 1) < math.inf,
+            "expected a finite number of seconds above 0",
+        ),
         "trainer.v1.sampler.custom_sampler": (
             not all(config.trainer.v1.sampler.custom_sampler.get(key) for key in ("path", "name")),
             "expected the path pkg://gvm_stream.integrations.verl and the name Sampler or SamplerAsync",

@@ -7,6 +7,7 @@ missing without a GPU is the engine, in whose place `Worker` writes down respons
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import uuid
 from collections import Counter
@@ -35,11 +36,13 @@ from omegaconf import OmegaConf  # noqa: E402
 from tensordict import TensorDict  # noqa: E402
 from torchdata.stateful_dataloader import StatefulDataLoader  # noqa: E402
 from verl.experimental.agent_loop.agent_loop import AgentLoopOutput  # noqa: E402
+from verl.single_controller.base import worker as workers  # noqa: E402
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ  # noqa: E402
 from verl.trainer.ppo.v1.trainer_base import PPOTrainer  # noqa: E402
 from verl.utils import tensordict_utils  # noqa: E402
 from verl.utils.dataset.rl_dataset import collate_fn  # noqa: E402
 from verl.utils.import_utils import load_class_from_fqn  # noqa: E402
+from verl.workers.engine.utils import prepare_micro_batches  # noqa: E402
 
 from gvm_stream.integrations.checkpoints import STATE  # noqa: E402
 from gvm_stream.integrations.verl import Manager, Run  # noqa: E402
@@ -163,6 +166,12 @@ def test_prompts_get_as_many_rollouts_as_they_need_and_count_alike(config, mode:
         assert spread == pytest.approx(8 * share * (1 - share) * size / (size - 1), rel=1e-4)
 
 
+def ranks(count: int, copies: int = 1) -> list[object]:
+    """Return what workers say of their data-parallel ranks, of which each has `copies` for parts of the sequence."""
+    info = getattr(workers, "DispatchInfo", lambda rank, _: rank)
+    return [info(rank, not copy) for rank in range(count) for copy in range(copies)]
+
+
 class Trainer(PPOTrainer):
     """verl's trainer with batches of 4 out of 8 prompts, started in the order of `main_ppo`."""
 
@@ -178,8 +187,9 @@ class Trainer(PPOTrainer):
         rows = [{"raw_prompt": [{"role": "user", "content": str(i)}], "index": i, "data_source": "x"} for i in range(8)]
         self.train_dataloader = StatefulDataLoader(rows, config.data.gen_batch_size, collate_fn=collate_fn)
         self.train_dataloader_it, self.tokenizer = None, SimpleNamespace(eos_token_id=0)
-        self.actor_rollout_wg = Mock(_dispatch_info={"actor": [0, 1]})
+        self.actor_rollout_wg = Mock(_dispatch_info={"actor": ranks(2)})
         self.actor_rollout_wg.update_actor.return_value = {"metrics": {"mfu": [0.0]}}
+        self.ref_in_actor = True
         self._load_checkpoint()
         self.worker, self.agent_loop_manager = Worker(config), Manager(config, None)
         self.agent_loop_manager.agent_loop_workers = [SimpleNamespace(generate_sequences=self.worker)]
@@ -228,6 +238,129 @@ def test_the_trainer_reads_more_prompts_than_it_needs_and_samples_those_with_sig
     steps = [trainer.trained() for _ in range(20)]
     assert {sum(len(group.rewards) for group in step) for step in steps} == {16}
     assert sum(group.rate == 0.5 for step in steps for group in step) >= 32  # of 40; 20 in the order of the data
+
+
+def prompts_of(trainer: Trainer, steps: int) -> list[list[int]]:
+    """Return the prompts that each step has sampled."""
+    with patch.object(trainer, "_submit_batch_to_rollout", wraps=trainer._submit_batch_to_rollout) as submit:
+        [trainer.trained() for _ in range(steps)]
+    return [[int(chat[0]["content"]) for chat in call.args[0]["raw_prompt"]] for call in submit.call_args_list]
+
+
+@pytest.mark.parametrize("policy", ["adaptive", "elimination"])
+def test_rows_that_are_not_shuffled_are_trained_on_in_their_order(config, policy: str) -> None:
+    with pytest.warns(UserWarning, match=f"with data.shuffle = False, .* policy '{policy}' only sets their group"):
+        trainer = Trainer(config, {f"{KWARGS}.policy": policy, "data.shuffle": False})
+    assert prompts_of(trainer, 4) == [[0, 1, 2, 3], [4, 5, 6, 7]] * 2
+
+
+@pytest.mark.parametrize("mode", [{}, ASYNC], ids=["sync", "async"])
+def test_an_own_loader_lasts_as_many_steps_as_without_the_allocator(config, mode) -> None:
+    ended = pytest.importorskip("verl.utils.dataset.dataloader", reason="it is new in verl 0.10").DataLoaderExhausted
+    with pytest.warns(UserWarning, match="with data.custom_dataloader, all prompts are trained on in their order"):
+        trainer = Trainer(config, {f"{KWARGS}.policy": "adaptive", "data.custom_dataloader": {"_target_": "x"}, **mode})
+    assert prompts_of(trainer, 2) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+    with pytest.raises(ended):
+        trainer.trained()
+
+
+def test_group_sizes_in_the_data_are_warned_of(config) -> None:
+    trainer = Trainer(config, {})
+    for row in trainer.train_dataloader.dataset:
+        row["__rollout_n__"] = 3
+    with pytest.warns(UserWarning, match="__rollout_n__ has no effect"):
+        trainer.trained()
+
+
+def test_the_interval_of_polling_is_the_configured_one(config) -> None:
+    trainer = Trainer(config, {"trainer.v1.sampler.poll_interval": 0.25})
+    assert trainer._build_replay_buffer().poll_interval == 0.25
+
+
+@pytest.mark.parametrize(
+    ("policy", "n", "given"), [("neyman", 4, 8), ("adaptive", 8, 3), ("adaptive", 12, None), ("neyman", 32, None)]
+)
+def test_the_mean_group_size_is_the_given_one_and_groups_differ(config, policy: str, n: int, given: int | None) -> None:
+    kwargs = {"policy": policy} | ({"budget": {"type": "rollouts", "rollouts": given}} if given else {})
+    config = config.copy()
+    config.trainer.v1.sampler.sampler_kwargs = kwargs
+    trainer = Trainer(config, {"actor_rollout_ref.rollout.n": n, "data.train_batch_size": 8, "data.shuffle": False})
+    sizes = [len(group.rewards) for group in [trainer.trained() for _ in range(3)][-1]]
+    assert min(sizes) < np.mean(sizes) == (given or n)
+
+
+def test_a_budget_in_tokens_limits_a_batch(config) -> None:
+    trainer = Trainer(
+        config, {f"{KWARGS}.budget": {"type": "tokens", "tokens": 12, "rollouts": 8}, "data.train_batch_size": 8}
+    )
+    groups = [trainer.trained() for _ in range(3)][-1]
+    assert np.mean([3 * len(group.rewards) for group in groups]) == pytest.approx(12, abs=1.5)
+
+
+def divide(rows: int, count: int, micro: int, dynamic: bool, together: int) -> None:
+    """Divide rows among `count` ranks and into micro-batches, by the functions that verl's engines call."""
+    data = TensorDict({"input_ids": torch.ones(rows, 4), "attention_mask": torch.ones(rows, 4, dtype=int)}, rows)
+    own = tensordict_utils.chunk_tensordict(data, count)[0]
+    tensordict_utils.assign_non_tensor(
+        own, use_dynamic_bsz=dynamic, micro_batch_size_per_gpu=micro, max_token_len_per_gpu=4
+    )
+    assert len(prepare_micro_batches(own, num_batches_divided_by=together)[0]) % together == 0  # as for Megatron
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_verl_can_divide_every_batch_and_the_updates_are_no_more_than_usual(config, seed: int) -> None:
+    chance = np.random.default_rng(seed)
+
+    def pick(*values):
+        return values[chance.integers(len(values))]
+
+    def check(rows: int, mini: int) -> None:
+        assert rows % mini == 0
+        divide(mini, actor_ranks, micro, dynamic, together)
+        if not bypass or reference == "adapter":
+            divide(rows, actor_ranks, old_micro, dynamic, together)
+        if reference == "model":
+            divide(rows, ref_ranks, ref_micro, ref_dynamic, ref_together)
+
+    for _ in range(6):
+        n, usual, updates = pick(2, 5, 8), pick(4, 8, 16), pick(1, 2, 3, 4)
+        actor_ranks, ref_ranks, micro, old_micro, ref_micro = (
+            pick(1, 2, 8),
+            pick(2, 4, 8),
+            pick(1, 2, 4),
+            pick(3, 4, 8),
+            pick(2, 5, 8),
+        )
+        dynamic, ref_dynamic, bypass = (pick(False, False, True) for _ in range(3))
+        reference, together, ref_together = pick("", "adapter", "model", "model"), pick(1, 1, 2, 3), pick(1, 1, 2)
+        roles = {
+            "actor": {"ppo_mini_batch_size": usual, "ppo_micro_batch_size_per_gpu": micro, "use_dynamic_bsz": dynamic},
+            "rollout": {"n": n, "log_prob_micro_batch_size_per_gpu": old_micro},
+            "ref": {"log_prob_micro_batch_size_per_gpu": ref_micro, "log_prob_use_dynamic_bsz": ref_dynamic},
+        }
+        for role, stages in (("actor", together), ("ref", ref_together)):
+            roles[role]["megatron"] = {
+                "pipeline_model_parallel_size": stages,
+                "virtual_pipeline_model_parallel_size": 2 if stages > 1 else None,
+            }
+        roles["actor"]["use_kl_loss"] = bool(reference)
+        trainer = Trainer(config, {"actor_rollout_ref": roles, "algorithm.rollout_correction.bypass_mode": bypass})
+        trainer.ref_in_actor = reference == "adapter"
+        trainer.ref_policy_wg = Mock(_query_dispatch_info={"ref": ranks(ref_ranks, 8 // ref_ranks)}.get)
+        groups, equal = usual * updates, usual * updates * n
+        sizes = [
+            (groups, equal, 1),
+            *((groups - pick(0, 1), int(chance.integers(equal // 2, 2 * equal)), pick(1, 1, 3)) for _ in range(5)),
+        ]
+        for finished, rollouts, outputs in sizes:
+            Run.weight_of, Run.won = dict.fromkeys(range(finished)), dict.fromkeys(range(rollouts))
+            multiple = trainer._get_required_batch_multiple(actor_ranks)
+            rows = multiple * math.ceil(rollouts * outputs / multiple)
+            check(rows, mini := n * trainer.config.actor_rollout_ref.actor.ppo_mini_batch_size)
+            assert rows // mini <= updates or outputs > 1
+            if (finished, rollouts, outputs) == sizes[0] and (rows, mini) != (equal, usual * n):
+                with pytest.raises((AssertionError, ValueError)):  # sizes that verl could divide would have stayed
+                    check(equal, usual * n)
 
 
 @pytest.mark.parametrize(
@@ -354,6 +487,7 @@ def test_a_guess_at_success_is_warned_of_once_and_a_missing_part_is_named(config
     "options",
     [
         {"trainer.use_v1": False},
+        {"trainer.v1.sampler.poll_interval": 0},
         {"trainer.v1.trainer_mode": "colocate_async"},
         {"trainer.v1.sampler.custom_sampler.name": "SamplerAsync"},
         {"trainer.v1.sampler.custom_sampler": {"path": None}},
