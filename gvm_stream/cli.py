@@ -222,6 +222,7 @@ def _logging(name: str, role: str, config: Config) -> AbstractContextManager[Non
 def _run(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.commands.arguments import example_file
     from gvm_stream.display.progress import ExtraOutput
+    from gvm_stream.runner.named_checkpoint import run_to_resume
     from gvm_stream.runner.run import run
 
     if [options.file, options.example, options.resume].count(None) != 2:
@@ -234,16 +235,27 @@ def _run(options: argparse.Namespace, overrides: list[str]) -> int:
     handler.setFormatter(PlainFormatter())
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
     resume = options.resume or (options.file if options.file and options.file.is_dir() else None)
+    resume = resume and run_to_resume(resume, overrides)
     path = resume / "config.json" if resume else options.file or example_file(options.example)
     extra = ExtraOutput(options.show_prints, options.show_completions)
     config, origins = _load(path, overrides)
     return run(config, resume=resume, plain=options.plain, extra=extra, origins=origins)
 
 
+def _joined(options: argparse.Namespace, overrides: list[str]) -> Path:
+    """Return the configuration file or run directory of an allocator or learner, for which a checkpoint may stand."""
+    path = config_path(options)
+    if options.resume and path.is_dir():
+        from gvm_stream.runner.named_checkpoint import run_to_resume
+
+        return run_to_resume(path, overrides)
+    return path
+
+
 def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
     from gvm_stream.broker.main import main as run_allocator
 
-    config, origins = _load(config_path(options), overrides, joins=options.resume)
+    config, origins = _load(_joined(options, overrides), overrides, joins=options.resume)
     require_access(Path(config.run.dir) / "allocator", write=True)
     with _logging("allocator", "allocator", config):
         if options.supervised:
@@ -257,7 +269,7 @@ def _allocator(options: argparse.Namespace, overrides: list[str]) -> int:
 
 
 def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
-    config, origins = _load(config_path(options), overrides, joins=True)
+    config, origins = _load(path := _joined(options, overrides), overrides, joins=True)
     require_access(Path(config.run.dir) / "checkpoints")
     with _logging("learner", "learner", config):
         from gvm_stream.learner.no_model import require_learners_model
@@ -272,7 +284,7 @@ def _learner(options: argparse.Namespace, overrides: list[str]) -> int:
             preflight(config, learner_only=True)
         if (ranks := ranks_to_start(config)) > 1:
             resume = ["--resume"] * options.resume
-            return launch(config, ranks, ["learner", f"--config={config_path(options)}", *overrides, *resume])
+            return launch(config, ranks, ["learner", f"--config={path}", *overrides, *resume])
         if not options.supervised and os.environ.get("RANK", "0") == "0":
             log_forecast(config)
         from gvm_stream.learner.main import main as run_learner

@@ -106,8 +106,8 @@ class Translated:
     resume: bool
     code: str = ""
     """Checksum of the reward functions and tools."""
-    checkpoint: str = ""
-    """The path in `resume` or `resume_from_checkpoint`."""
+    named: dict[str, str] = field(default_factory=dict)
+    """The paths in `resume` and `resume_from_checkpoint`, by argument."""
     notes: list[str] = field(default_factory=list)
     origin: Origin | None = None
     """Origin of the model, if it was given as an object."""
@@ -118,6 +118,11 @@ class Translated:
     """The keys of a resuming call as earlier releases have made them, with which their runs continue."""
     of_trl: set[str] = field(default_factory=set)
     """The keys that arguments or defaults of TRL have set."""
+
+    @property
+    def checkpoint(self) -> str:
+        """The path that chooses among the runs, or an empty string."""
+        return next(iter(self.named.values()), "")
 
 
 def translate(call: Arguments, staging: Path) -> Translated:
@@ -224,13 +229,14 @@ def _output_settings(call: Arguments, fields: GrpoArguments, findings: Findings)
     """Return what a call says about its folder and its output, without any keys."""
     found = Translated({}, call.output_dir or fields.output_dir, bool(call.resume))
     if isinstance(call.resume, str | PathLike) and call.resume != found.output_dir and _is_path(call.resume):
-        found.checkpoint = os.fspath(call.resume)
+        found.named["resume"] = os.fspath(call.resume)
     if fields.log_completions:
         found.show_completions = fields.num_completions_to_print or EACH
     elif fields.num_completions_to_print:
         findings.ignore("num_completions_to_print", "log_completions is false")
     if checkpoint := fields.resume_from_checkpoint:
-        found.resume, found.checkpoint = True, checkpoint if isinstance(checkpoint, str) else ""
+        found.resume = True
+        found.named |= {"resume_from_checkpoint": checkpoint} if isinstance(checkpoint, str) else {}
     return found
 
 
@@ -249,7 +255,8 @@ def _convention_keys(
 
 def _is_path(value: str | PathLike[str]) -> bool:
     """Tell a path from a word such as "auto", which counts as True."""
-    return os.sep in os.fspath(value) or os.path.exists(value)
+    text = os.fspath(value)
+    return os.sep in text or os.path.exists(text) or bool(re.fullmatch(r"best|.*(best|step|checkpoint)-\d+", text))
 
 
 def _plain(key: str, value: object, findings: Findings) -> object:

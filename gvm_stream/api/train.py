@@ -45,6 +45,7 @@ from gvm_stream.fingerprints.run import FINGERPRINTS
 from gvm_stream.processes.attempts import note_releases
 from gvm_stream.runner.fork_server import server_for
 from gvm_stream.runner.gpus.placement import openmp_for
+from gvm_stream.runner.named_checkpoint import require_continuation
 from gvm_stream.runner.run import already_done, check_run, free_folder, supervise
 from gvm_stream.sizing.memory_needs import shape_of
 from gvm_stream.verify.reward_function import forget_functions
@@ -202,7 +203,8 @@ def train(
         output_dir: The run directory, for checkpoints, logs and `report.html`. A number is added if it is taken.
         resume: Whether to continue the run that this call has made in `output_dir`. If there is no run, one begins.
             Budgets and settings such as `lr` may change; the model, the rows, the recipe, the seed, the list of rewards
-            and some other keys may not (docs/operating.md#resuming). A path inside a run chooses that one.
+            and some other keys may not (docs/operating.md#resuming). A path inside a run chooses that one. A
+            checkpoint other than the newest is refused: give it as the `model` of a new run.
         config: Any keys of the configuration by their whole names, such as `{"eval.temperature": 0}`.
         args: A `GRPOConfig` of TRL. A field without a counterpart is refused, or reported as ignored.
         peft_config: A `LoraConfig` of peft, to train an adapter.
@@ -239,14 +241,8 @@ def train(
             given = translate(arguments, staging)
             wanted = Path(given.output_dir or OUTPUT_DIR).absolute()
             call, match = _own_run(given, wanted, staging)
-            if given.checkpoint and not (
-                match and Path(given.checkpoint).resolve().is_relative_to(match.folder.resolve())
-            ):
-                name = "resume" if str(resume) == given.checkpoint else "resume_from_checkpoint"
-                raise ConfigError(
-                    f"{name} = {given.checkpoint!r} is not in the run of this call; expected True and "
-                    "the output_dir of that run, or the checkpoint as the model of a new run"
-                )
+            for argument, path in given.named.items():
+                require_continuation(argument, path, match.folder if match else None)
             folder = match.folder if match else free_folder(wanted)
             inputs = InputFiles(folder)
             inputs.take(staging)

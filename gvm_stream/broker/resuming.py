@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -263,16 +263,25 @@ def recovery_advice(config: Config, folder: Path, wording: Wording = COMMAND_LIN
 
 def _new_run(config: Config, folder: Path, checkpoints: list[tuple[int, Path]]) -> str:
     """Return how to begin a new run, from the newest checkpoint if there is one."""
-    command, what = ["gvm-stream", "run", str(folder / "config.json")], "begin a new run"
-    if checkpoints:
-        step, path = checkpoints[-1]
-        what += " from the newest checkpoint"
-        command.append(f"--model.path={path}")
+    if not checkpoints:
+        return f"begin a new run with: {new_run_command(config, folder, None)}"
+    return f"begin a new run from the newest checkpoint with: {new_run_command(config, folder, checkpoints[-1])}"
+
+
+def new_run_command(
+    config: Config, folder: Path, checkpoint: tuple[int, Path] | None, overrides: Sequence[str] = ()
+) -> str:
+    """Return the command for a new run like that in `folder`, from the step and the folder of a checkpoint."""
+    options = list(overrides)
+    if checkpoint:
+        step, path = checkpoint
+        options.append(f"--model.path={path}")
         if config.model.revision:
-            command.append("--model.revision=")
+            options.append("--model.revision=")
         if step < config.run.steps:
-            command.append(f"--run.steps={config.run.steps - step}")
-    return f"{what} with: {shlex.join(command)}"
+            options = [one for one in options if not one.startswith("--run.steps=")]
+            options.append(f"--run.steps={config.run.steps - step}")
+    return shlex.join(["gvm-stream", "run", str(folder / "config.json"), *options])
 
 
 def _values(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, Any]]:
