@@ -371,6 +371,12 @@ def _require_result(match: Match, done: str) -> None:
     report = match.folder / "report.json"
     if not report.is_file() or json.loads(report.read_bytes())["outcome"] != "finished":
         raise ConfigError(f"{done}, but it has not finished; expected a budget that it has not used up")
+    steps, saved = json.loads(report.read_bytes())["steps"], checkpoint_folders(match.folder / "checkpoints")
+    if not saved or saved[-1][0] < steps:
+        raise ConfigError(
+            f"{done}, but its last checkpoint, step-{steps:06d}, is gone; expected that checkpoint back in "
+            f"{match.folder / 'checkpoints'}, or resume=False for a new run"
+        )
 
 
 @contextmanager

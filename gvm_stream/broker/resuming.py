@@ -178,18 +178,22 @@ def require_same_run(config: Config, folder: Path) -> None:
         raise ConfigError(f"a run cannot be resumed with {' and '.join(fixed.values())}; {again} {keys}")
 
 
-def check_resume(config: Config, folder: Path) -> list[str]:
+def check_resume(config: Config, folder: Path, *, with_learner: bool = False) -> list[str]:
     """Return what changes when the run in `folder` continues with `config`, as a text for each key and for the learning
-    rate's schedule. A run that has not begun may begin.
+    rate's schedule. A run that has not begun may begin. `with_learner` says that the checkpoints must be in `folder`.
 
     Raise ConfigError if the run cannot continue with this configuration, StreamError if its state is lost, and
     DataError if one of its images is.
     """
     spool, checkpoints = folder / SPOOL, checkpoint_folders(folder / "checkpoints")
     again = _new_run(config, folder, checkpoints)
-    if not config.stream.spool:  # allocator and learner would start from the beginning
+    kept, before = batches_in(spool), read_config(folder / "config.json")
+    if kept is None and not (before or config).stream.spool:  # allocator and learner would start from the beginning
         raise ConfigError(f"{folder} cannot be continued: with stream.spool = false nothing was written down; {again}")
-    kept = batches_in(spool)
+    if not config.stream.spool:
+        raise ConfigError(
+            f"stream.spool = false: the run in {folder} can be continued only from a spool; expected true"
+        )
     if kept is None:
         if checkpoints or any(spool.with_name(f"{spool.name}-payloads").glob("*")):
             raise StreamError(
@@ -197,18 +201,9 @@ def check_resume(config: Config, folder: Path) -> list[str]:
                 f"{again}"
             )
         return []
-    committed, oldest_checkpoint_step = kept
-    steps = [step for step, _ in checkpoints]
-    if (
-        steps
-        and not any(oldest_checkpoint_step <= step <= committed for step in steps)
-        and (oldest_checkpoint_step or steps[0] > committed + 1)
-    ):
-        raise StreamError(
-            f"{folder} cannot be continued: {spool} has lost all but {committed} batches, and the oldest "
-            f"checkpoint was saved after {steps[0]}; {again}"
-        )
-    before = read_config(folder / "config.json")
+    committed, oldest = kept
+    if (checkpoints or with_learner) and (cause := _gap([step for step, _ in checkpoints], oldest, committed, spool)):
+        raise StreamError(f"{folder} cannot be continued: {cause}{again}")
     if before is None:
         return []
     require_same_run(config, folder)
@@ -226,6 +221,21 @@ def check_resume(config: Config, folder: Path) -> list[str]:
             f"expected more, or {committed} to end it with an evaluation and a report"
         )
     return [*changes(before, config).values(), *_rescheduled(before, config)]
+
+
+def _gap(steps: list[int], oldest: int, committed: int, spool: Path) -> str:
+    """Return why no checkpoint of these `steps` fits a spool with the batches from `oldest` to `committed`, as the
+    beginning of an advice; an empty string if one does, or the base model."""
+    if any(oldest <= step <= committed for step in steps) or not (oldest or (steps and steps[0] > committed + 1)):
+        return ""
+    if steps and steps[0] > committed + 1:
+        return f"{spool} has lost all but {committed} batches, and the oldest checkpoint was saved after {steps[0]}; "
+    older = [step for step in steps if step < oldest]
+    found = f"the newest before them is of step {older[-1]}" if older else "none of them is there"
+    return (
+        f"it needs a checkpoint of the steps {oldest} to {committed}, since only the newest can be resumed from, and "
+        f"{found}; put one of those back, or "
+    )
 
 
 def _rescheduled(before: Config, now: Config) -> Iterator[str]:

@@ -311,15 +311,17 @@ def complete_checkpoints(root: Path, limit: int | None = None) -> list[Checkpoin
 @contextmanager
 def naming_damage(root: Path, complete: Iterable[Checkpoint]) -> Iterator[None]:
     """Turn the allocator's refusal of the `complete` checkpoints, in the block, into a ModelError with the file and the
-    cause for each of the others."""
+    cause for each newer one."""
     try:
         yield
     except StreamError as error:
-        intact = {checkpoint.path for checkpoint in complete}
-        damaged = [path for _, path in reversed(checkpoint_folders(root)) if path not in intact and damage_of(path)]
-        if not damaged or "none of the checkpoints" not in str(error):
+        if "none of the checkpoints" not in str(error):
             raise
-        causes = "; ".join(f"in {path}, {damage_of(path)}" for path in damaged)
+        newest = max((checkpoint.step for checkpoint in complete), default=0)
+        damaged = [(path, damage_of(path)) for step, path in reversed(checkpoint_folders(root)) if step > newest]
+        if not (causes := "; ".join(f"in {path}, {damage}" for path, damage in damaged if damage)):
+            raise
+        causes += f"; that of step {newest} is intact, but too old for the allocator's spool" * bool(newest)
         raise ModelError(
             f"the run has no intact checkpoint to resume from: {causes}; restore the files as they were saved, or "
             "begin a new run, with a checkpoint as model.path if its weights are intact"

@@ -113,7 +113,7 @@ def already_done(config: Config, folder: Path) -> str:
 def check_run(config: Config, resume: Path | None, *, decided: bool = False) -> Start:
     """Raise GvmStreamError if the run is refused. No file changes. A configuration that has just been `decided`, as by
     `init`, has passed `preflight`."""
-    changes = check_resume(config, resume) if resume else []
+    changes = check_resume(config, resume, with_learner=True) if resume else []
     if not decided:
         preflight(config)
         require_model(config.model.source)

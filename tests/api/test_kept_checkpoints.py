@@ -99,3 +99,6 @@ def test_a_resume_continues_from_the_checkpoint_that_it_names_or_is_refused(tmp_
     assert (saved / "left-step-000003/model.safetensors").read_bytes() == Path("copy/model.safetensors").read_bytes()
     assert main(["run", "--resume", str(saved / "step-000004"), "--plain"]) == 0
     assert "already done" in capsys.readouterr().out
+    shutil.rmtree(saved / "step-000004")
+    with pytest.raises(ConfigError, match="its last checkpoint, step-000004, is gone"):
+        train(run, 4, save_steps=1, resume=True)

@@ -159,6 +159,29 @@ def test_a_run_does_not_fall_back_behind_all_of_its_checkpoints(run):
     assert "has lost all but 4 batches, and the oldest checkpoint was saved after 8; begin a new run" in said
 
 
+@pytest.mark.parametrize("steps", [[1], [1, 5]])
+def test_checkpoints_that_are_too_old_are_not_taken_for_a_damaged_spool(run, steps):
+    for step in (2, 4):
+        (run / "checkpoints" / f"step-{step:06d}").rmdir()
+    assert check_resume(changed(), run) == []  # the learner may have a directory of its own
+    with pytest.raises(StreamError, match=r"checkpoint of the steps 2 to 4, .* none of them is there; put one"):
+        check_resume(changed(), run, with_learner=True)
+    for step in steps:
+        (run / "checkpoints" / f"step-{step:06d}").mkdir()
+    said = refusal(changed(), run, StreamError)
+    assert "steps 2 to 4, since only the newest can be resumed from, and the newest before them is of step 1;" in said
+    assert "lost" not in said
+
+
+def test_a_refusal_tells_a_run_without_a_spool_from_a_resume_without_one(run):
+    without = changed("--stream.spool=false")
+    assert refusal(without, run).endswith("can be continued only from a spool; expected true")
+    (run / SPOOL).unlink()
+    (run / "config.json").write_bytes(written(without))
+    for config in (without, changed()):
+        assert "with stream.spool = false nothing was written down; begin a new run" in refusal(config, run)
+
+
 def test_a_state_that_another_allocator_has_open_is_left_to_it(run):
     with closing(SqliteSpool(run / SPOOL)), pytest.raises(StreamError, match="another process has it open"):
         check_resume(changed(), run)

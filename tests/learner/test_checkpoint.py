@@ -255,6 +255,18 @@ def test_a_refusal_for_lack_of_checkpoints_names_the_damaged_file(tmp_path: Path
         raise StreamError("the allocator does not answer")
 
 
+def test_a_refusal_blames_no_older_checkpoint_and_says_that_one_is_intact(tmp_path: Path, tokenizer: str) -> None:
+    old, _, new = (save_checkpoint(tmp_path, step, 1, make_model(), tokenizer, STATE, keep=0) for step in (1, 2, 3))
+    refusal = StreamError("none of the checkpoints matches that")
+    (old / "trainer" / ".metadata").unlink()
+    with pytest.raises(StreamError), naming_damage(tmp_path, complete_checkpoints(tmp_path)):
+        raise refusal
+    (new / "trainer" / ".metadata").unlink()
+    named = r"from: in [^;]*step-000003, [^;]*; that of step 2 is intact, but too old"
+    with pytest.raises(ModelError, match=named), naming_damage(tmp_path, complete_checkpoints(tmp_path)):
+        raise refusal
+
+
 def test_a_save_that_was_killed_leaves_no_trace_in_the_next(tmp_path: Path, tokenizer: str) -> None:
     save_checkpoint(tmp_path, 5, 5, make_model(), tokenizer, STATE, keep=2)
     half = tmp_path / ".partial-step-000010"
