@@ -86,6 +86,16 @@ def servers_end_with_the_tests() -> Iterator[None]:
         module.close_shared()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def ray_asks_no_cloud(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Without this file in the home folder, Ray asks the metadata servers of three clouds where it is."""
+    with pytest.MonkeyPatch.context() as patch:
+        if hasattr(request.module, "ray"):
+            (home := tmp_path_factory.mktemp("home")).joinpath("ray_bootstrap_config.yaml").write_text("{}")
+            patch.setenv("HOME", str(home))
+        yield
+
+
 @pytest.fixture
 def quick_start() -> Iterator[None]:
     """What the product starts in the test is a fork of the shared server."""
