@@ -111,12 +111,14 @@ test-slurm: $(READY)
 test-gpu-day: $(WITH_VLLM)
 	benchmarks/gpu_day.sh --device cpu
 
-# The wheel, outside the checkout and without vLLM: with the newest and the oldest releases that pyproject.toml allows,
-# with the newest Python that has a torch, and with conda-forge's on a restricted system. The last two need micromamba.
-# Each takes about five minutes and downloads torch.
+# Every extra at its newest releases, and the README's lines. PARTS='trl verl' chooses environments; `run` needs Prometheus.
 test-newest: $(UV)
-	$(PYTHON) ops/check_wheel.py $(UV) newest
+	$(if $(filter run,$(or $(PARTS),run)),ops/install.sh prometheus)
+	$(PYTHON) ops/check_newest.py $(UV) $(PARTS)
 
+# The wheel, outside the checkout and without vLLM: with the oldest releases that pyproject.toml allows, with the newest
+# Python that has a torch, and with conda-forge's on a restricted system. The last two need micromamba.
+# Each takes about five minutes and downloads torch.
 test-oldest: $(UV)
 	$(PYTHON) ops/check_wheel.py $(UV) oldest
 	$(PYTHON) ops/check_wheel.py $(UV) oldest-images

@@ -1,12 +1,11 @@
 """Installs the wheel outside the checkout, with the `EXTRAS` and without vLLM, and tests it there.
 
-    python ops/check_wheel.py UV KIND [ARGUMENTS OF PYTEST]          # make test-newest ...
+    python ops/check_wheel.py UV KIND [ARGUMENTS OF PYTEST]          # make test-oldest ...
 
 | kind | Python | releases | tests |
 |---|---|---|---|
-| newest | this one | the newest that pyproject.toml allows | runs with each kind of layer, and all families |
-| oldest | this one | exactly its lower bounds without `images` | the same, without images |
-| newest-python | conda-forge's newest that has a torch | the newest | the same |
+| newest-python | conda-forge's newest that has a torch | the newest | runs with each kind of layer, and all families |
+| oldest | this one | exactly the lower bounds of pyproject.toml, without `images` | the same, without images |
 | oldest-images | this one | the lower bounds of `images` | those of images |
 | conda | conda-forge's 3.12 | the newest | those runs, and restricted systems |
 | pinned | conda-forge's of this version | those of this environment | the same |
@@ -29,6 +28,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = ("run", "lora", "images")
 OLDEST = {"oldest": ("run", "lora"), "oldest-images": ("images",)}
 """Extras whose lower bounds are installed together. Images need a later transformers than text."""
@@ -53,14 +53,17 @@ TESTS = {
 }
 WARNINGS = "filterwarnings=ignore\nerror::DeprecationWarning:gvm_stream\nerror::FutureWarning:gvm_stream"
 """Packages also warn of each other. In other processes than pytest's, tests/support/deprecations finds ours."""
-SHOWN = ("torch", "transformers", "peft", "datasets", "numpy")
+SHOWN = ("torch", "transformers", "peft", "datasets", "numpy", "openai", "trl", "verl", "vllm")
+SHOW = (
+    f"import sys, gvm_stream.dependencies.installed as i; print('Python', sys.version.split()[0], i.versions({SHOWN}))"
+)
+VARIABLES = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
 
 
 def lower_bounds(extras: tuple[str, ...]) -> list[str]:
     """Return a pin for the highest lower bound of each package that pyproject.toml names for the extras."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    named = [one for extra in extras for one in project["optional-dependencies"][extra]]
-    named += project["dependencies"] if "run" in extras else []
+    named = [one for extra in extras for one in PROJECT["optional-dependencies"][extra]]
+    named += PROJECT["dependencies"] if "run" in extras else []
     bounds = [re.findall(r"^([\w-]+)>=([\d.]+)", one)[0] for one in named if not one.startswith("gvm-stream")]
     bounds.sort(key=lambda bound: [int(number) for number in bound[1].split(".")])
     return [f"{name}=={release}" for name, release in dict(bounds).items()]
@@ -112,6 +115,21 @@ def link_installed(wanted: list[str], packages: Path) -> None:
                         shutil.copy2(source, target)
 
 
+def build_wheel(uv: str, python: Path, folder: Path) -> Path:
+    """Return the wheel. Beside it, `source` has what it is built from, `work` the tests, and `venv` nothing yet."""
+    copied = {"source": ("gvm_stream", "examples", "ops"), "work": ("tests", "examples", "ops", "benchmarks", "docs")}
+    for place, parts in copied.items():
+        for part in parts:
+            ignore = shutil.ignore_patterns("__pycache__")
+            shutil.copytree(ROOT / part, folder / place / part, symlinks=True, ignore=ignore)
+        for file in ("pyproject.toml", "README.md", "Makefile", "constraints-gpu.txt"):
+            shutil.copy(ROOT / file, folder / place)
+    subprocess.run([uv, "build", "--quiet", "--wheel", "--python", python, "-o", folder, folder / "source"], check=True)
+    subprocess.run([uv, "venv", "--quiet", "--python", python, folder / "venv"], cwd=folder, check=True)
+    (wheel,) = folder.glob("*.whl")
+    return wheel
+
+
 def main(uv: str, kind: str, *arguments: str) -> int:
     uv = str(Path(uv).absolute())
     if kind in CONDA and not shutil.which("micromamba"):
@@ -119,18 +137,9 @@ def main(uv: str, kind: str, *arguments: str) -> int:
     with TemporaryDirectory(prefix="gvm-stream-wheel-") as name:
         folder, python = Path(name), Path(sys.executable)
         folder.chmod(0o755)  # some tests run as another user
-        source, work = folder / "source", folder / "work"
-        for place, parts in ((source, ("gvm_stream", "examples", "ops")), (work, ("tests", "examples", "benchmarks"))):
-            for part in parts:
-                shutil.copytree(ROOT / part, place / part, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-            for file in ("pyproject.toml", "README.md"):
-                shutil.copy(ROOT / file, place)
         if kind in CONDA:
             python = conda_python(CONDA[kind] or newest_python(uv), folder / "conda")
-        subprocess.run([uv, "build", "--quiet", "--wheel", "--python", python, "-o", folder, source], check=True)
-        shutil.rmtree(source)
-        subprocess.run([uv, "venv", "--quiet", "--python", python, folder / "venv"], cwd=folder, check=True)
-        (wheel,), python = folder.glob("*.whl"), folder / "venv" / "bin" / "python"
+        wheel, python, work = build_wheel(uv, python, folder), folder / "venv" / "bin" / "python", folder / "work"
         extras = OLDEST[kind] if kind == "oldest" else EXTRAS
         install = [uv, "pip", "install", "--quiet", "--python", python]
         if kind == "pinned":
@@ -140,13 +149,10 @@ def main(uv: str, kind: str, *arguments: str) -> int:
         else:
             bounds = lower_bounds(OLDEST[kind]) if kind in OLDEST else ()
             subprocess.run([*install, f"{wheel}[{','.join(extras)}]", *TOOLS, *bounds], cwd=folder, check=True)
-        variables = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
-        show = "import sys, gvm_stream.dependencies.installed as i; "
-        show += f"print('== {kind}:', sys.version.split()[0], i.versions({SHOWN}))"
-        subprocess.run([python, "-c", show], cwd=work, env=variables, check=True)
+        subprocess.run([python, "-c", SHOW], cwd=work, env=VARIABLES, check=True)
         pytest = [python, "-m", "pytest", "--quiet", "-n2", "--dist=worksteal", "-m", "not vllm and not matrix"]
         tests = arguments or TESTS.get(kind, (*FAMILIES, "-k", SHORT))
-        return subprocess.run([*pytest, "-o", WARNINGS, *tests], cwd=work, env=variables, check=False).returncode
+        return subprocess.run([*pytest, "-o", WARNINGS, *tests], cwd=work, env=VARIABLES, check=False).returncode
 
 
 if __name__ == "__main__":

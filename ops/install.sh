@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Install what `make ops-check` needs and is missing, from Debian and PyPI; with the argument `slurm` or `images`, what
-# `make test-slurm` or `make test-images` needs.
+# Install what `make ops-check` needs and is missing, from Debian and PyPI; with the argument `slurm`, `images` or
+# `prometheus`, what `make test-slurm`, `make test-images` or `make test-newest` needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -12,6 +12,8 @@ if [[ ${1:-} == slurm ]]; then
     programs=(slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client munged:munge ip:iproute2 pgrep:procps)
 elif [[ ${1:-} == images ]]; then
     programs=(debootstrap:debootstrap)
+elif [[ ${1:-} == prometheus ]]; then
+    programs=(prometheus:prometheus)
 fi
 for program in "${programs[@]}"; do
     PATH=$PATH:/usr/sbin command -v "${program%:*}" >/dev/null || missing+=("${program#*:}")

@@ -25,6 +25,7 @@ from tests.support.gate import Gate
 from tests.support.ports import occupied, reserved_port
 from tests.support.stream_processes import TIMEOUT_S, free_address, started
 
+README = (ROOT / "README.md").read_text()
 SMALL = {"run.steps": 2, "allocation.prompts_per_step": 4, "eval.prompts": 8, "metrics.port": 0}
 
 
@@ -58,6 +59,23 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path
 
 
+def test_no_block_and_no_command_in_the_text_lacks_a_test() -> None:
+    tested = {"gvm-stream": 2, "What you can expect": 1, "Train from Python": 2, "Run the stream from a shell": 1}
+    tested |= {"Watch a run": 1, "Use the allocator in your own loop": 1}
+    assert {heading: len(blocks(heading)) for heading in tested} == tested
+    assert README.count("```") == 2 * sum(tested.values())
+    assert set(re.findall(r"`gvm-stream (\w+)", README)) <= {"doctor", "run", "top"}  # the last: commands/test_top.py
+
+
+def test_the_line_for_trl_is_that_of_the_example_which_is_trained() -> None:
+    ((extra, name, module),) = re.findall(r"extra\s`(\w+)`,\sand\simport\s`(\w+)`\sfrom\s`([\w.]+)`", README)
+    (argument,) = re.findall(r"`(allocation=.*?)`", README)
+    example = (ROOT / "examples/trl_grpo.py").read_text()
+    assert f"pip install -e '.[{extra}]'" in example
+    assert f"from {module} import {name} " in example
+    assert re.search(rf"= {name}\(\n( {{8}}.*\n)* +{re.escape(argument)},", example)
+
+
 def test_the_first_commands_are_make_run_and_make_test() -> None:
     assert commands(blocks("gvm-stream")[0]) == [["make", "run"], ["make", "test"]]
 
@@ -84,15 +102,17 @@ def test_the_installation_for_a_gpu_is_that_of_the_manual() -> None:
 @pytest.mark.stream
 def test_the_lines_for_gsm8k_train_and_the_short_run_measures_the_share_of_equal_groups(checkout: Path) -> None:
     gsm8k_with_arithmetic(checkout)
-    init, run = (words for program, *words in commands(blocks("gvm-stream")[1]) if program == "gvm-stream")
+    _, _, init, run = (words for _, *words in commands(blocks("gvm-stream")[1]))  # after the installation
+    (doctor,) = re.findall(r"`gvm-stream (doctor .*?)`", README)
     (probe,) = blocks("What you can expect")
     assert probe == blocks("Does it help in your run?", "docs/allocation.md")[0]
     with started(init, checkout / "init.txt", cwd=checkout) as process:
         assert process.wait(TIMEOUT_S) == 0
-    for arguments in (run, commands(probe)[0][1:]):
+    ((_, *probing),) = commands(probe)
+    for arguments in (doctor.split(), run, probing):
         small = small_run({"run.steps": 3, "sampling.max_tokens": 64})
         with started([*arguments, *small], checkout / "run.txt", cwd=checkout) as process:
-            assert process.wait(TIMEOUT_S) == 0
+            assert process.wait(TIMEOUT_S) == 0, (checkout / "run.txt").read_text()
     trained, probed = (json.loads((checkout / f"runs/{name}/report.json").read_text()) for name in ("gsm8k", "probe"))
     assert (trained["config"]["verifier"]["kind"], trained["allocation"]["policy"]) == ("gsm8k", "adaptive")
     assert any(0 < step["stats"]["reward_mean"] < 1 for step in trained["history"]["steps"])

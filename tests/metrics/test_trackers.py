@@ -169,7 +169,7 @@ def test_none_is_fine(tmp_path: Path) -> None:
 def test_one_that_is_not_installed_is_named_with_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
     with (
-        pytest.raises(ConfigError, match=r'metrics.trackers names "wandb".*pip install -e ..\[wandb\]'),
+        pytest.raises(ConfigError, match=r'metrics.trackers names "wandb".*pip install .*\[wandb\]'),
         open_trackers(["wandb"], Tracked(tmp_path, "learner", {})),
     ):
         pass

@@ -211,9 +211,8 @@ def test_without_nccl_nothing_is_taken_for_sent(
     """The communicator of vLLM 0.32 and 0.33 continues without a word."""
     monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 0)
     calls: list[CallName] = []
-    with pytest.raises(
-        WeightsError, match=r"version 1 do not come from .*: (NCCL cannot be loaded|PyNccl communicator is disabled)"
-    ):
+    causes = "NCCL cannot be loaded|PyNccl communicator is disabled|Found no NVIDIA driver"  # the last: PyPI's torch
+    with pytest.raises(WeightsError, match=f"version 1 do not come from .*: ({causes})"):
         recorded_pull(stream, models[0], calls)(1)
     assert calls == ["init_weight_transfer_engine"]
 
